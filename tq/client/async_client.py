@@ -40,7 +40,7 @@ class OperationHost(Generic[V_co]):
     """A base class for objects whose methods run the requests defined by ``V_co``."""
 
     _operations: V_co
-    _chain: MiddlewareChain | None
+    _chain: MiddlewareChain | None  # The middleware that wraps each request, or None if there is none.
     _run: Callable[[Operation[Any]], Coroutine[Any, Any, Any]]
 
 
@@ -57,13 +57,13 @@ def client_method(
     may_use_outbox = name in SUBMIT_METHODS
 
     async def call(self: OperationHost[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        steps = operation(self._operations, *args, **kwargs)
+        effects = operation(self._operations, *args, **kwargs)
         outbox = current_outbox() if may_use_outbox else None
         if outbox is not None:
-            steps = write_to_outbox(steps, outbox, self._operations)
-        if self._chain is not None:
-            steps = self._chain.around(name, steps)
-        result: T = await (self._run(steps) if outbox is None else call_and_await_writes(self._run, steps))
+            effects = write_to_outbox(effects, outbox, self._operations)
+        if self._chain is not None:  # The client has middleware.
+            effects = self._chain.around(name, effects)
+        result: T = await (self._run(effects) if outbox is None else call_and_await_writes(self._run, effects))
         return result
 
     copy_signature(call, operation)
@@ -97,12 +97,15 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
     """
 
     async def _open_socket(self, address: Address) -> ConnectedSocket:
-        return await open_socket(address, self._access)
+        return await open_socket(address, self._connection_options)
 
     def _create_driver(self) -> None:
+        """Create the driver, which performs the network I/O."""
         self._driver = AsyncDriver(self._core, self._clock, self._open_socket)
-        self._run = self._driver.run
-        self._tasks: Any = None  # An anyio task group or an `AsyncioHost`.
+        self._run = self._driver.run  # The client's methods call this to perform their requests.
+        # Runs the driver's background task once the client is opened: an anyio task group, or an `AsyncioHost` on
+        # asyncio.
+        self._tasks: Any = None
 
     async def close(self) -> None:
         """Close the connection. Calls in progress raise ``BrokerUnavailable``.
@@ -323,6 +326,13 @@ class AsyncSession(SessionBase, OperationHost[SessionOperations]):
 
     # The parameter names are part of the released interface.
     def __init__(self, verbs: SessionOperations, chain: MiddlewareChain | None, shell: AsyncDriver) -> None:
+        """Wrap a session's state. ``AsyncClient.register_worker`` calls this.
+
+        Args:
+            verbs: The session's state and the requests that it can make.
+            chain: The client's middleware, or None.
+            shell: The client's driver, which performs the network I/O.
+        """
         self._operations = verbs
         self._chain = chain
         self._run = shell.run
@@ -353,7 +363,11 @@ class AsyncSession(SessionBase, OperationHost[SessionOperations]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Close the session. If the block was cancelled, send the request without waiting for the response."""
+        """Close the session. An error from closing is raised only if the block itself succeeded.
+
+        If the block was cancelled, ``close`` still sends its request, and is then cancelled while it awaits the
+        response.
+        """
         try:
             await self.close()
         except TqError:
@@ -399,12 +413,22 @@ class AsyncEvents(EventsBase):
         timeout: float | None,
         only: EventFilters,
     ) -> None:
-        self._rows: deque[ListOf[Any] | TqError] = deque()
+        """Prepare a subscription, which is opened on first use. ``AsyncClient.events`` calls this.
+
+        Args:
+            shell: The client's driver, which performs the network I/O.
+            verbs: The client's operations, which build the request to subscribe.
+            id: The task whose events to receive, or None for all tasks.
+            after: The position of the event to resume after, or None for new events only.
+            timeout: The seconds without an event after which iteration stops, or None.
+            only: The filters by queue, task type and event kind.
+        """
+        self._rows: deque[ListOf[Any] | TqError] = deque()  # Unread events, or the error that ended the subscription.
         super().__init__(id, after, self._enqueue, self._rows.__len__, only)
         self._driver = shell
         self._operations = verbs
         self._timeout = None if timeout is None else max(0, to_ms("timeout", timeout) / 1000)
-        self._is_open = False
+        self._is_open = False  # Whether the broker has confirmed the subscription.
         self._row_arrived = anyio.Event()
 
     def _enqueue(self, row: ListOf[Any] | TqError) -> None:

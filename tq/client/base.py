@@ -100,19 +100,22 @@ class ClientBase(Unpicklable):
         addresses = brokers_default() if brokers is None else brokers
         self._clock = clock or SteadyClock()
         self._random = random or RealRandom()
-        self._access = ConnectionOptions(
+        # Clients that share `pins` and have the same addresses also share the record of which cluster they use.
+        self._connection_options = ConnectionOptions(
             addresses if isinstance(addresses, str) else check_texts("brokers", addresses),
             api_key=api_key, tls=tls, ca_file=ca_file, insecure=insecure, pins=pins,
         )  # fmt: skip
         self._name = sanitize_text("name", name or f"tq-python/{os.getpid()}")[:NAME_CHARS_MAX]
-        self._reach_ms = None if reach is None else to_ms("reach", reach)
+        # How long calls wait while no broker can be reached. With None, they wait for their whole timeout.
+        self._unreachable_timeout_ms = None if reach is None else to_ms("reach", reach)
         self._core = self._new_core()
         chain = MiddlewareChain(middleware)
-        self._chain = chain if chain.has_request_hooks else None
+        self._chain = chain if chain.has_request_hooks else None  # The middleware that wraps each request.
         self._operations = Operations(self._core, self._clock, self._random, to_ms("timeout", timeout), chain)
         self._operations.caller_name = replace_surrogates(current_user())
+        # Outbox rows record the brokers that they are meant for, unless the client uses the built-in default address.
         if brokers is not None or os.environ.get("TQ_BROKERS"):
-            self._operations.destination = tuple(self._access.addresses)
+            self._operations.destination = tuple(self._connection_options.addresses)
         self._create_driver()
 
     def once(self, key: str) -> Self:
@@ -142,12 +145,17 @@ class ClientBase(Unpicklable):
         return [to_text(id.to_bytes(limits.ID_BYTES, "big")) for id in self._operations.ids.take(count)]
 
     def _new_core(self) -> ClientCore:
+        """Create the protocol state machine for one connection.
+
+        All of a client's connections share one ``pin``, which remembers the cluster that the client reached first and
+        keeps it from using another by accident.
+        """
         return ClientCore(
-            AddressRotation(self._access.addresses, self._access.pin),
+            AddressRotation(self._connection_options.addresses, self._connection_options.pin),
             self._clock,
             self._random,
             self._name,
-            self._reach_ms,
+            self._unreachable_timeout_ms,
         )
 
     def _create_driver(self) -> None:
@@ -172,12 +180,12 @@ class ClientBase(Unpicklable):
     @property
     def known_addresses(self) -> list[Address]:
         """The ``(host, port)`` pairs that this client was given, followed by those that its cluster has advertised."""
-        return [*self._access.addresses, *self._access.pin.members]
+        return [*self._connection_options.addresses, *self._connection_options.pin.members]
 
     @property
     def tls_settings(self) -> ClientTls | None:
         """The TLS settings of this client's connections, or None if they are unencrypted. For tq's own use."""
-        return self._access.tls
+        return self._connection_options.tls
 
     def _new_session(
         self,
@@ -198,8 +206,8 @@ class ClientBase(Unpicklable):
         )
 
     def _attach_session(self, id: TaskId) -> SessionOperations:
-        """Create the state for using an existing worker session by its ID."""
-        operations = SessionOperations(self._operations, (), (), "")
+        """Create the state for using an existing worker session, of which only the ID is known."""
+        operations = SessionOperations(self._operations, types=(), queues=(), name="")
         operations.id = to_bytes("id", id)
         return operations
 
@@ -256,7 +264,9 @@ class EventsBase(Unpicklable):
             )
             after = check_integer("after", index), check_integer("after", ordinal)
         event_filter = encode_event_filters(only)
-        self._subscription = Subscription(raw, after, _make_bounded_sink(put, count, event_filter), only=event_filter)
+        self._subscription = Subscription(
+            raw, after, _make_bounded_sink(put, count, event_filter), event_filter=event_filter
+        )
         self._is_closed = False
 
     @property

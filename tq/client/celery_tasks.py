@@ -67,7 +67,11 @@ class CeleryTask:
 
 
 def parse_headers(prefix: bytes) -> dict[str, Any] | None:
-    """Return the Celery headers from the start of a payload, or None if they are absent or incomplete."""
+    """Return the Celery headers from the start of a task's payload, or None if they are absent or incomplete.
+
+    A Celery message is a JSON object that normally starts with its headers, so they can be parsed without the rest.
+    Older tq versions put the body first. Such a message can be parsed only if ``prefix`` contains all of it.
+    """
     starts_with_headers = prefix.startswith(HEADERS_PREFIX.encode())
     if not starts_with_headers and not prefix.startswith(BODY_PREFIX):
         return None
@@ -80,6 +84,7 @@ def parse_headers(prefix: bytes) -> dict[str, Any] | None:
         )
     except (LookupError, RecursionError, TypeError, ValueError):
         return None
+    # Every Celery task message has these two headers, which tell it apart from other JSON with a "headers" key.
     is_task = isinstance(headers, dict) and isinstance(headers.get("task"), str) and "lang" in headers
     return headers if is_task else None
 

@@ -27,10 +27,11 @@ class SteadyClock:
         self.wall_ms = source.wall_ms
         self._read_ms = source.monotonic_ms
         self._offset_ms = 0  # The correction that is added to each reading.
+        # A trusted reading, and the kernel's tick counter at the same moment.
         self._reference = (self._read_ms(), _ticks_ms())
-        self._last_ms = self._reference[0]
-        self._next_check_ms = self._last_ms + CHECK_INTERVAL_MS
-        self._equal_readings = 0
+        self._last_ms = self._reference[0]  # The latest time that this clock has returned.
+        self._next_check_ms = self._last_ms + CHECK_INTERVAL_MS  # When to compare with the tick counter again.
+        self._repeated_readings = 0  # Readings since the last comparison that did not advance. Many suggest a freeze.
 
     def monotonic_s(self) -> float:
         return self.monotonic_ms() / 1000
@@ -45,8 +46,8 @@ class SteadyClock:
         if self._last_ms < now_ms < self._next_check_ms:
             self._last_ms = now_ms
             return now_ms
-        if now_ms == self._last_ms and self._equal_readings < EQUAL_READINGS_MAX:
-            self._equal_readings += 1
+        if now_ms == self._last_ms and self._repeated_readings < EQUAL_READINGS_MAX:
+            self._repeated_readings += 1
             return now_ms
         return self._check_against_ticks(now_ms)
 
@@ -62,9 +63,11 @@ class SteadyClock:
         if abs(real_ms - now_ms) > DRIFT_MS_MAX:
             self._offset_ms = real_ms - self._read_ms()
             now_ms = real_ms
+        # The reference is renewed only once per interval. Otherwise, frequent checks would each see too little drift to
+        # detect a frozen clock.
         if real_ms - reference_ms >= CHECK_INTERVAL_MS:
             self._reference = (now_ms, ticks_ms)
-        self._equal_readings = 0
+        self._repeated_readings = 0
         self._last_ms = now_ms
         self._next_check_ms = self._reference[0] + CHECK_INTERVAL_MS
         return now_ms

@@ -57,10 +57,11 @@ def compare(client: Client, brokers: Sequence[str], timeout: float) -> Match:
         return Match.SAME
     tls = client.tls_settings
     identity = _identify(addresses, tls)
-    # The other brokers are unreachable, or did not identify their cluster.
+    # A `Match` instead of a fingerprint means that those brokers are unreachable or did not identify their cluster.
     if isinstance(identity, Match):
         return identity
-    # Old brokers identify themselves only to clients with an API key. Check whether ours do the same.
+    # Old brokers identify themselves only to clients with an API key. If the client's own brokers behave the same way,
+    # the two clusters cannot be told apart (ALIKE).
     if identity == _KEY_REQUIRED:
         return Match.ALIKE if _identify(client.known_addresses, tls) == _KEY_REQUIRED else Match.UNKNOWN
     return Match.SAME if identity == _fingerprint_of(client) else Match.OTHER
@@ -103,16 +104,18 @@ def _identify(addresses: Sequence[Address], own_tls: ClientTls | None) -> str | 
     ``Match.UNREACHABLE`` if nothing responds, and ``Match.UNKNOWN`` if the response does not identify a cluster.
     """
     reason = Match.UNREACHABLE
-    for tls in (own_tls, ClientTls(None) if own_tls is None else None):  # A load balancer may add or remove TLS.
+    # A load balancer may add or remove TLS, so try the client's own setting first, and then the opposite one.
+    opposite_tls = ClientTls(None) if own_tls is None else None
+    for tls in (own_tls, opposite_tls):
         try:
             with _Probe(addresses, tls) as probe:
-                _applied_index(probe, PROBE_TIMEOUT_S)
+                _applied_index(probe, PROBE_TIMEOUT_S)  # Any request makes the probe connect and learn the cluster ID.
                 return _fingerprint_of(probe) or Match.UNKNOWN
         except Unauthenticated as error:
             return str(error.detail.get(FINGERPRINT, _KEY_REQUIRED))
         except TqError as error:
             if not isinstance(error, BrokerUnavailable):
-                reason = Match.UNKNOWN
+                reason = Match.UNKNOWN  # Something responded, but with an error.
     return reason
 
 
@@ -121,7 +124,7 @@ def _fingerprint_of(client: Client) -> str | None:
     return None if client.cluster_id is None else fingerprint(to_bytes("cluster_id", client.cluster_id))
 
 
-class _AnonymousAccess(ConnectionOptions):
+class _AnonymousOptions(ConnectionOptions):
     """Connection settings that never send an API key."""
 
     def read_auth(self) -> None:
@@ -136,6 +139,12 @@ class _Probe(Client):
         super().__init__([format_address(address) for address in addresses], tls=False, reach=0, name="tq-outbox")
 
     def _create_driver(self) -> None:
-        self._access = _AnonymousAccess([format_address(address) for address in self._access.addresses], tls=False)
-        self._access.tls = self._tls
+        """Replace the connection options with anonymous ones that use the given TLS settings, and create the driver.
+
+        The options' constructor cannot take ready-made TLS settings, so they are assigned afterwards.
+        """
+        self._connection_options = _AnonymousOptions(
+            [format_address(address) for address in self._connection_options.addresses], tls=False
+        )
+        self._connection_options.tls = self._tls
         super()._create_driver()

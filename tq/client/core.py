@@ -179,7 +179,7 @@ class Subscription:
     sink: Callable[[list[list[Any]] | TqError], None]
     complete: bool = True  # Whether no events have been missed.
     # The filter for the broker. Old brokers ignore it, so the sink may get other events.
-    only: EventFilter | None = None
+    event_filter: EventFilter | None = None
     call: Call | None = None  # The latest Subscribe call.
     rid: int | None = None  # The request ID of the active Subscribe on the current connection.
 
@@ -214,42 +214,42 @@ class ClientCore:
     """
 
     def __init__(
-        self, addresses: AddressRotation, clock: Clock, random: Random, name: str, reach_ms: int | None
+        self, addresses: AddressRotation, clock: Clock, random: Random, name: str, unreachable_timeout_ms: int | None
     ) -> None:
-        """Create a core without a connection.
+        """Create the state machine, without a connection.
 
-        Calls fail after ``reach_ms`` without any reachable broker. With None, they fail only at their deadline. Calls
-        without a deadline, such as a resubscription, have no waiting caller and never fail this way.
+        If no broker is reachable, a call fails after ``unreachable_timeout_ms``. With None, it fails only at its
+        deadline. Calls without a deadline, such as a resubscription, have no waiting caller and never fail this way.
         """
         self.state = State.IDLE
-        # A one-item heap with the highest index seen, which any thread can update atomically with `heappushpop`.
-        self.index_cell = [0]
+        # The highest log index in any reply. It is a one-item heap, so that any thread can raise it atomically with
+        # `heappushpop`.
+        self.last_index_heap = [0]
         self.cluster_id: bytes | None = None
-        self.finished: list[Call] = []
-        # The CANCEL_RUNNING callback of each session.
+        self.finished: list[Call] = []  # Completed calls whose callers the driver has not woken yet.
+        # By worker session ID, the callback to run when the broker cancels tasks that the session holds.
         self.on_cancel: dict[bytes, Callable[[list[list[Any]]], None]] = {}
-        self.hello: m.HelloReply | None = None
+        self.hello: m.HelloReply | None = None  # The reply to the latest successful handshake.
         self.stepped_ms = 0  # The time of the last `step`.
         self._addresses = addresses
         self._clock = clock
         self._random = random
         self._name = name
-        self._reach_ms = reach_ms
+        self._unreachable_timeout_ms = unreachable_timeout_ms
         self._has_multiple_brokers = len(addresses) > 1
-        self.silence = Keepalive(MULTI_BROKER_SILENCE_MS if self._has_multiple_brokers else PING_AFTER_MS)
+        # Detects a silent broker. It is given up sooner if there is another one to try.
+        self.keepalive = Keepalive(MULTI_BROKER_SILENCE_MS if self._has_multiple_brokers else PING_AFTER_MS)
         self._address: Address | None = None
         self._connection: Connection | None = None
-        self._should_close = False
+        self._should_close = False  # Whether the next `step` must tell the driver to close the socket.
         self._call_numbers = count(1)
-        self._queue: deque[Call] = deque()
-        self._in_flight: dict[int, Call] = {}
+        self._queue: deque[Call] = deque()  # Calls that wait to be sent.
+        self._in_flight: dict[int, Call] = {}  # Calls that wait for a reply, by request ID.
         self._retries: list[tuple[int, Call]] = []  # (due time, call) for calls that wait to be resent.
         self._output: list[bytes] = []
         self._state_deadline_ms = 0  # When the current BACKOFF, GREETING or LEAVING state ends.
-        self._failed_connections = (
-            0  # Consecutive connections that never became ready, not counting unverified addresses.
-        )
-        self._permanent_rejection: TqError | None = None  # The last permanent rejection among those.
+        self._failed_connections = 0  # Consecutive failed attempts to connect to a configured address.
+        self._permanent_rejection: TqError | None = None  # The last non-retryable error among those attempts.
         self._has_received_reply = False  # Whether the current connection has replied to any request.
         self._unanswered_connections = 0  # Consecutive connections that were lost without any reply.
         self._last_failure = "no connection has been tried yet"
@@ -341,15 +341,18 @@ class ClientCore:
         return call
 
     def prepare_subscription(self, subscription: Subscription, deadline_ms: int | None, waiter: Any = None) -> Call:
-        """Create the call that opens a subscription, without starting it. See ``prepare``."""
+        """Create and encode the request that opens an event subscription, without sending it. This is thread-safe.
 
-        def make(rid: int) -> m.Message:
+        The request is rebuilt whenever it is resent, so that it resumes after the last event received
+        (``subscription.position``). ``waiter`` is the lock or event on which the caller sleeps, or None.
+        """
+
+        def make_request(rid: int) -> m.Message:
             after = None if subscription.position is None else list(subscription.position)
-            return m.Subscribe(
-                rid, subscription.id, after, None if subscription.only is None else subscription.only.to_row()
-            )
+            filter_row = None if subscription.event_filter is None else subscription.event_filter.to_row()
+            return m.Subscribe(rid, subscription.id, after, filter_row)
 
-        call = self.prepare(make, deadline_ms, waiter)
+        call = self.prepare(make_request, deadline_ms, waiter)
         call.subscription = subscription
         subscription.call = call
         return call
@@ -397,10 +400,11 @@ class ClientCore:
         A calling thread can then use the socket directly, without going through the I/O thread.
         """
         return (
-            self.is_steady
-            and not (self.has_pending_work or self.on_cancel or self._output)
+            self.is_steady  # The connection is ready, and no retry or close is pending.
+            and not (self.has_pending_work or self._output)
+            and not self.on_cancel  # The broker can push a cancellation to a worker session at any time.
             and self._connection is not None
-            and self._connection.is_quiet
+            and self._connection.is_quiet  # No reply is outstanding or partly received.
         )
 
     @property
@@ -426,12 +430,12 @@ class ClientCore:
 
     def observe_index(self, index: int) -> None:
         """Record a log index from a reply. Later reads require at least this index."""
-        heappushpop(self.index_cell, index)
+        heappushpop(self.last_index_heap, index)
 
     @property
     def last_index(self) -> int:
         """The highest log index in any reply so far."""
-        return self.index_cell[0]
+        return self.last_index_heap[0]
 
     # ---- Interface for the driver --------------------------------------------------------------------
 
@@ -444,7 +448,7 @@ class ClientCore:
         now_ms = self.stepped_ms = self._clock.monotonic_ms()
         # Fast path: the connection is ready, no retry is waiting, and no timer is due.
         if self.is_steady and now_ms < self._next_overdue_check_ms:
-            until_ms = self.silence.next_deadline_ms(is_busy=bool(self._in_flight))
+            until_ms = self.keepalive.next_deadline_ms(is_busy=bool(self._in_flight))
             if now_ms < until_ms:
                 return Wait(until_ms)
         if self._should_close:
@@ -460,7 +464,7 @@ class ClientCore:
                 self._address = self._addresses.next_address()
                 return Connect(self._address, self._connect_timeout_ms(CONNECT_TIMEOUT_MS))
             case State.IDLE:
-                self._addresses.pause()
+                self._addresses.on_idle()
             case State.BACKOFF:
                 self._fail_unreachable_calls(now_ms)
                 if now_ms >= self._state_deadline_ms or not self.has_pending_work:
@@ -523,7 +527,7 @@ class ClientCore:
         connection = self._connection
         if connection is None:
             return
-        self.silence.on_received(self._clock.monotonic_ms())
+        self.keepalive.on_received(self._clock.monotonic_ms())
         try:
             for message in receive_messages(connection, data):
                 self._on_message(message)
@@ -597,8 +601,9 @@ class ClientCore:
             assert self.cluster_id is not None, "the response to HELLO must arrive before NODES"
             self._addresses.learn(message, self.cluster_id)
         else:
-            self.observe_index(getattr(message, "index", 0))
-            # This is the reply to an ordinary request, so the connection to this cluster works.
+            self.observe_index(getattr(message, "index", 0))  # Later reads must be at least as recent as this reply.
+            # The cluster has served a request, so the client no longer switches to a restored cluster without first
+            # searching for this one.
             self._has_received_reply = self._addresses.pin.is_confirmed = True
             call = self._in_flight.pop(message.rid, None)
             if call is not None:
@@ -641,11 +646,11 @@ class ClientCore:
         Positions in the old cluster's log are meaningless in the new one. Subscriptions are marked as having missed
         events.
         """
-        self.index_cell = [0]
+        self.last_index_heap = [0]  # The heap's only item is the highest log index seen.
         for call in [*self._queue, *(call for _due_ms, call in self._retries)]:
             call.frame = None  # The encoded request can contain an index of the old cluster.
             if call.subscription is not None and call.subscription.position is not None:
-                call.subscription.position = (0, 0)
+                call.subscription.position = (0, 0)  # Resume from the start of the new cluster's log.
                 call.subscription.complete = False
 
     def _on_error_reply(self, rid: int | None, error: TqError) -> None:
@@ -655,9 +660,8 @@ class ClientCore:
         which is dropped.
         """
         if rid is None:
-            if not error.retryable and not isinstance(
-                error, Unauthenticated
-            ):  # An authentication error fails no call, because the next connection may use a new API key.
+            # An authentication error fails no call, because the next connection may use a new API key.
+            if not error.retryable and not isinstance(error, Unauthenticated):
                 self._fail_in_flight(error)
             self.on_connection_lost(error.message, has_responded=True)
             return
@@ -673,12 +677,17 @@ class ClientCore:
             self._retries.append((self._clock.monotonic_ms() + _retry_delay_ms(error), call))
         elif isinstance(error, (NotLeader, BrokerUnavailable)):
             self._retry_later(call, error)
-        elif isinstance(error, Unsupported) and call.subscription is not None and call.subscription.only is not None:
+        elif (
+            isinstance(error, Unsupported)
+            and call.subscription is not None
+            and call.subscription.event_filter is not None
+        ):
+            # Brokers of 0.1.0 cannot filter events, so repeat the subscription request without its filter.
             self._subscriptions.pop(rid, None)
-            call.subscription.only = None  # Brokers of 0.1.0 cannot filter, so subscribe to all events.
+            call.subscription.event_filter = None
             self._queue.appendleft(call)
         else:
-            self._subscriptions.pop(rid, None)
+            self._subscriptions.pop(rid, None)  # If the call was opening a subscription, that has failed too.
             self._finish(call, error=error)
         self._send_queued()
 
@@ -760,7 +769,7 @@ class ClientCore:
             return
         # The broker now owes a reply, so start measuring how long it stays silent.
         if not self._in_flight:
-            self.silence.on_busy(call.started_ms)
+            self.keepalive.on_busy(call.started_ms)
         rid = to_request_id(call.number)
         self._output.append(self._connection.send_encoded(rid, call.reply_type, frame))
         self._in_flight[rid] = call
@@ -770,7 +779,7 @@ class ClientCore:
             call.subscription.rid = rid
 
     def _send(self, message: m.Message) -> None:
-        """Add a message that no caller waits for to the output."""
+        """Queue a message, such as a ping, for the driver to write. No call tracks its reply."""
         assert self._connection is not None
         self._output.append(self._connection.send(message))
 
@@ -791,25 +800,27 @@ class ClientCore:
 
     def _detect_dead_peer(self, now_ms: int) -> bool:
         """Ping a silent broker, and drop the connection if it stays silent. Return whether it was dropped."""
-        liveness = self.silence.poll(now_ms, is_busy=bool(self._in_flight))
+        liveness = self.keepalive.poll(now_ms, is_busy=bool(self._in_flight))
         if liveness is Liveness.NEEDS_PING:
             self._send(m.Ping(self._new_rid()))
         elif liveness is Liveness.DEAD:
-            self.on_connection_lost(f"the broker sent nothing for {now_ms - self.silence.silent_since_ms} ms")
+            self.on_connection_lost(f"the broker sent nothing for {now_ms - self.keepalive.silent_since_ms} ms")
         return liveness is Liveness.DEAD
 
     def _next_wakeup_ms(self) -> int | None:
         """Return the monotonic time of the next timer that ``step`` must handle, or None if there is no timer."""
         times = [due_ms for due_ms, _call in self._retries]
-        # These states end at a deadline.
+        # The reconnection backoff, the handshake (GREETING) and draining a connection (LEAVING) end at a deadline.
         if self.state in (State.BACKOFF, State.GREETING, State.LEAVING):
             times.append(self._state_deadline_ms)
-            # Queued calls fail once no broker has been reachable for `_reach_ms`.
-            if self.state is State.BACKOFF and self._reach_ms is not None and not self._addresses.has_replacement:
-                times += [call.started_ms + self._reach_ms for call in self._queue if call.deadline_ms is not None]
+            # While no broker is reachable, queued calls can fail early, unless the client is about to switch to a
+            # replacement cluster. Calls without a deadline have no waiting caller, so they never fail this way.
+            timeout_ms = self._unreachable_timeout_ms
+            if self.state is State.BACKOFF and timeout_ms is not None and not self._addresses.has_replacement:
+                times += [call.started_ms + timeout_ms for call in self._queue if call.deadline_ms is not None]
         elif self.state is State.READY:
             # A silent broker must be pinged, or declared dead.
-            times.append(self.silence.next_deadline_ms(is_busy=bool(self._in_flight)))
+            times.append(self.keepalive.next_deadline_ms(is_busy=bool(self._in_flight)))
         return min(times, default=None)
 
     # ---- Connection failures -------------------------------------------------------------------------
@@ -817,7 +828,7 @@ class ClientCore:
     def _fail_connection(self, reason: str, *, has_responded: bool = False) -> None:
         """Handle a connection attempt that failed before the handshake finished, and prepare to try the next address.
 
-        The client tries the configured addresses in turn. After the first full pass, it backs off between attempts.
+        The client tries the configured addresses in rounds. After the first full round, it backs off between attempts.
         ``has_responded`` is true if ``reason`` is an error message from a broker.
         """
         self._last_failure = reason
@@ -826,32 +837,42 @@ class ClientCore:
         self._requeue_in_flight()
         now_ms = self._clock.monotonic_ms()
         assert self._address is not None
-        # An address that the cluster advertised, and the user did not configure, does not count toward a pass.
+        # Only configured addresses count toward a round. After an address that a broker advertised, move straight on.
         if self._addresses.is_discovered(self._address):
             self._addresses.on_failure(self._address, now_ms)
             self.state = State.IDLE
             return
         self._failed_connections += 1
-        completed_passes, position = divmod(self._failed_connections, len(self._addresses))
-        # A pass has ended in which a broker rejected the client permanently, for example for its API key.
-        if position == 0 and self._permanent_rejection is not None:
+        completed_rounds, attempts_in_round = divmod(self._failed_connections, len(self._addresses))
+        is_end_of_round = attempts_in_round == 0
+        # Every address has been tried, and a broker rejected the client permanently, for example for its API key.
+        if is_end_of_round and self._permanent_rejection is not None:
             queued_calls, self._queue = self._queue, deque()
             for call in queued_calls:
                 self._finish(call, error=self._permanent_rejection)
             self._permanent_rejection = None
-        if completed_passes >= 1 and not self._addresses.should_keep_searching:
+        # If a different cluster has responded, keep trying without a backoff until the client's own cluster has been
+        # looked for at every known address.
+        if completed_rounds >= 1 and not self._addresses.should_keep_searching:
             self.state = State.BACKOFF
-            self._state_deadline_ms = now_ms + backoff_ms(completed_passes, self._random.below(BACKOFF_MS_MAX))
+            self._state_deadline_ms = now_ms + backoff_ms(completed_rounds, self._random.below(BACKOFF_MS_MAX))
             self._fail_unreachable_calls(now_ms)
         else:
             self.state = State.IDLE
 
     def _fail_unreachable_calls(self, now_ms: int) -> None:
-        """Fail the queued calls that have waited ``reach_ms`` without any reachable broker."""
-        if self._reach_ms is None or self._addresses.has_replacement:
+        """Fail the queued calls that have waited too long without any reachable broker, if the client has such a
+        timeout.
+
+        Nothing fails while a replacement for the client's cluster has responded, because the client may be about to
+        switch to it. Calls without a deadline, such as resubscriptions, have no waiting caller and never fail this way.
+        """
+        if self._unreachable_timeout_ms is None or self._addresses.has_replacement:
             return
         expired = [
-            call for call in self._queue if call.deadline_ms is not None and now_ms - call.started_ms >= self._reach_ms
+            call
+            for call in self._queue
+            if call.deadline_ms is not None and now_ms - call.started_ms >= self._unreachable_timeout_ms
         ]
         for call in expired:
             self._queue.remove(call)
@@ -942,7 +963,7 @@ class ClientCore:
             # A broker did respond, so advice to check that one is running would mislead.
             if self._has_peer_responded or self._wrong_broker is not None:
                 detail["is_answered"] = True
-            elif not self._last_failure.endswith("?"):
+            elif not self._last_failure.endswith("?"):  # A closing question already suggests a more specific cause.
                 message += ". Check that a broker is running there"
         if call.sent:
             message = message.removesuffix(".") + OUTCOME_UNKNOWN_ADVICE

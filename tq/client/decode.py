@@ -100,6 +100,7 @@ def _decode_durable_fields(values: dict[str, Any]) -> None:
     in progress.
     """
     if (row := values.get("divergence")) is not None:
+        # `held` lists the names of the new calls that tq did not start, because the history has no record of them.
         fields = row | {"held": tuple(row["held"]), "since_at": to_seconds(row["since_ms"])}
         values["divergence"] = DivergenceInfo(**{name: fields[name] for name in attrs.fields_dict(DivergenceInfo)})
     if "running_steps" in values:
@@ -191,14 +192,15 @@ def job(row: dict[str, Any]) -> Job:
 def history(row: dict[str, Any]) -> History:
     """Decode a HISTORY reply. The per-minute counts of each queue become rates per second."""
     series = {name: tuple(row[name]) for name in ("submitted", "completed", "failed", "died", "waiting")}
+    # Events to mark on a chart, such as leader changes and queue pauses.
     marks = [Mark(time_ms / 1000, kind, facts) for time_ms, kind, facts in row["marks"]]
-    lately = {
+    last_minute_rates = {
         name: (submitted / 60, completed / 60, failed / 60)
         for name, (submitted, completed, failed) in row.get("lately", {}).items()
     }
-    oldest = tuple(None if value is None else value / 1000 for value in row.get("oldest_ms", ()))
+    oldest_pending_ages_s = tuple(None if value is None else value / 1000 for value in row.get("oldest_ms", ()))
     return History(
-        row["step_ms"] / 1000, row["first_ms"] / 1000, **series, marks=tuple(marks), lately=lately, oldest=oldest,
+        row["step_ms"] / 1000, row["first_ms"] / 1000, **series, marks=tuple(marks), lately=last_minute_rates, oldest=oldest_pending_ages_s,
         run_times=tuple(map(_run_times, row.get("run_times", ()))),
     )  # fmt: skip
 

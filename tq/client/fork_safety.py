@@ -15,7 +15,7 @@ class ForkAware(Protocol):
     """An object that must be reset in a forked child."""
 
     def begin_anew(self) -> None:
-        """Reset the object's locks and connections. This runs in the child, while it has only one thread."""
+        """Reset the object's locks and connections in a forked child, while the child has only one thread."""
         ...
 
 

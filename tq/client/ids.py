@@ -43,8 +43,8 @@ class IdGenerator:
         register_for_fork(self)
 
     def begin_anew(self) -> None:
-        """Discard the counters in a forked child, because the parent will generate those IDs."""
-        self._latest_ms += 1
+        """Reset the generator in a forked child process, so that the child does not generate the parent's next IDs."""
+        self._latest_ms += 1  # A new random start in the same millisecond could be lower than earlier IDs.
         self._counters = {}
 
     def take(self, count: int) -> Sequence[int]:

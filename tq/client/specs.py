@@ -53,9 +53,11 @@ def encode(spec: TaskSpec, id: bytes) -> bytes:
     if payload.__class__ is not bytes:
         payload = as_bytes("payload", payload)
     fields = spec.__dict__
+    # A spec that a `SpecTemplate` created carries its envelope. Tasks without special options share cached envelopes.
     envelope = fields.get(_ENVELOPE_KEY) or _simple_envelope(spec, _get_options(fields))
     if envelope is not None:
-        return b"".join((envelope[0], id, envelope[1], dumps_bytes(payload), envelope[2]))
+        before_id, before_payload, after_payload = envelope
+        return b"".join((before_id, id, before_payload, dumps_bytes(payload), after_payload))
     constraint = f"must be an integer from {limits.PRIORITY_MIN} to {limits.PRIORITY_MAX}"
     priority = check_integer("priority", spec.priority, INT_MIN, INT_MAX, constraint)
     return dumps(
@@ -87,14 +89,16 @@ def _simple_envelope(spec: TaskSpec, options: tuple[Any, ...]) -> Envelope | Non
 
 @lru_cache(1_000)
 def _cached_envelope(name: str, queue: str, priority: int, is_json: bool) -> Envelope:
-    """Encode a task without options, and return the bytes before its ID, between ID and payload, and after the payload.
+    """Encode a simple task, and return the bytes before its ID, between its ID and payload, and after its payload.
 
-    Trailing fields that have their defaults are omitted: the options unless ``is_json`` is set, and then the queue and
-    priority.
+    Its only possible option is the JSON content type (``is_json``). Trailing fields that have their defaults are
+    omitted.
     """
-    fields = [bytes(limits.ID_BYTES), name, b"", queue, priority, {int(Option.CONTENT_TYPE): JSON}]
-    if not is_json:
-        fields = fields[: 3 if (queue, priority) == ("default", limits.PRIORITY_DEFAULT) else 5]
+    fields: list[Any] = [bytes(limits.ID_BYTES), name, b""]  # A placeholder ID, the task type and an empty payload.
+    if is_json or (queue, priority) != ("default", limits.PRIORITY_DEFAULT):
+        fields += [queue, priority]
+    if is_json:
+        fields.append({int(Option.CONTENT_TYPE): JSON})
     return _split_envelope(dumps(fields), name)
 
 

@@ -41,7 +41,7 @@ class OperationHost(Generic[V_co]):
     """A base class for objects whose methods run the requests defined by ``V_co``."""
 
     _operations: V_co
-    _chain: MiddlewareChain | None
+    _chain: MiddlewareChain | None  # The middleware that wraps each request, or None if there is none.
     _run: Callable[[Operation[Any]], Any]
 
 
@@ -58,12 +58,12 @@ def client_method(
     may_use_outbox = name in SUBMIT_METHODS
 
     def call(self: OperationHost[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        steps = operation(self._operations, *args, **kwargs)
+        effects = operation(self._operations, *args, **kwargs)
         if may_use_outbox and (outbox := current_outbox()) is not None:
-            steps = write_to_outbox(steps, outbox, self._operations)
-        if self._chain is not None:
-            steps = self._chain.around(name, steps)
-        result: T = self._run(steps)
+            effects = write_to_outbox(effects, outbox, self._operations)
+        if self._chain is not None:  # The client has middleware.
+            effects = self._chain.around(name, effects)
+        result: T = self._run(effects)
         return result
 
     copy_signature(call, operation)
@@ -121,7 +121,7 @@ class Client(ClientBase, OperationHost[Operations]):
                 "Client needs `select.poll`, which is not available in this process. Windows does not have it, and "
                 "eventlet's monkey patching removes it (gevent's does not)."
             )
-        self._driver = SyncDriver(self._core, self._access, self._clock, self._new_core)
+        self._driver = SyncDriver(self._core, self._connection_options, self._clock, self._new_core)
         self._run = self._driver.run
         self._operations.would_block_loop = is_in_event_loop
 
@@ -324,6 +324,13 @@ class Session(SessionBase, OperationHost[SessionOperations]):
 
     # The parameter names are part of the released interface.
     def __init__(self, verbs: SessionOperations, chain: MiddlewareChain | None, shell: SyncDriver) -> None:
+        """Wrap a session's state. ``Client.register_worker`` calls this.
+
+        Args:
+            verbs: The session's state and the requests that it can make.
+            chain: The client's middleware, or None.
+            shell: The client's driver, which performs the network I/O.
+        """
         self._operations = verbs
         self._chain = chain
         self._run = shell.run
@@ -377,6 +384,17 @@ class Events(EventsBase):
         timeout: float | None,
         only: EventFilters,
     ) -> None:
+        """Subscribe, and wait for the broker's confirmation. ``Client.events`` calls this.
+
+        Args:
+            shell: The client's driver, which performs the network I/O.
+            verbs: The client's operations, which build the request to subscribe.
+            id: The task whose events to receive, or None for all tasks.
+            after: The position of the event to resume after, or None for new events only.
+            timeout: The seconds without an event after which iteration stops, or None.
+            only: The filters by queue, task type and event kind.
+        """
+        # Unread events, or the error that ended the subscription.
         self._rows: stdlib_queue.SimpleQueue[list[Any] | TqError] = stdlib_queue.SimpleQueue()
         self._driver = shell
         self._would_block_loop = verbs.would_block_loop

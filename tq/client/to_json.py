@@ -26,14 +26,15 @@ def to_json_value(value: Any, encode_bytes: Callable[[bytes], Any], name: str = 
         fields = {
             f.name: to_json_value(getattr(value, f.name), encode_bytes, f.name) for f in attrs.fields(type(value))
         }
-        if "raw_id" in fields:
+        if "raw_id" in fields:  # The record stores its ID as bytes. Show the UUID string instead.
             del fields["raw_id"]
             fields = {"id": value.id, **fields}
+        # `more` holds unrecognized fields from a newer broker, which are shown like the other fields.
         return {**fields, **fields.pop("more", {})}
     if isinstance(value, dict):
         return {str(key): to_json_value(item, encode_bytes, str(key)) for key, item in value.items()}
     if isinstance(value, Iterable) and not isinstance(value, str):
         return [to_json_value(item, encode_bytes) for item in value]
-    if name == "fence" and isinstance(value, int):
+    if name == "fence" and isinstance(value, int):  # A fencing token can exceed JavaScript's safe integer range.
         return str(value)
     return value

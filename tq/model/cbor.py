@@ -92,7 +92,9 @@ def loads_joined(encoded: Sequence[bytes]) -> list[Any]:
 
 
 def loads_entry(data: bytes) -> Any:
-    """Decode a log entry like ``loads_shaped``. The depth limit is higher, so that any message's content fits in an
+    """Decode the CBOR value of a Raft log entry. The caller must check the exact type of every item that it uses.
+
+    Entries have their own pool of decoders with a higher depth limit, so that any message's content fits inside an
     entry.
     """
     return _read(_entry_readers, ENTRY_DEPTH_MAX, data)
@@ -147,7 +149,7 @@ def _read(readers: list[Reader], depth_max: int, data: bytes) -> Any:
         raise ValueError(f"not valid CBOR: {error.__cause__ or error}") from error
     if file.tell() != len(data):
         raise ValueError("there is more data after the CBOR value")
-    if len(data) > _RETAINED_BYTES_MAX:
+    if len(data) > _RETAINED_BYTES_MAX:  # Do not let a pooled decoder keep a large input in memory.
         file.__init__(b"")  # type: ignore[misc]
     readers.append(reader)
     return value

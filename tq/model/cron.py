@@ -74,17 +74,19 @@ class Timetable:
     def __init__(self, expression: str, zone: str, start_ms: int | None = None, end_ms: int | None = None) -> None:
         """Parse a cron expression or ``@every`` interval. ``start_ms`` and ``end_ms`` are inclusive.
 
-        If the minute or hour field (``fields[-5:-3]``) starts with ``*``, runs stay evenly spaced across daylight
-        saving changes. Raises InvalidRequest.
+        If the minute or hour field starts with ``*``, runs stay evenly spaced across daylight saving changes. Raises
+        InvalidRequest.
         """
         self._zone = _load_zone(zone)
         self._start_ms = start_ms
         self._end_ms = _LAST_MS if end_ms is None else min(end_ms, _LAST_MS)
         fields = ALIASES.get(expression.strip().lower(), expression).split()
+        # The interval of an `@every` schedule, or 0 for a cron expression.
         self._every_ms = _parse_interval_ms(expression, fields) if fields[:1] == ["@every"] else 0
         if not self._every_ms:
-            self._sim = _parse_expression(expression, fields)
-            self._uses_elapsed_time = any(field.startswith("*") for field in fields[-5:-3])
+            self._matching_times = _parse_expression(expression, fields)
+            *_seconds, minute, hour, _day, _month, _weekday = fields
+            self._is_evenly_spaced = minute.startswith("*") or hour.startswith("*")
             if self._next_match(0) is None:
                 raise InvalidRequest.of("expression", expression, "no date matches it")
 
@@ -100,18 +102,22 @@ class Timetable:
         else:
             after_s = moment_ms // SECOND_MS
             next_s = (
-                self._next_by_elapsed_time(after_s) if self._uses_elapsed_time else self._next_by_wall_clock(after_s)
+                self._next_by_elapsed_time(after_s) if self._is_evenly_spaced else self._next_by_wall_clock(after_s)
             )
             next_ms = None if next_s is None else next_s * SECOND_MS
         return None if next_ms is None or next_ms > self._end_ms else next_ms
 
     def skip_ahead(self, time_ms: int, until_ms: int, count: int) -> tuple[int, int] | None:
-        """Skip from the run at ``time_ms`` so that only ``count`` later runs remain until ``until_ms``.
+        """Skip the oldest overdue runs of an ``@every`` schedule.
 
-        Returns the new run time and the number of skipped runs. Returns None if there is nothing to skip, or for a cron
-        expression, whose runs can only be counted one by one.
+        Of the runs after the one at ``time_ms`` and up to ``until_ms``, all but the last ``count`` are skipped. Returns
+        the time of the last skipped run and the number of skipped runs. Returns None if there is nothing to skip, or
+        for a cron expression, whose runs can only be counted one by one.
         """
-        skipped = (min(until_ms, self._end_ms) - time_ms) // self._every_ms - count if self._every_ms else 0
+        if not self._every_ms:
+            return None
+        due_runs = (min(until_ms, self._end_ms) - time_ms) // self._every_ms
+        skipped = due_runs - count
         return (time_ms + skipped * self._every_ms, skipped) if skipped > 0 else None
 
     # The methods below use seconds. `wall_s` is a local wall-clock time, counted as if it were UTC.
@@ -119,8 +125,8 @@ class Timetable:
     def _next_match(self, wall_s: int) -> int | None:
         """Return the next wall-clock time that matches the expression, ignoring clock changes."""
         try:
-            self._sim.dt = _EPOCH + timedelta(seconds=wall_s)
-            return int((next(self._sim) - _EPOCH).total_seconds())
+            self._matching_times.dt = _EPOCH + timedelta(seconds=wall_s)
+            return int((next(self._matching_times) - _EPOCH).total_seconds())
         except (StopIteration, OverflowError):
             return None
 
@@ -146,7 +152,10 @@ class Timetable:
         at_s = int(local.timestamp())
         if at_s + self._utc_offset(at_s) == wall_s:
             return at_s
-        return self._find_offset_change(int(local.replace(fold=1).timestamp()), at_s)
+        # The local time was skipped. Converting it with the UTC offset after the change (`fold=1`) gives a moment
+        # before the change, and `at_s` lies after the change.
+        before_change_s = int(local.replace(fold=1).timestamp())
+        return self._find_offset_change(before_change_s, at_s)
 
     def _next_by_elapsed_time(self, after_s: int) -> int | None:
         """Return the Unix time of the next run after ``after_s``, for a schedule such as "every 15 minutes", or None.
@@ -164,7 +173,9 @@ class Timetable:
             if self._utc_offset(day_later_s) == offset_s:
                 if next_s <= day_later_s:
                     return next_s
-                after_s = max(day_later_s, next_s - 2 * _DAY_S)  # No run lies in between.
+                # The run is more than a day away, and no other lies before it. Jump ahead, but stop two days short,
+                # because the offset may have changed by then and moved the run.
+                after_s = max(day_later_s, next_s - 2 * _DAY_S)
                 continue
             change_s = self._find_offset_change(after_s + 1, day_later_s)
             if next_s < change_s:
@@ -220,11 +231,18 @@ def _describe_step_mistake(name: str, part: str) -> str | None:
         return None
     size, unit = _SIZES[name]
     first, last, step = (None if text is None else int(text) for text in match.groups())
-    span = size if first is None else size - first if last is None else last - first + 1
+    if first is None:  # `*/step`
+        span = size
+    elif last is None:  # `first/step`
+        span = size - first
+    else:  # `first-last/step`
+        span = last - first + 1
     if step is None or step <= span:
         return None
     advice = f'. To run every {step} {name.partition(" ")[0]}s, use "@every {step}{unit}"' if unit else ""
-    return f"{part!r} matches only the {name} {(first or 0) + (name in _ONE_BASED_FIELDS)}, because the step exceeds the range{advice}"
+    lowest_value = 1 if name in _ONE_BASED_FIELDS else 0
+    only_match = (first or 0) + lowest_value
+    return f"{part!r} matches only the {name} {only_match}, because the step exceeds the range{advice}"
 
 
 @lru_cache(maxsize=10_000)
@@ -306,10 +324,11 @@ def _load_zone(name: str) -> ZoneInfo:
 
 
 def _suggest_zone(name: str) -> str | None:
-    """Return the only zone of which ``name`` is a misspelling, or None.
+    """Return the time zone that the user meant by the unknown ``name``, or None unless exactly one zone fits.
 
     A name that merely looks similar is usually another place or offset (PST and MST, Mumbai and Dubai), and a schedule
-    in that zone would run at the wrong hour. Only the case, the region or one slip in a long city name may differ.
+    in that zone would run at the wrong hour. So ``name`` may differ only in its case, by a missing region such as
+    ``Europe/``, or by one typo if the city's name is long.
     """
     typed = name.strip().lower().replace(" ", "_")
     matches = [zone for zone in _zone_names() if zone.lower() == typed]
@@ -331,7 +350,7 @@ def _is_misspelling(typed: str, zone: str) -> bool:
         return False
     # A replaced letter does not count, because it often spells another city: Lublin and Dublin.
     return any(
-        typed == zone[:at] + slip + zone[at + 2 :]
+        typed == zone[:at] + typo + zone[at + 2 :]
         for at, (first, second) in enumerate(pairwise(zone))
-        for slip in (first, second, second + first, first * 2 + second, first + second * 2)
+        for typo in (first, second, second + first, first * 2 + second, first + second * 2)
     )

@@ -112,12 +112,13 @@ def is_divergence(body: Any) -> bool:
 
 
 def encode_resolution(action: Action, position: int, name: str, by: str) -> bytes:
-    """Encode the step record that stores how an operator chose to continue a paused task.
+    """Encode the step record that stores how the operator ``by`` chose to continue a paused task.
 
-    ``position`` is the record that the code no longer matches. ``name`` is the new call that the action applies to, or
-    that record's name if it is skipped.
+    ``position`` is the number of the history record that the code no longer matches. If the action skips that record,
+    ``name`` is the record's name. Otherwise, ``name`` is the name of the new call to which the action applies.
     """
-    return cbor.dumps([RESOLUTION_KIND, b"", name, 0, action.value, position, by])
+    key, duration_ms = b"", 0  # Every step record has these two fields, which a resolution does not use.
+    return cbor.dumps([RESOLUTION_KIND, key, name, duration_ms, action.value, position, by])
 
 
 def is_durable_row(row: bytes) -> bool:

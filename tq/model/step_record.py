@@ -33,6 +33,7 @@ REPEATED_NAMES_MAX = 20
 REPLAYED_ERROR = "This error is recorded as the outcome of "
 """Starts a note in the traceback of a failure that retries will replay. ``tq explain`` looks for it."""
 NOT_A_TIMEOUT = -1  # The ``timeout_depth`` of a call that was cancelled for another reason.
+_NO_DURATION = 0  # The ``ms`` field of a record that does not measure a running time.
 
 
 class Kind(enum.IntEnum):
@@ -140,14 +141,21 @@ def encode_error(key: bytes, name: str, ms: int, error: list[str], raises: Any) 
     return cbor.dumps([int(Kind.ERROR), key, name, ms, error, raises])
 
 
-def encode_begun(key: bytes, name: str, undo: bytes, part_of: bytes = b"") -> bytes:
-    """Encode the start of a step with a compensation. ``undo`` is the ID that the compensation task will have."""
-    fields = [int(Kind.BEGUN), key, name, 0, [undo]]
+def encode_begun(key: bytes, name: str, undo_id: bytes, part_of: bytes = b"") -> bytes:
+    """Encode the record that a step with a compensation is about to start.
+
+    ``key`` identifies the record within its task, and ``undo_id`` is the ID that the compensation task will have. If
+    the compensation is for a submitted task instead of a step, ``part_of`` is the key of that submission's record.
+    """
+    fields = [int(Kind.BEGUN), key, name, _NO_DURATION, [undo_id]]
     return cbor.dumps([*fields, part_of] if part_of else fields)
 
 
 def encode_sleep(key: bytes, for_ms: int | None, until_ms: int | None) -> bytes:
-    return cbor.dumps([int(Kind.SLEEP), key, "sleep", 0, for_ms, until_ms])
+    """Encode the record of a sleep that lasts ``for_ms`` from the record's log time, or until the Unix time
+    ``until_ms``.
+    """
+    return cbor.dumps([int(Kind.SLEEP), key, "sleep", _NO_DURATION, for_ms, until_ms])
 
 
 def encode_tasks(
@@ -160,8 +168,16 @@ def encode_tasks(
     has_failed: bool = False,
     is_open: bool = False,
 ) -> bytes:
-    """Encode a submission of, or a wait for, the tasks, groups and promises in ``ids``."""
-    fields = [int(Kind.TASKS), key, name, 0, list(ids), for_ms, until_ms]
+    """Encode the record that a task submitted, or waited for, the tasks, groups and promises in ``ids``.
+
+    Args:
+        key: Identifies the record within its task.
+        for_ms: The wait's timeout, counted from the record's log time.
+        until_ms: The wait's timeout as a Unix time, instead of ``for_ms``.
+        has_failed: The task failed because the tasks in ``ids`` did not complete.
+        is_open: The task is still waiting, and a later record will have the outcome.
+    """
+    fields = [int(Kind.TASKS), key, name, _NO_DURATION, list(ids), for_ms, until_ms]
     return cbor.dumps([*fields, has_failed, is_open] if has_failed or is_open else fields)
 
 
@@ -172,36 +188,38 @@ def encode_cut(key: bytes, name: str, ms: int) -> bytes:
 
 def encode_passed(keys: Sequence[bytes]) -> bytes:
     """Encode the keys of earlier records that a replay did not use."""
-    return cbor.dumps([int(Kind.PASSED), b"", "", 0, list(keys)])
+    return cbor.dumps([int(Kind.PASSED), b"", "", _NO_DURATION, list(keys)])
 
 
 def encode_failure_note(failure: StepRecord) -> bytes:
     """Encode a display-only record of the step whose error failed a task that is not declared durable.
 
-    The caller appends the error with ``with_extras``. A retry ignores the record.
+    The record has the kind PASSED, which lists history records that a replay did not use. With an empty list it has no
+    effect, so a retry ignores it. The caller appends the error with ``with_extras``.
     """
     return cbor.dumps([int(Kind.PASSED), failure.key, failure.name, failure.ms, []])
 
 
 def encode_try(key: bytes, name: str, ms: int) -> bytes:
-    """Encode the record of one failed try of a step that has its own retry policy.
+    """Encode the record of one failed try, lasting ``ms``, of a step that has its own retry policy.
 
-    The caller must append ``tries`` with ``with_extras``. The kind PASSED makes version 0.3.0 ignore the record.
+    The record is stored as kind PASSED with an empty list of unused records, which version 0.3.0 ignores. The caller
+    must append the number of failed tries with ``with_extras``, by which newer versions recognize the record.
     """
     return cbor.dumps([int(Kind.PASSED), key, name, ms, []])
 
 
 def encode_patch(key: bytes, name: str) -> bytes:
     """Encode the record that a task has adopted the code change (patch) with this name."""
-    return cbor.dumps([int(Kind.PATCH), key, name, 0])
+    return cbor.dumps([int(Kind.PATCH), key, name, _NO_DURATION])
 
 
 def encode_retry(keys: Sequence[bytes]) -> bytes:
     """Encode the record that tells the next attempt to rerun the failed steps with these keys."""
-    return cbor.dumps([int(Kind.RETRY), b"", "", 0, list(keys)])
+    return cbor.dumps([int(Kind.RETRY), b"", "", _NO_DURATION, list(keys)])
 
 
-START_ROW = cbor.dumps([int(Kind.START), b"", "", 0])
+START_ROW = cbor.dumps([int(Kind.START), b"", "", _NO_DURATION])
 
 
 def with_extras(row: bytes, **extras: Any) -> bytes:
@@ -257,15 +275,19 @@ def decode(row: bytes) -> StepRecord:
     """Decode one row of a task's step history. Raises ValueError if it is not a valid step record.
 
     A row is the array ``[kind, key, name, ms, ...]``. The remaining items depend on the kind, and may end with a map of
-    optional fields. Unknown optional fields are ignored. A received signal is returned as a RESULT record with
-    ``is_signal`` set. A row with a ``tries`` field is returned as a TRY record.
+    optional fields (extras). Unknown extras are ignored. A received signal is returned as a RESULT record with
+    ``is_signal`` set. A failed try of a step is stored under an older kind for compatibility, and is recognized by its
+    ``tries`` extra.
     """
     fields = cbor.loads(row)
     try:
         kind, key, name, ms, *rest = fields
         is_signal = kind == SIGNAL_KIND
-        if is_signal:  # Only the broker needs the signal's name and number.
-            kind, rest = Kind.RESULT, [*rest[:2], *rest[4:]]
+        if is_signal:
+            # These items are [content type, data, signal name, signal number, ...]. Only the broker needs the name
+            # and number, and without them the row has the layout of a RESULT.
+            del rest[2:4]
+            kind = Kind.RESULT
         kind = Kind(kind)
         extras = rest.pop() if len(rest) > len(_FIELDS[kind]) and isinstance(rest[-1], dict) else {}
         values = {_EXTRA_NAMES[stored]: value for stored, value in extras.items() if stored in _EXTRA_NAMES}
@@ -292,7 +314,7 @@ def repeated_steps(row: bytes) -> list[str]:
 
 
 _UNFINISHED = (Kind.BEGUN, Kind.TRY)
-_WRITTEN_TOGETHER = (Kind.ERROR, Kind.CUT)
+_ERROR_OR_CANCELLATION = (Kind.ERROR, Kind.CUT)
 """Kinds that are written in one batch when the task continues: cancelled steps, and the error that cancelled them."""
 
 
@@ -304,12 +326,20 @@ def rows_finished_before(steps: Sequence[StepRecord], key: bytes) -> list[int] |
     position = next((number for number, step in enumerate(steps) if step.key == key), None)
     if position is None:
         return None
-    while position and steps[position].kind in _WRITTEN_TOGETHER and steps[position - 1].kind in _WRITTEN_TOGETHER:
-        position -= 1  # Otherwise the cancelled step would wait forever for the error that cancelled it.
+    # An error and the cancellations that it caused are consecutive rows, so rerun all of them. Otherwise, a replayed
+    # step would wait forever to be cancelled by an error that no longer occurs.
+    while (
+        position
+        and steps[position].kind in _ERROR_OR_CANCELLATION
+        and steps[position - 1].kind in _ERROR_OR_CANCELLATION
+    ):
+        position -= 1
     rows = [(number, step) for number, step in enumerate(steps[:position]) if step.kind is not Kind.RESOLUTION]
+    # A PASSED row with a key is only a note about that step, so it does not decide whether the step finished.
     latest_by_key = {step.key: step for _number, step in rows if not (step.key and step.kind is Kind.PASSED)}
     finished_keys = {key for key, step in latest_by_key.items() if not (step.is_open or step.kind in _UNFINISHED)}
+    # A row that registers a submitted task's compensation belongs to that submission's key (`part_of`).
     numbers = {number for number, step in rows if (step.part_of or step.key) in finished_keys}
-    # A resolution is inherited with the record that it is about. The copy keeps the row numbers.
+    # An operator's resolution is copied along with the row that it refers to. The copy keeps the row numbers.
     numbers.update([n for n, step in enumerate(steps) if step.kind is Kind.RESOLUTION and step.position in numbers])
     return sorted(numbers)

@@ -49,11 +49,13 @@ class StreamBuffer:
     """
 
     def __init__(self, start: int) -> None:
-        """The first entry will have the offset ``start + 1``."""
-        self.last = self._start = start
-        self.size = limits.PUBSUB_MESSAGE_OVERHEAD_BYTES
+        """Create an empty buffer for a task's partial results. The first entry will have the offset ``start + 1``."""
+        self._start = start
+        self.last = start  # The offset of the newest entry.
+        self.size = limits.PUBSUB_MESSAGE_OVERHEAD_BYTES  # The approximate memory in use, in bytes.
         self._entries: deque[StreamEntry] = deque()
-        self._sources: dict[bytes | None, Source] = {}
+        # By step ID, the latest execution that has sent a part. Parts from earlier executions are dropped.
+        self._latest_executions: dict[bytes | None, Source] = {}
 
     def append(self, message: bytes, source: Source | None) -> None:
         """Add a partial result that a task has published. An empty message marks the end of one run of the task.
@@ -77,17 +79,17 @@ class StreamBuffer:
 
         The latest execution is tracked for at most STEPS_MAX steps. The oldest step is forgotten first.
         """
-        latest = self._sources.get(source.step_id)
+        latest = self._latest_executions.get(source.step_id)
         if latest is None:
-            if len(self._sources) < STEPS_MAX:
+            if len(self._latest_executions) < STEPS_MAX:
                 self.size += limits.PUBSUB_MESSAGE_OVERHEAD_BYTES
             else:
-                del self._sources[next(iter(self._sources))]
+                del self._latest_executions[next(iter(self._latest_executions))]
         elif source < latest:
             return False
         elif source > latest:
             self._add(StreamEntry(EntryKind.RESTART, source.step_id, b""))
-        self._sources[source.step_id] = source
+        self._latest_executions[source.step_id] = source
         return True
 
     def _add(self, entry: StreamEntry) -> None:

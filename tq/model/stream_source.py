@@ -15,7 +15,7 @@ _NO_STEP: Final = bytes(16)
 
 
 class Source(NamedTuple):
-    """One execution of a step, or of the task function. Later executions of a step compare as greater.
+    """The step execution that sent a partial result. Later executions of the same step compare as greater.
 
     Attributes:
         fence: The fencing token of the task's run.
@@ -32,7 +32,10 @@ class Source(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> Source | None:
-        """Decode a source message, or return None if it is too short. Later versions may append fields."""
+        """Parse the bytes that ``encode`` produced, or return None if they are too short.
+
+        Trailing bytes are ignored, so that later versions can append fields.
+        """
         if len(data) < _LAYOUT.size:
             return None
         fence, try_number, step_id = _LAYOUT.unpack_from(data)

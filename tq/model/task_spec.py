@@ -67,8 +67,10 @@ PROMISE_ID_PREFIX: Final = b"prom"
 
 
 def promise_id(queue: str, name: str, key: str) -> bytes:
-    """Derive the ID of a keyed promise. All parties derive the same ID, so it does not matter which of them comes
-    first.
+    """Derive the ID of a promise from its queue, its name and a key that the application chose.
+
+    The waiting task and the program that supplies the value derive the same ID, so either of them can create the
+    promise.
     """
     digest = blake2b(dumps(["promise", queue, name, key]), digest_size=limits.ID_BYTES - len(PROMISE_ID_PREFIX))
     return PROMISE_ID_PREFIX + digest.digest()
@@ -107,7 +109,7 @@ def parse(raw: bytes, format_: int | None = None) -> Spec:
         raise _too_large("spec", size, limits.SPEC_BYTES_MAX)
     options = _DEFAULT_OPTIONS
     try:
-        if raw[:1] in _HEADS_WITHOUT_OPTIONS:
+        if raw[:1] in _FIRST_BYTES_WITHOUT_OPTIONS:
             fields = loads_shaped(raw)
         else:
             fields, options = _decode_with_options(raw, format_)
@@ -126,11 +128,12 @@ def parse(raw: bytes, format_: int | None = None) -> Spec:
         raise InvalidRequest.of("spec", f"an array of {count}", "must be [id, type, payload, queue, priority, options]")
     if type(task_id) is not bytes or len(task_id) != limits.ID_BYTES:
         raise InvalidRequest.of("id", task_id, f"must be {limits.ID_BYTES} bytes")
-    if not _is_name_text(task_type):
+    # `_is_valid_name` is a quick test. If it fails, `check_name` raises an error that explains the problem.
+    if not _is_valid_name(task_type):
         check_name("type", task_type)
     if type(payload) is not bytes:
         raise InvalidRequest.of("payload", payload, "must be a byte string")
-    if not _is_name_text(queue):
+    if not _is_valid_name(queue):
         check_name("queue", queue)
     if not _is_priority(priority):
         raise InvalidRequest.of(
@@ -138,30 +141,39 @@ def parse(raw: bytes, format_: int | None = None) -> Spec:
         )
     if len(payload) > limits.PAYLOAD_BYTES_MAX:
         raise _too_large("payload", len(payload), limits.PAYLOAD_BYTES_MAX)
-    return _new(Spec, (task_id, task_type, payload, queue, priority, *options))
+    # This is a faster equivalent of calling `Spec(...)`.
+    return _new_tuple(Spec, (task_id, task_type, payload, queue, priority, *options))
 
 
 Kind = tuple[str, str, int]
 """A task's type, queue and priority."""
 
 
-def parse_plain(raws: Sequence[bytes]) -> tuple[list[bytes], list[Kind]] | None:
+def parse_plain(encoded_tasks: Sequence[bytes]) -> tuple[list[bytes], list[Kind]] | None:
     """Quickly return the ID and ``(type, queue, priority)`` of each task in a batch of simple tasks, as two lists.
 
     Returns None if any task is invalid, has options other than the JSON content type, or is not encoded in the shortest
     form, which ``encode`` always uses. The caller must then parse the tasks individually.
     """
-    rows = _plain_rows(raws)
-    return None if rows is None else ([row[0] for row in rows], [(row[1], row[3], row[4]) for row in rows])
-
-
-def parse_each(raws: Sequence[bytes]) -> list[Spec | TqError]:
-    """Return the spec or the error of each task. Batches that ``parse_plain`` accepts are decoded twice as fast."""
-    rows = _plain_rows(raws) if raws else None
+    rows = _plain_rows(encoded_tasks)
     if rows is None:
-        return [_parse_or_error(raw) for raw in raws]
-    all_options = [_DEFAULT_OPTIONS if raw[:1] in _HEADS_WITHOUT_OPTIONS else _JSON_DEFAULT_OPTIONS for raw in raws]
-    return [_new(Spec, (*row, *options)) for row, options in zip(rows, all_options, strict=True)]
+        return None
+    return [row[_ROW_ID] for row in rows], [(row[_ROW_TYPE], row[_ROW_QUEUE], row[_ROW_PRIORITY]) for row in rows]
+
+
+def parse_each(encoded_tasks: Sequence[bytes]) -> list[Spec | TqError]:
+    """Decode and validate a batch of tasks, and return the ``Spec`` or the error of each.
+
+    A batch in which no task has options other than the JSON content type is decoded in bulk, which is twice as fast.
+    """
+    rows = _plain_rows(encoded_tasks) if encoded_tasks else None
+    if rows is None:
+        return [_parse_or_error(raw) for raw in encoded_tasks]
+    # Each of these tasks has either no options or only the JSON content type.
+    all_options = [
+        _DEFAULT_OPTIONS if raw[:1] in _FIRST_BYTES_WITHOUT_OPTIONS else _JSON_DEFAULT_OPTIONS for raw in encoded_tasks
+    ]
+    return [_new_tuple(Spec, (*row, *options)) for row, options in zip(rows, all_options, strict=True)]
 
 
 def _parse_or_error(raw: bytes) -> Spec | TqError:
@@ -171,7 +183,7 @@ def _parse_or_error(raw: bytes) -> Spec | TqError:
         return error
 
 
-def _plain_rows(raws: Sequence[bytes]) -> list[list[Any]] | None:
+def _plain_rows(encoded_tasks: Sequence[bytes]) -> list[list[Any]] | None:
     """Decode a batch of simple tasks into ``[id, type, payload, queue, priority]`` rows.
 
     Returns None if any task is invalid or has options other than the JSON content type. The caller must then parse the
@@ -183,34 +195,36 @@ def _plain_rows(raws: Sequence[bytes]) -> list[list[Any]] | None:
     The task boundaries are verified by length. Each task must have exactly the size of its shortest encoding. If one
     task consumed bytes of its neighbour, another would have to be shorter than that, which is impossible.
     """
-    if len(raws) > _ROWS_MAX or max(map(len, raws)) > limits.SPEC_BYTES_MAX:
+    if len(encoded_tasks) > _ROWS_MAX or max(map(len, encoded_tasks)) > limits.SPEC_BYTES_MAX:
         return None
-    if not {raw[:1] for raw in raws} <= _HEADS_WITHOUT_OPTIONS:
-        raws = [raw if raw[:1] in _HEADS_WITHOUT_OPTIONS else _without_json(raw) for raw in raws]
-        if b"" in raws:
+    if not {raw[:1] for raw in encoded_tasks} <= _FIRST_BYTES_WITHOUT_OPTIONS:
+        encoded_tasks = [
+            raw if raw[:1] in _FIRST_BYTES_WITHOUT_OPTIONS else _strip_json_option(raw) for raw in encoded_tasks
+        ]
+        if b"" in encoded_tasks:  # An empty result marks a task that is large or has other options.
             return None
     try:
-        rows = loads_joined(raws)
+        rows = loads_joined(encoded_tasks)
     except ValueError:
         return None
     last_name: str | None = None
     last_queue, last_priority, last_count = "", 0, 0
     overhead_bytes = 0  # The encoded size without the payload.
     row: list[Any]
-    for raw, row in zip(raws, rows, strict=True):
+    for raw, row in zip(encoded_tasks, rows, strict=True):
         if row.__class__ is not list:
             return None
         count = len(row)
-        if count != 5:
+        if count != 5:  # A spec may omit its priority, or its queue and priority. Fill in their defaults.
             if not 3 <= count < 5:
                 return None
             row += _QUEUE_AND_PRIORITY[count - 3 :]
         task_id, name, payload, queue, priority = row
         if name != last_name or queue != last_queue or priority != last_priority or count != last_count:
-            if not (_is_name_text(name) and _is_name_text(queue) and _is_priority(priority)):
+            if not (_is_valid_name(name) and _is_valid_name(queue) and _is_priority(priority)):
                 return None
             last_name, last_queue, last_priority, last_count = name, queue, priority, count
-            overhead_bytes = _ID_AND_HEAD_BYTES + sum([len(dumps(field)) for field in (name, *row[3:count])])
+            overhead_bytes = _ID_AND_ARRAY_HEADER_BYTES + sum([len(dumps(field)) for field in (name, *row[3:count])])
         if (
             task_id.__class__ is not bytes
             or len(task_id) != limits.ID_BYTES
@@ -219,13 +233,14 @@ def _plain_rows(raws: Sequence[bytes]) -> list[list[Any]] | None:
         ):
             return None
         size = len(payload)
+        # The size of the payload's shortest CBOR header.
         header_bytes = 1 if size < 24 else 2 if size < 1 << 8 else 3 if size < 1 << 16 else 5
         if overhead_bytes + header_bytes + size != len(raw) or size > limits.PAYLOAD_BYTES_MAX:
             return None
     return rows
 
 
-def _is_name_text(text: object) -> bool:
+def _is_valid_name(text: object) -> bool:
     return text.__class__ is str and 0 < len(text) <= limits.NAME_CHARS_MAX and _is_name(text)
 
 
@@ -235,28 +250,30 @@ def _is_priority(number: object) -> bool:
 
 def options_of(raw: bytes) -> frozenset[int]:
     """Return the numbers of the options that a valid spec contains, including those that have their default value."""
-    if raw[:1] in _HEADS_WITHOUT_OPTIONS:
+    if raw[:1] in _FIRST_BYTES_WITHOUT_OPTIONS:
         return frozenset()
-    _fields, options = _read_short(raw) or _read_general(raw)
-    return frozenset(_flatten_options(options)[::2])
+    # The fast variant returns None for a large or unusually encoded spec.
+    _fields, options = _split_options_fast(raw) or _split_options(raw)
+    numbers_and_values = _flatten_options(options)
+    return frozenset(numbers_and_values[::2])  # Every second item is an option number.
 
 
-def format_of(raws: Iterable[bytes], since: Mapping[int, int] = FIRST_FORMAT) -> int:
+def format_of(encoded_tasks: Iterable[bytes], format_by_option: Mapping[int, int] = FIRST_FORMAT) -> int:
     """Return the lowest log entry format that supports all options of these encoded tasks.
 
-    ``since`` maps each option to the first format that supports it. Pass ``PREFERRED_FORMAT`` to get the preferred
-    format instead. An invalid task fits any format, because it is rejected when the entry is applied.
+    ``format_by_option`` gives the format that each option needs, if that is above 1. An invalid task fits any format,
+    because it is rejected when the entry is applied.
 
-    For speed, a task's options are decoded only if the task contains one of the byte sequences in ``_LATER_SUFFIXES``,
-    which indicate newer options. Those bytes rarely occur in names, numbers or JSON.
+    For speed, a task's options are decoded only if the bytes after its ID contain the encoded number of such an option
+    (``_NEWER_OPTION_MARKERS``). Those bytes rarely occur in names, numbers or JSON.
     """
-    with_options = [raw for raw in raws if raw[:1] not in _HEADS_WITHOUT_OPTIONS]
+    with_options = [raw for raw in encoded_tasks if raw[:1] not in _FIRST_BYTES_WITHOUT_OPTIONS]
     if not with_options:
         return 1
     after_ids = b"".join([raw[_ID_END:] for raw in with_options])
-    suffixes = [suffix for suffix in _LATER_SUFFIXES if after_ids.find(suffix) >= 0]  # `in` takes twice as long
-    candidates = {raw for suffix in suffixes for raw in with_options if raw.find(suffix, _ID_END) > 0}
-    return max([_format_of(raw, since) for raw in candidates], default=1)
+    markers = [marker for marker in _NEWER_OPTION_MARKERS if after_ids.find(marker) >= 0]  # `in` takes twice as long
+    candidates = {raw for marker in markers for raw in with_options if raw.find(marker, _ID_END) > 0}
+    return max([_format_of(raw, format_by_option) for raw in candidates], default=1)
 
 
 def later_options(spec: Spec) -> dict[int, Any]:
@@ -498,8 +515,8 @@ _PACKS: Final[dict[Option, Callable[[Any], Any]]] = {
 
 
 def _checker_for(option: Option) -> Callable[[Any], Any]:
-    """Return an option's validator. Those of plain string and duration options are built from their definitions."""
-    if option not in SCALAR_OPTIONS:  # A KeyError means that the option has neither a row in FIELDS nor a validator.
+    """Return the function that validates an option's value. For a string or duration, it is built from the limits."""
+    if option not in SCALAR_OPTIONS:  # Other options have handwritten validators. A KeyError means that one is missing.
         return _CHECKS[option]
     name, form = option.name.lower(), SCALAR_OPTIONS[option]
     if isinstance(form, Text):
@@ -512,8 +529,9 @@ _OPTIONS = [
     (option, _checker_for(option), _PACKS.get(option))
     for option in map(Option.__getitem__, map(str.upper, Spec._fields[5:]))
 ]
-_SLOTS = {int(number): (slot, check) for slot, (number, check, _pack) in enumerate(_OPTIONS)}
-_RESERVED = {
+_INDEX_AND_CHECK = {int(number): (value_index, check) for value_index, (number, check, _pack) in enumerate(_OPTIONS)}
+_VALUE_INDEX = {number: value_index for number, (value_index, _check) in _INDEX_AND_CHECK.items()}
+_RESERVED_OPTION_NAMES = {
     int(number): number.name.lower()
     for number in (Option.DEPENDS_ON, Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.FAIR_KEY)
 }
@@ -521,20 +539,26 @@ _CONFLICTS_WITH_DEBOUNCE = {Option.DELAY_MS, Option.NOT_BEFORE_MS, Option.DEPEND
 _CONFLICTS_WITH_PROMISE = {Option.DELAY_MS, Option.NOT_BEFORE_MS, Option.DEPENDS_ON, Option.DEBOUNCE} | {
     Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.RATE_KEY, Option.FAIR_KEY
 }  # fmt: skip
-_FORMAT_LAST = max(FIRST_FORMAT.values(), default=1)
+_NEWEST_OPTION_FORMAT = max(FIRST_FORMAT.values(), default=1)
 
 
 def _check_options(pairs: list[Any], format_: int | None) -> tuple[Any, ...]:
-    """Validate alternating option numbers and values. Return the fields of ``Spec`` after ``priority``."""
+    """Validate a task's options, given as a flat list of alternating option numbers and values.
+
+    Return the value of every option, with defaults for the missing ones, in the order of the fields of ``Spec``.
+    ``format_`` is the format of the log entry, which limits the allowed options. None allows all of them.
+    """
     values = list(_DEFAULT_OPTIONS)
     seen = set()
     for index in range(0, len(pairs), 2):
         number, value = pairs[index], pairs[index + 1]
         if type(number) is not int:
             raise InvalidRequest.of("options", number, "each key must be an option number")
-        slot_and_check = _SLOTS.get(number)
-        if slot_and_check is None or (format_ is not None and FIRST_FORMAT.get(number, 1) > format_):
-            name = _RESERVED.get(number)
+        index_and_check = _INDEX_AND_CHECK.get(number)
+        is_too_new = format_ is not None and FIRST_FORMAT.get(number, 1) > format_
+        if index_and_check is None or is_too_new:
+            # A few options get an error with their name. The others are reported as unknown.
+            name = _RESERVED_OPTION_NAMES.get(number)
             if name is None:
                 raise Unsupported(
                     f"task option {number} is not known to this version of tq",
@@ -546,29 +570,30 @@ def _check_options(pairs: list[Any], format_: int | None) -> tuple[Any, ...]:
         if number in seen:
             raise InvalidRequest.of("options", number, "each option may appear only once")
         seen.add(number)
-        slot, check = slot_and_check
-        values[slot] = check(value)
+        value_index, check = index_and_check
+        values[value_index] = check(value)
+    # Each option is valid on its own. Now check the combinations.
     if Option.DELAY_MS in seen and Option.NOT_BEFORE_MS in seen:
         raise InvalidRequest.of(
-            "not_before_ms", values[_SLOTS[Option.NOT_BEFORE_MS][0]], "cannot be combined with a delay"
+            "not_before_ms", values[_VALUE_INDEX[Option.NOT_BEFORE_MS]], "cannot be combined with a delay"
         )
     if Option.DEBOUNCE in seen and seen & _CONFLICTS_WITH_DEBOUNCE:
         raise InvalidRequest.of(
             "debounce",
-            values[_SLOTS[Option.DEBOUNCE][0]],
+            values[_VALUE_INDEX[Option.DEBOUNCE]],
             "cannot be combined with a delay, a dependency or a unique key",
         )
     if Option.UNIQUE_MS in seen and Option.UNIQUE not in seen:
-        raise InvalidRequest.of("unique_ms", values[_SLOTS[Option.UNIQUE_MS][0]], "requires a unique key")
-    if values[_SLOTS[Option.PROMISE][0]] and seen & _CONFLICTS_WITH_PROMISE:
+        raise InvalidRequest.of("unique_ms", values[_VALUE_INDEX[Option.UNIQUE_MS]], "requires a unique key")
+    if values[_VALUE_INDEX[Option.PROMISE]] and seen & _CONFLICTS_WITH_PROMISE:
         raise InvalidRequest.of(
             "promise",
             True,
             "cannot be combined with a delay, a dependency or a limit, because no worker runs a promise",
         )
     if Option.INPUTS in seen:
-        edges: Any = values[_SLOTS[Option.DEPENDS_ON][0]]
-        inputs: Any = values[_SLOTS[Option.INPUTS][0]]
+        edges: Any = values[_VALUE_INDEX[Option.DEPENDS_ON]]
+        inputs: Any = values[_VALUE_INDEX[Option.INPUTS]]
         parents = {edge[0] for edge in edges}
         for id, _parameter in inputs:
             if id not in parents:
@@ -592,13 +617,14 @@ def _read_header(raw: bytes, offset: int) -> tuple[int, int, int]:
     """
     if offset >= len(raw):
         raise ValueError("the data is truncated")
-    major, low = raw[offset] >> 5, raw[offset] & 31
+    major, low_bits = raw[offset] >> 5, raw[offset] & 31
     offset += 1
-    if low < 24:
-        return major, low, offset
-    end = offset + _ARGUMENT_BYTES.get(low, len(raw))
-    if end > len(raw):
+    if low_bits < 24:
+        return major, low_bits, offset
+    argument_bytes = _ARGUMENT_BYTES.get(low_bits)  # None for an indefinite length or a reserved value.
+    if argument_bytes is None or offset + argument_bytes > len(raw):
         raise ValueError("the data is truncated or has an indefinite length")
+    end = offset + argument_bytes
     return major, int.from_bytes(raw[offset:end]), end
 
 
@@ -610,27 +636,30 @@ def _decode_with_options(raw: bytes, format_: int | None) -> tuple[list[Any], tu
     the same options. ``format_`` is the format of the log entry, which limits the allowed options. None allows all of
     them.
     """
-    stripped = _without_json(raw)
-    if stripped:
+    leading_fields = _strip_json_option(raw)  # Empty unless the JSON content type seems to be the only option.
+    if leading_fields:
         try:
-            return loads_shaped(stripped), _JSON_DEFAULT_OPTIONS
+            return loads_shaped(leading_fields), _JSON_DEFAULT_OPTIONS
         except ValueError:
             pass  # Another option happens to end with the same bytes, or the spec is invalid.
-    fields, options = _read_short(raw) or _read_general(raw)
+    fields, options = _split_options_fast(raw) or _split_options(raw)
     if not options:
         return fields, _DEFAULT_OPTIONS
     if len(options) > CACHED_OPTIONS_BYTES_MAX:
         return fields, _check_options(_flatten_options(options), format_)
-    return fields, _check_options_cached(options, None if format_ is None or format_ >= _FORMAT_LAST else format_)
+    # Formats that allow every option behave like None, so let them share one cache entry.
+    allows_all_options = format_ is None or format_ >= _NEWEST_OPTION_FORMAT
+    return fields, _check_options_cached(options, None if allows_all_options else format_)
 
 
-def _without_json(raw: bytes) -> bytes:
-    """Strip the options from a small spec that seems to have only the JSON content type. Otherwise return ``b""``.
+def _strip_json_option(raw: bytes) -> bytes:
+    """Remove the options from a small encoded task whose only option seems to be the JSON content type.
 
-    The caller confirms the guess by decoding the result.
+    The options are the last of six array items, so the result is the array of the other five. Return ``b""`` for any
+    other task. The caller confirms the guess by decoding the result.
     """
-    if len(raw) <= SMALL_BYTES_MAX and raw[:1] == _HEAD_OF_SIX and raw.endswith(JSON_OPTIONS):
-        return _HEAD_OF_FIVE + raw[1 : -len(JSON_OPTIONS)]
+    if len(raw) <= SMALL_BYTES_MAX and raw[:1] == _ARRAY_OF_SIX_HEADER and raw.endswith(JSON_OPTIONS):
+        return _ARRAY_OF_FIVE_HEADER + raw[1 : -len(JSON_OPTIONS)]
     return b""
 
 
@@ -653,52 +682,58 @@ def _flatten_options(options: bytes) -> list[Any]:
     return pairs
 
 
-def _format_of(raw: bytes, since: Mapping[int, int]) -> int:
+def _format_of(raw: bytes, format_by_option: Mapping[int, int]) -> int:
     """Return the lowest log entry format that supports all options of one encoded task, or 1 if the task is malformed.
 
-    ``since`` maps each option number to the format that introduced it. To avoid decoding, the encoded options are first
-    searched for the bytes of any option that is newer than format 1.
+    ``format_by_option`` maps option numbers to the formats that they need. Decoding is skipped unless the encoded
+    options contain the number of an option that is newer than format 1 (``_NEWER_OPTION_MARKERS``).
     """
     try:
-        short = _read_short(raw)
-        options = raw[_options_at(raw) :] if short is None else short[1]
-        if not any(suffix in options for suffix in _LATER_SUFFIXES):
-            return 1  # No newer option is present. Any such bytes that the caller found were in the payload.
-        if short is None:
-            _fields, options = _read_general(raw)
-        numbers = _flatten_options(options)[::2]
+        fields_and_options = _split_options_fast(raw)
+        if fields_and_options is None:  # The spec is large or unusually encoded. Avoid copying its payload for now.
+            options = raw[_options_at(raw) :]
+        else:
+            _fields, options = fields_and_options
+        if not any(marker in options for marker in _NEWER_OPTION_MARKERS):
+            return 1
+        if fields_and_options is None:
+            _fields, options = _split_options(raw)  # This also validates the leading fields.
+        numbers = _flatten_options(options)[::2]  # The list alternates between option numbers and values.
     except (ValueError, InvalidRequest):
         return 1
-    return max([since.get(number, 1) for number in numbers if number.__class__ is int], default=1)
+    return max([format_by_option.get(number, 1) for number in numbers if number.__class__ is int], default=1)
 
 
 def _encoded_suffixes(number: int) -> list[bytes]:
-    """Return the byte sequences with which any CBOR encoding of ``number`` ends.
+    """Return byte strings to search for, one of which ends every CBOR encoding of the option number ``number``.
 
-    From 24 on, the number is preceded by a header byte or a zero. That byte is included, because 24 on its own is the
-    header of most priorities.
+    A number below 24 can be a single byte. A larger one always follows the header byte 0x18, or a zero in a wider
+    encoding. Including that byte avoids false matches: 24 is itself 0x18, which occurs in most encoded priorities.
     """
     last = bytes((number,))
     return [last] if number < 24 else [b"\x18" + last, b"\0" + last]
 
 
 def _options_at(raw: bytes) -> int:
-    """Return the offset of the options in a spec that has some. Raises ValueError."""
+    """Return the offset of the options in an encoded task that has some, by skipping the fields before them.
+
+    Raises ValueError.
+    """
     _major, _count, offset = _read_header(raw, 0)
     for _field in _FIELDS:
-        major, argument, offset = _read_header(raw, offset)
-        if major != _UNSIGNED:
-            offset += argument
+        major_type, length, offset = _read_header(raw, offset)
+        if major_type != _UNSIGNED:  # A string's content follows its CBOR header. An integer consists only of a header.
+            offset += length
     return offset
 
 
-def _read_short(raw: bytes) -> tuple[list[Any], bytes] | None:
+def _split_options_fast(raw: bytes) -> tuple[list[Any], bytes] | None:
     """Decode a spec's five leading fields by hand, and return them with the still encoded options.
 
-    This is four times faster than ``_read_general``, but returns None for a large or unusually encoded spec. In a CBOR
+    This is four times faster than ``_split_options``, but returns None for a large or unusually encoded spec. In a CBOR
     header, a size below 24 is stored inline, 24 means that one size byte follows, and 25 means two.
     """
-    if raw[:2] != _HEADS_OF_SIX_AND_ID:
+    if raw[:2] != _ARRAY_OF_SIX_AND_ID_HEADERS:
         return None
     fields: list[Any] = [raw[2:_ID_END]]
     offset = _ID_END
@@ -733,25 +768,29 @@ def _read_short(raw: bytes) -> tuple[list[Any], bytes] | None:
     return (fields, raw[offset:]) if offset < len(raw) else None
 
 
-def _read_general(raw: bytes) -> tuple[list[Any], bytes]:
-    """Decode the leading fields of a spec with headers of any length. Return them and the encoded options."""
+def _split_options(raw: bytes) -> tuple[list[Any], bytes]:
+    """Decode the fields of an encoded task that precede its options. Return them and the still encoded options.
+
+    A task is the CBOR array ``[id, type, payload, queue, priority, options]``, whose last three items are optional.
+    This accepts every valid encoding of it. Raises ValueError or InvalidRequest.
+    """
     major, count, offset = _read_header(raw, 0)
     if major != _ARRAY or not 3 <= count <= 6:
         raise ValueError("expected an array of 3 to 6 items")
     fields: list[Any] = []
     for field, expected in _FIELDS[:count]:
-        major, argument, offset = _read_header(raw, offset)
+        major, length_or_value, offset = _read_header(raw, offset)
         if major != expected:
             raise InvalidRequest.of(field, f"CBOR major type {major}", f"must have major type {expected}")
         if major == _UNSIGNED:
-            fields.append(argument)
+            fields.append(length_or_value)
             continue
-        end = offset + argument
+        end = offset + length_or_value
         if end > len(raw):
             raise ValueError("the data is truncated")
         fields.append(raw[offset:end] if major == _BYTES else raw[offset:end].decode())
         offset = end
-    if count < 6:
+    if count < 6:  # The spec has no options.
         if offset != len(raw):
             raise ValueError("there is more data after the last field")
         return fields, b""
@@ -760,16 +799,17 @@ def _read_general(raw: bytes) -> tuple[list[Any], bytes]:
     return fields, raw[offset:]
 
 
-_HEADS_WITHOUT_OPTIONS = frozenset((b"\x83", b"\x84", b"\x85"))
-_HEAD_OF_FIVE, _HEAD_OF_SIX = b"\x85", b"\x86"
-_HEADS_OF_SIX_AND_ID = b"\x86\x50"
+_FIRST_BYTES_WITHOUT_OPTIONS = frozenset((b"\x83", b"\x84", b"\x85"))  # The CBOR headers of arrays with 3 to 5 items.
+_ARRAY_OF_FIVE_HEADER, _ARRAY_OF_SIX_HEADER = b"\x85", b"\x86"
+_ARRAY_OF_SIX_AND_ID_HEADERS = b"\x86\x50"
 _SHORT_BYTES = _BYTES << 5
 _SHORT_MAJORS = (_TEXT << 5, _SHORT_BYTES, _TEXT << 5)  # type, payload, queue
+_ROW_ID, _ROW_TYPE, _ROW_QUEUE, _ROW_PRIORITY = 0, 1, 3, 4  # Positions in a decoded spec.
 _ROWS_MAX = 0xFFFF  # The most specs that `loads_joined` can decode together.
-_ID_AND_HEAD_BYTES = len(dumps([bytes(limits.ID_BYTES)]))
+_ID_AND_ARRAY_HEADER_BYTES = len(dumps([bytes(limits.ID_BYTES)]))
 _ID_END = 18  # The earliest offset after the ID: two headers and 16 bytes.
-_LATER_SUFFIXES = [mark for number in FIRST_FORMAT for mark in _encoded_suffixes(number)]
-_new = tuple.__new__
+_NEWER_OPTION_MARKERS = [mark for number in FIRST_FORMAT for mark in _encoded_suffixes(number)]
+_new_tuple = tuple.__new__
 _DEFAULT = Spec(bytes(limits.ID_BYTES), "", b"")
 FIELD_OF: Final = {number: at for at, (number, _check, _pack) in enumerate(_OPTIONS, 5)}
 """The index of each option's field in ``Spec``."""

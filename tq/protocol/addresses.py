@@ -88,24 +88,26 @@ def format_address(address: Address) -> str:
 
 
 class AddressRotation:
-    """Chooses broker addresses in round-robin order.
+    """Chooses which broker address to connect to next: the reported leader, or else the next in round-robin order.
 
-    A leader hint is tried first, and only once. After all configured addresses have failed, the addresses that the
-    cluster reported for its members follow, because the configured nodes may have been replaced.
+    The leader's address is tried first, and only once. After all configured addresses have failed, the addresses that
+    the cluster reported for its members follow, because the configured nodes may have been replaced.
 
-    A discovered address may be unreachable from here, behind NAT or a load balancer. It gets ``DISCOVERED_TIMEOUT_MS``
-    to respond, and after a failure, hints to it are ignored for a while.
+    A discovered address, which a broker reported and the user did not configure, may be unreachable from here, behind
+    NAT or a load balancer. It gets ``DISCOVERED_TIMEOUT_MS`` to respond, and after a failure, hints to it are ignored
+    for a while.
     """
 
     def __init__(self, configured: list[Address], pin: ClusterPin | None = None) -> None:
         self._configured = configured
-        self.pin = pin or ClusterPin()
-        self._search: ReplacementSearch | None = None
-        self._tried_count = 0  # configured addresses tried since the last success
-        self._remaining_members: list[Address] = []  # discovered addresses still to try in this round
-        self._next = 0
-        self._hint: Address | None = None
-        self._skip_until_ms: dict[Address, int] = {}  # when hints to each failed address count again
+        self.pin = pin or ClusterPin()  # Remembers which cluster this program uses.
+        # Set once a different cluster has responded, while the program checks whether its own cluster still exists.
+        self._replacement_search: ReplacementSearch | None = None
+        self._tried_count = 0  # Configured addresses that were tried in this round.
+        self._remaining_members: list[Address] = []  # Addresses from brokers that are still to try in this round.
+        self._next_position = 0  # The position in `_configured` of the next address in round-robin order.
+        self._leader_hint: Address | None = None  # The leader's address as a broker reported it, to try first.
+        self._skip_until_ms: dict[Address, int] = {}  # Until when to ignore leader hints to each failed address.
 
     def __len__(self) -> int:
         return len(self._configured)
@@ -125,8 +127,8 @@ class AddressRotation:
         check.
         """
         address = self._advance()
-        if self._search is not None:
-            self._search.attempt(address)
+        if self._replacement_search is not None:
+            self._replacement_search.attempt(address)
         return address
 
     def _advance(self) -> Address:
@@ -134,13 +136,16 @@ class AddressRotation:
 
         After each full round of the configured addresses, the other members that the cluster reported are tried once.
         """
-        if self._hint is None and self._remaining_members:
+        if self._leader_hint is not None:
+            address, self._leader_hint = self._leader_hint, None  # A hint is used only once.
+        elif self._remaining_members:
             return self._remaining_members.pop(0)
-        address, self._hint = self._hint or self._configured[self._next], None
-        if address in self._configured:
-            self._next = (self._configured.index(address) + 1) % len(self._configured)
+        else:
+            address = self._configured[self._next_position]
+        if address in self._configured:  # The round-robin order continues after this address.
+            self._next_position = (self._configured.index(address) + 1) % len(self._configured)
             self._tried_count += 1
-            if self._tried_count >= len(self._configured):
+            if self._tried_count >= len(self._configured):  # The round is complete.
                 self._tried_count = 0
                 self._remaining_members = [member for member in self._members if member not in self._configured]
         return address
@@ -158,45 +163,52 @@ class AddressRotation:
         # A node that was removed from the cluster is rejected below, but it can still report the leader's address.
         if REMOVED in hello.features and self.pin.cluster_id in (None, hello.cluster_id):
             self.prefer(hello.leader, now_ms)
-        if self.pin.yields_immediately_to(hello, address):
+        if self.pin.should_switch_immediately(hello, address):
             self.pin.replace(hello.cluster_id, address)
         elif self.pin.could_be_replaced_by(hello, address):
-            search = self._search = self._search or ReplacementSearch(now_ms)
+            search = self._replacement_search = self._replacement_search or ReplacementSearch(now_ms)
             search.tried.add(address)
             search.candidates.add(address)
+            # Switch once every known address has been tried, and the pinned cluster has had time to respond.
             if not self.should_keep_searching and search.has_waited(self.pin, now_ms):
                 self.pin.replace(hello.cluster_id, address)
         self.pin.check(hello, address)
+        # The broker belongs to the pinned cluster, which ends the search. A node without a cluster proves nothing.
         if hello.cluster_id != NO_CLUSTER:
-            self._search = None
+            self._replacement_search = None
 
     @property
     def has_replacement(self) -> bool:
         """Whether a different cluster has answered that will be adopted if the original one stays unreachable."""
-        return self._search is not None and bool(self._search.candidates)
+        return self._replacement_search is not None and bool(self._replacement_search.candidates)
 
     @property
     def should_keep_searching(self) -> bool:
         """Whether a different cluster has answered, but the original one may still be at an untried address."""
-        search = self._search
+        search = self._replacement_search
         if search is None or not search.candidates:
             return False
         return not search.tried.issuperset([*self._configured, *self._members])
 
-    def pause(self) -> None:
-        """Forget which addresses were tried in the search for the original cluster.
+    def on_idle(self) -> None:
+        """Note that the client has stopped connecting, and forget its failed attempts to find its own cluster.
 
-        That cluster can return while the client is idle, so old failures must not justify a switch to another one.
+        After a different cluster has responded, the client switches to it once its own cluster has failed to respond at
+        every address. Its own cluster can return while the client is idle, so old failures must not justify that
+        switch.
         """
-        if self._search is not None:
-            self._search = ReplacementSearch(self._search.since_ms)
+        if self._replacement_search is not None:
+            self._replacement_search = ReplacementSearch(self._replacement_search.since_ms)
 
     def learn(self, nodes: Nodes, cluster_id: bytes) -> None:
-        """Store the member addresses that a broker of cluster ``cluster_id`` reported."""
-        self._tried_count, self._remaining_members = 0, []
+        """Store the member addresses that a broker of cluster ``cluster_id`` reported.
+
+        They are stored in ``pin``, the record of the program's cluster that all of its connections share.
+        """
+        self._tried_count, self._remaining_members = 0, []  # A connection succeeded, so start a new round.
         if self.pin.cluster_id not in (None, cluster_id):
-            return  # another connection that shares the pin has switched to a replacement
-        self.pin.has_several_voters |= nodes.several
+            return  # Another of the program's connections has switched clusters, so these addresses are obsolete.
+        self.pin.has_several_voters |= nodes.several  # Whether the cluster has more than one voting node.
         try:
             members = [parse_one(text) for text in nodes.addresses]
         except InvalidRequest:
@@ -220,7 +232,11 @@ class AddressRotation:
         return address not in self._configured
 
     def on_failure(self, address: Address, now_ms: int) -> None:
-        """Record that an address did not respond."""
+        """Record that an address did not respond.
+
+        If only a broker reported the address, it may be unreachable from here, for example behind NAT. Leader hints to
+        it are then ignored for a while. Addresses that the user configured are always tried.
+        """
         if self.is_discovered(address):
             self._skip_until_ms[address] = now_ms + UNREACHABLE_SKIP_MS
 
@@ -236,7 +252,7 @@ class AddressRotation:
             except InvalidRequest:
                 return False
             if self._skip_until_ms.get(hint, now_ms) <= now_ms:
-                self._hint = hint
+                self._leader_hint = hint
                 return True
         return False
 

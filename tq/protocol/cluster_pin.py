@@ -48,7 +48,7 @@ class ClusterPin:
         on_replaced: called with the old cluster ID, the new one and the address at which the new cluster answered.
         cluster_id: None until a member of a cluster has answered.
         members: the client addresses of the members, as the cluster last reported them.
-        entry_points: the addresses at which the cluster has answered, which include aliases and load balancers.
+        reached_addresses: the addresses at which the cluster has answered, which include aliases and load balancers.
         has_several_voters: a cluster never returns to a single voter, so this stays true.
         is_confirmed: the cluster has reported a leader, or has served a request of this program.
     """
@@ -56,19 +56,18 @@ class ClusterPin:
     on_replaced: Callable[[bytes, bytes, Address], None] | None = None
     cluster_id: bytes | None = None
     members: tuple[Address, ...] = ()
-    entry_points: frozenset[Address] = frozenset()
+    reached_addresses: frozenset[Address] = frozenset()
     has_several_voters: bool = False
     is_confirmed: bool = False
 
     def check(self, hello: HelloReply, address: Address) -> None:
-        """Raise WrongBroker unless the broker that sent ``hello`` is a current member of the cluster that this program
-        uses.
+        """Raise WrongBroker unless the broker that sent ``hello`` is a current member of this program's cluster.
 
-        The first cluster id that any broker reports is stored, and all later brokers must report the same id. A broker
+        The first cluster ID that any broker reports is stored, and all later brokers must report the same ID. A broker
         that has no cluster yet is accepted without storing anything.
         """
         if REMOVED in hello.features:
-            self.entry_points -= {address}
+            self.reached_addresses -= {address}
             raise WrongBroker(
                 f"{hello.node} was removed from the cluster and serves no requests. Use the address of a current member"
             )
@@ -82,35 +81,38 @@ class ClusterPin:
                 f"{self.cluster_id.hex()}. Remove the address from the broker list, or restart the program to change "
                 "clusters"
             )
+        # A cluster never shrinks back to one voter, so a node that claims to be the only voter has outdated data.
         if self.has_several_voters and ALONE in hello.features:
             raise WrongBroker(
                 f"{hello.node} is running as a single node on an older copy of its data directory, from before its "
                 "cluster grew. Stop that broker. If the copy is meant to replace the cluster, restart this program "
                 "instead"
             )
-        self.entry_points |= {address}
-        self.is_confirmed |= hello.leader is not None
+        self.reached_addresses |= {address}
+        self.is_confirmed |= hello.leader is not None  # A reported leader shows that the cluster is working.
 
     def set_members(self, members: Iterable[Address]) -> None:
         """Store the addresses of the cluster's current members.
 
-        The addresses of former members are also removed from ``entry_points``, the addresses at which this cluster has
-        been reached.
+        The addresses of former members are also removed from the addresses at which this cluster has been reached.
         """
         current = tuple(members)
-        self.entry_points -= set(self.members) - set(current)
+        self.reached_addresses -= set(self.members) - set(current)
         self.members = current
 
     def could_be_replaced_by(self, hello: HelloReply, address: Address) -> bool:
-        """Return whether the broker belongs to a different cluster that may be the pinned one's replacement.
+        """Return whether the broker belongs to a different cluster that may have replaced the one that this program
+        uses.
 
-        That cluster must have been restored from a backup, or answer at an address that the pinned cluster used.
+        That cluster must have been restored from a backup, or respond at an address of the program's cluster.
         """
-        if self.cluster_id is None or hello.cluster_id in (self.cluster_id, NO_CLUSTER) or REMOVED in hello.features:
+        is_other_cluster = self.cluster_id is not None and hello.cluster_id not in (self.cluster_id, NO_CLUSTER)
+        is_removed_node = REMOVED in hello.features
+        if not is_other_cluster or is_removed_node:
             return False
-        return RESTORED in hello.features or address in self.members or address in self.entry_points
+        return RESTORED in hello.features or address in self.members or address in self.reached_addresses
 
-    def yields_immediately_to(self, hello: HelloReply, address: Address) -> bool:
+    def should_switch_immediately(self, hello: HelloReply, address: Address) -> bool:
         """Return whether to switch to the broker's cluster without first searching for the pinned one.
 
         This applies if the broker's cluster was restored from a backup and has a leader, while the pinned cluster has
@@ -123,7 +125,7 @@ class ClusterPin:
     def replace(self, cluster_id: bytes, address: Address) -> None:
         """Switch this program to another cluster, forget the old cluster's addresses, and call ``on_replaced``."""
         old = self.cluster_id
-        self.members, self.entry_points, self.has_several_voters = (), frozenset(), False
+        self.members, self.reached_addresses, self.has_several_voters = (), frozenset(), False
         self.cluster_id = cluster_id
         if self.on_replaced is not None and old is not None and old != cluster_id:
             self.on_replaced(old, cluster_id, address)

@@ -71,10 +71,10 @@ def decode(type_: int, body: bytes) -> Message:
         for check, value in zip(checks, fields):  # noqa: B905  # omitted fields have defaults
             check(value)
     except (InvalidRequest, PayloadTooLarge) as error:
-        # The message is not a request, so no error reply can be sent. An invalid value ends the connection instead.
+        # A field has an invalid value. Only a request can get an error reply, so any other message ends the connection.
         if type_ > REQUEST_TYPE_MAX:
             raise ProtocolError(error.message, detail=error.detail) from error
-        error.detail["rid"] = fields[0]  # the request id was validated first
+        error.detail["rid"] = fields[0]  # The error reply needs the request's ID, which was validated first.
         raise
     # A field has the wrong type. Some clients encode large integers as floats, so a request is retried with those
     # converted.
@@ -82,6 +82,7 @@ def decode(type_: int, body: bytes) -> Message:
         converted = _convert_integral_floats(fields)
         if type_ <= REQUEST_TYPE_MAX and converted is not None:
             return decode(type_, dumps(converted))
+        # This error ends the whole connection. The request's ID is included only as a debugging aid.
         if type(fields[0]) is int:
             error.detail["request"] = fields[0]
         raise

@@ -307,12 +307,12 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         return message
 
     def _validate_request(self, rid: int, message: Message) -> Message | RejectedRequest:
-        """Return a request that arrived while the connection was not open, or a RejectedRequest if it cannot be served.
+        """Check a request that arrived before the handshake or during shutdown. Return the request or its rejection.
 
         After the broker has announced its shutdown with GOAWAY, every request is rejected. Otherwise, the request is
         the client's opening HELLO, which is rejected if its version range excludes this broker's protocol version.
         """
-        if self.state is State.LEAVING:
+        if self.state is State.LEAVING:  # The broker has sent GOAWAY.
             return RejectedRequest(
                 rid, BrokerUnavailable("this broker is shutting down. The request had no effect", retry_after=0.2)
             )

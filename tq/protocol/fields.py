@@ -81,7 +81,7 @@ def _find_invalid_item(check: Check, value: list[Any]) -> int | None:
 def integer(minimum: int = 0, maximum: int = U63_MAX) -> FieldType:
     """Return the field type for an integer from ``minimum`` to ``maximum``."""
 
-    def kind(field: str) -> Check:
+    def make_check(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not int:
                 raise_wrong_type(field, value, "an integer")
@@ -90,7 +90,7 @@ def integer(minimum: int = 0, maximum: int = U63_MAX) -> FieldType:
 
         return check
 
-    return kind
+    return make_check
 
 
 def rid(field: str) -> Check:
@@ -116,7 +116,7 @@ def flag(field: str) -> Check:
 def text(chars_max: int, chars_min: int = 0) -> FieldType:
     """Return the field type for a string of ``chars_min`` to ``chars_max`` characters."""
 
-    def kind(field: str) -> Check:
+    def make_check(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not str:
                 raise_wrong_type(field, value, "a string")
@@ -125,13 +125,13 @@ def text(chars_max: int, chars_min: int = 0) -> FieldType:
 
         return check
 
-    return kind
+    return make_check
 
 
 def byte_string(bytes_max: int) -> FieldType:
     """Return the field type for a byte string of at most ``bytes_max`` bytes."""
 
-    def kind(field: str) -> Check:
+    def make_check(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not bytes:
                 raise_wrong_type(field, value, "a byte string")
@@ -140,7 +140,7 @@ def byte_string(bytes_max: int) -> FieldType:
 
         return check
 
-    return kind
+    return make_check
 
 
 def id16(field: str) -> Check:
@@ -158,7 +158,7 @@ def id16(field: str) -> Check:
 def nullable(inner: FieldType) -> FieldType:
     """Return the field type that accepts null or any value of type ``inner``."""
 
-    def kind(field: str) -> Check:
+    def make_check(field: str) -> Check:
         check_inner = inner(field)
 
         def check(value: Any) -> None:
@@ -167,13 +167,13 @@ def nullable(inner: FieldType) -> FieldType:
 
         return check
 
-    return kind
+    return make_check
 
 
 def array(inner: FieldType, maximum: int) -> FieldType:
     """Return the field type for an array of at most ``maximum`` items of one type."""
 
-    def kind(field: str) -> Check:
+    def make_check(field: str) -> Check:
         check_item = inner(f"an item of {field}")
 
         def check(value: Any) -> None:
@@ -183,13 +183,13 @@ def array(inner: FieldType, maximum: int) -> FieldType:
 
         return with_item_index(check)
 
-    return kind
+    return make_check
 
 
 def bytes_array(maximum: int, item_bytes: int | None = None) -> FieldType:
     """Return the field type for an array of byte strings, optionally of a fixed size. It avoids a call per item."""
 
-    def kind(field: str) -> Check:
+    def make_check(field: str) -> Check:
         def check(value: Any) -> None:
             check_count(field, value, maximum)
             if not value:
@@ -201,7 +201,7 @@ def bytes_array(maximum: int, item_bytes: int | None = None) -> FieldType:
 
         return check
 
-    return kind
+    return make_check
 
 
 def row(*inner: FieldType, optional: int = 0) -> FieldType:
@@ -209,7 +209,7 @@ def row(*inner: FieldType, optional: int = 0) -> FieldType:
     may be omitted.
     """
 
-    def kind(field: str) -> Check:
+    def make_check(field: str) -> Check:
         checks = [field_type(f"item {position} of {field}") for position, field_type in enumerate(inner)]
         maximum = len(checks)
         minimum = maximum - optional
@@ -223,13 +223,13 @@ def row(*inner: FieldType, optional: int = 0) -> FieldType:
 
         return check
 
-    return kind
+    return make_check
 
 
 def number(maximum: int) -> FieldType:
     """Return the field type for an integer or float from 0 to ``maximum``."""
 
-    def kind(field: str) -> Check:
+    def make_check(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not int and type(value) is not float:
                 raise_wrong_type(field, value, "a number")
@@ -238,13 +238,13 @@ def number(maximum: int) -> FieldType:
 
         return check
 
-    return kind
+    return make_check
 
 
 def number_or(inner: FieldType) -> FieldType:
     """Return the field type for either an integer from 0 to 255, which is the compact common case, or ``inner``."""
 
-    def kind(field: str) -> Check:
+    def make_check(field: str) -> Check:
         check_inner = inner(field)
 
         def check(value: Any) -> None:
@@ -256,7 +256,7 @@ def number_or(inner: FieldType) -> FieldType:
 
         return check
 
-    return kind
+    return make_check
 
 
 def plain(field: str) -> Check:
@@ -414,11 +414,11 @@ def grants(field: str) -> Check:
     """Return the validator for an array of grants. A grant assigns one task to a worker.
 
     A grant is ``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]``. Three optional items can follow:
-    a checkpoint, the task's inputs as ``[targets, rows, cursor]``, and its step history as ``[log time, rows, cursor,
-    tries?]``.
+    a checkpoint, the results of the task's dependencies, and its step history.
 
     Every task passes through this validator, so the common case is checked inline: seven items, with no timeout and no
-    deadline. ``check_row`` validates all other grants and produces the errors.
+    deadline. ``check_row`` validates all other grants and produces the errors, to which ``with_item_index`` adds the
+    grant's position.
     """
     check_row = grant(f"an item of {field}")
 
@@ -458,19 +458,20 @@ def outcomes(field: str) -> Check:
     """
     item_field = f"an item of {field}"
     check_failure = row(
-        row(text(U32_MAX), text(U32_MAX), text(U32_MAX)),
-        flag,
-        nullable(integer(0, limits.DURATION_MS_MAX)),
-        flag,
+        row(text(U32_MAX), text(U32_MAX), text(U32_MAX)),  # The error's type, message and traceback.
+        flag,  # Whether the failure is permanent.
+        nullable(integer(0, limits.DURATION_MS_MAX)),  # The delay before the retry, if the task chose one.
+        flag,  # Whether the task failed because a task that it awaited did not complete.
         optional=1,
     )(f"the failure in {item_field}")
-    check_following = row(id16, text(limits.NAME_CHARS_MAX))(f"the body in {item_field}")
+    # The task delegates its result to another task (FOLLOW): that task's ID, and the parameter name for its result.
+    check_delegation = row(id16, text(limits.NAME_CHARS_MAX))(f"the body in {item_field}")
     check_waiting = row(
-        array(row(id16, flag), limits.AWAITED_MAX),
-        nullable(integer()),
-        flag,
-        array(id16, limits.STEP_LOG_ROWS_MAX),
-        array(text(limits.NAME_CHARS_MAX, 1), limits.AWAITED_MAX),
+        array(row(id16, flag), limits.AWAITED_MAX),  # Each awaited ID, and whether the waiting task submitted it.
+        nullable(integer()),  # The time at which to wake the task.
+        flag,  # Whether the run made progress.
+        array(id16, limits.STEP_LOG_ROWS_MAX),  # The tasks that it submitted but is not awaiting now.
+        array(text(limits.NAME_CHARS_MAX, 1), limits.AWAITED_MAX),  # The names of the awaited signals.
         optional=2,
     )(f"the body in {item_field}")
     check_snooze = integer(0, limits.DURATION_MS_MAX)(f"the delay in {item_field}")
@@ -492,7 +493,7 @@ def outcomes(field: str) -> Check:
             elif outcome == SNOOZE:
                 check_snooze(body)
             elif outcome == FOLLOW:
-                check_following(body)
+                check_delegation(body)
             elif outcome == WAIT:
                 check_waiting(body)
             elif outcome == PAUSE:
@@ -507,8 +508,13 @@ def outcomes(field: str) -> Check:
 
 
 def receiver(field: str) -> Check:
-    """Return the check for a signal's receiver, which is a unique key, or a task's ID or spec."""
-    check_key, check_bytes = text(limits.KEY_CHARS_MAX, 1)(field), byte_string(limits.SPEC_BYTES_MAX)(field)
+    """Return the check for the field that addresses a signal.
+
+    A string is the unique key of the receiving task. A byte string is its ID, or an encoded task to start if none is
+    running.
+    """
+    key_type, bytes_type = text(limits.KEY_CHARS_MAX, 1), byte_string(limits.SPEC_BYTES_MAX)
+    check_key, check_bytes = key_type(field), bytes_type(field)  # A field type builds the check for a named field.
     return lambda value: check_key(value) if type(value) is str else check_bytes(value)
 
 

@@ -99,22 +99,23 @@ def build_error(type_: str, message: str, trace: str) -> list[str]:
     budget = limits.ERROR_TEXT_BYTES_MAX
     error_type = replace_surrogates(type_[: limits.NAME_CHARS_MAX])
     budget -= len(error_type.encode())
-    message_bytes, trace_bytes = (
-        replace_surrogates(message[:budget]).encode(),
-        replace_surrogates(trace[-budget:]).encode(),
-    )
-    if len(message) > budget or len(message_bytes) + len(trace_bytes) > budget:
+    # Cut by characters first, so that a huge text is never encoded. The exact cuts below count bytes.
+    message_bytes = replace_surrogates(message[:budget]).encode()
+    trace_bytes = replace_surrogates(trace[-budget:]).encode()
+    was_message_cut = len(message) > budget
+    if was_message_cut or len(message_bytes) + len(trace_bytes) > budget:
+        # The message has priority, but a share of the budget is reserved for the traceback.
         message_budget = budget - min(len(trace_bytes), budget // TRACEBACK_SHARE_DIVISOR)
-        if len(message_bytes) > message_budget or len(message) > budget:
+        if len(message_bytes) > message_budget or was_message_cut:
             message_bytes = (
                 message_bytes[: message_budget - len(_TRUNCATION_BYTES)].decode(errors="ignore").encode()
                 + _TRUNCATION_BYTES
             )
-    budget -= len(message_bytes)
+    budget -= len(message_bytes)  # The traceback gets the rest.
     if len(trace) > limits.ERROR_TEXT_BYTES_MAX or len(trace_bytes) > budget:
-        trace_bytes = (
-            _TRUNCATION_BYTES[1:] + b"\n" + trace_bytes[max(0, len(trace_bytes) - budget + len(_TRUNCATION_BYTES)) :]
-        )
+        first_line = _TRUNCATION_BYTES.removeprefix(b"\n") + b"\n"  # The truncation mark, on a line of its own.
+        kept_bytes = budget - len(first_line)
+        trace_bytes = first_line + trace_bytes[max(0, len(trace_bytes) - kept_bytes) :]
     return [error_type, message_bytes.decode(), trace_bytes.decode(errors="ignore")]
 
 

@@ -87,15 +87,15 @@ class Liveness(enum.Enum):
 
 
 class Keepalive:
-    """Detects an unresponsive broker: after a period of silence it is pinged, and without a response
-    it counts as dead.
-    """
+    """Detects an unresponsive broker, by pinging it after a period of silence and timing the response."""
 
     def __init__(self, ping_after_ms: int) -> None:
-        """Set the ping interval, which is ``PING_AFTER_MS``, or less if other brokers are available."""
+        """``ping_after_ms`` is how long a broker that owes a reply may stay silent before it is pinged."""
         self.ping_after_ms = ping_after_ms
-        self.silent_since_ms = 0
-        self.ping_sent_ms: int | None = None
+        self.silent_since_ms = 0  # When data last arrived, or when the broker began to owe a reply if that is later.
+        self.ping_sent_ms: int | None = None  # When the unanswered ping was sent, if there is one.
+        # Whether the pending request is the first after a long idle time. A NAT or load balancer may have dropped the
+        # connection meanwhile, so the timeouts are shorter.
         self.is_after_long_idle = False
 
     def on_received(self, now_ms: int) -> None:
@@ -105,7 +105,11 @@ class Keepalive:
         self.is_after_long_idle = False
 
     def on_busy(self, now_ms: int) -> None:
-        """Record that an idle connection now has a request in flight."""
+        """Record that a request was sent on an idle connection, so that the broker's silence counts from now.
+
+        ``now_ms`` is when the request was created, which can precede the last data received. After a long idle time, a
+        NAT may have dropped the connection, so that case is noted and gets shorter timeouts.
+        """
         self.is_after_long_idle = now_ms - self.silent_since_ms >= LONG_IDLE_MS
         self.silent_since_ms = max(self.silent_since_ms, now_ms)
 
@@ -132,8 +136,10 @@ class Keepalive:
         """
         if now_ms < self.next_deadline_ms(is_busy=is_busy):
             return Liveness.ALIVE
+        # The first request after a long idle time has a shortened deadline. If this check comes well after it, this
+        # process was probably paused and could not read the reply, so allow the normal interval instead.
         if self.is_after_long_idle and now_ms - self.next_deadline_ms(is_busy=is_busy) > LATE_POLL_MS:
-            self.is_after_long_idle = False  # this process was paused and not reading, so allow the full interval
+            self.is_after_long_idle = False
             return Liveness.ALIVE
         if self.ping_sent_ms is not None:
             return Liveness.DEAD

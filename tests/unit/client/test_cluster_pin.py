@@ -211,7 +211,7 @@ def test_later_clients_of_an_app_or_of_celery_share_the_pin() -> None:
     app, url = App("pinned.test:1,pinned.test:2"), "tq://pinned.test:3,pinned.test:4"
     for new_client in (app._connect, lambda: celery_clients.create_client(url, {})):
         with new_client() as first, new_client() as second:
-            one, two = first._access.addresses
-            first._access.pin.check(Node(OURS).hello(), one)
+            one, two = first._connection_options.addresses
+            first._connection_options.pin.check(Node(OURS).hello(), one)
             with pytest.raises(WrongBroker):
-                second._access.pin.check(Node(OTHER).hello(), two)
+                second._connection_options.pin.check(Node(OTHER).hello(), two)

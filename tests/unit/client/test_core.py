@@ -760,7 +760,7 @@ def test_events_are_delivered_once() -> None:
 def test_subscription_drops_its_filter_for_an_old_broker() -> None:
     rig = CoreRig()
     delivered: list[object] = []
-    call = rig.core.subscribe(Subscription(None, None, delivered.append, only=EventFilter("mail")), None)
+    call = rig.core.subscribe(Subscription(None, None, delivered.append, event_filter=EventFilter("mail")), None)
     rig.connect()
     (request,) = rig.read()
     assert request.only == ["mail", None, []]

@@ -33,8 +33,8 @@ SEED = 20
 @pytest.fixture(autouse=True, params=["alone", "by the thread"])
 def call_path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Select whether calls use the fast path or always go through the I/O thread."""
-    monkeypatch.setattr(sync_driver, "LOAN_COOLDOWN_MS", 0)
-    monkeypatch.setattr(sync_driver, "LOAN_IDLE_MS", 300)
+    monkeypatch.setattr(sync_driver, "FAST_PATH_COOLDOWN_MS", 0)
+    monkeypatch.setattr(sync_driver, "FAST_PATH_IDLE_MS", 300)
     if request.param != "alone":
         monkeypatch.setattr(ClientCore, "is_idle", False)
     return str(request.param)
@@ -87,7 +87,7 @@ def test_interrupted_call_leaves_no_state(name: str, call_path: str) -> None:
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         call(client)
         for position in sample_positions(lambda: call(client), SEED):
-            while call_path == "alone" and name not in ("events", "no_answer") and client._driver._loan is None:
+            while call_path == "alone" and name not in ("events", "no_answer") and client._driver._fast_path is None:
                 client.submit("echo")
             where = f"interrupted at instruction {position} of {name}"
             try:

@@ -262,9 +262,9 @@ def test_read_short_agrees_with_read_general(task: Spec, changes: list[tuple[int
     raw = bytearray(encode(task))
     for at, byte in changes:
         raw[at % len(raw)] = byte
-    short = task_spec._read_short(bytes(raw[: len(raw) - cut]))
+    short = task_spec._split_options_fast(bytes(raw[: len(raw) - cut]))
     if short is not None:
-        assert short == task_spec._read_general(bytes(raw[: len(raw) - cut]))
+        assert short == task_spec._split_options(bytes(raw[: len(raw) - cut]))
     elif not changes and not cut:
         assert raw[:1] != b"\x86"
 

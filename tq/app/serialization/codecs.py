@@ -68,7 +68,7 @@ class Hints(dict[str, Any]):
     """
 
 
-class _CallPlan(NamedTuple):
+class _ArgumentCache(NamedTuple):
     """The cached converters for one function's arguments.
 
     It keeps ``hints`` alive, so that their ``id`` stays unique.
@@ -89,8 +89,8 @@ class JsonCodec:
     """
 
     def __init__(self) -> None:
-        self._call_plans: dict[int, _CallPlan] = {}
-        self._result_converters: dict[int, tuple[Any, Converter]] = {}
+        self._argument_caches: dict[int, _ArgumentCache] = {}  # By the `id` of a function's parameter types.
+        self._result_converters: dict[int, tuple[Any, Converter]] = {}  # (hint, converter), by the hint's `id`.
 
     # ---- Encoding and decoding -----------------------------------------------------------------------
 
@@ -151,10 +151,10 @@ class JsonCodec:
 
     def _encode_call(self, arguments: Mapping[str, Any], hints: Hints) -> tuple[str, bytes]:
         """Serialize a call's arguments as one JSON object, or as raw bytes if the only parameter is ``bytes``."""
-        plan = self._call_plans.get(id(hints)) or self._create_call_plan(hints)
-        if plan.is_raw_bytes:
+        cache = self._argument_caches.get(id(hints)) or self._create_argument_cache(hints)
+        if cache.is_raw_bytes:
             return BYTES, _extract_bytes(arguments, hints)
-        converters = plan.converters
+        converters = cache.converters
         json_arguments = {}
         name = ""
         try:
@@ -176,8 +176,8 @@ class JsonCodec:
 
     def _decode_call(self, data: bytes, content_type: str, hints: Hints) -> dict[str, Any]:
         """Deserialize a payload into arguments by name. Unknown names are kept, so that binding can report them."""
-        plan = self._call_plans.get(id(hints)) or self._create_call_plan(hints)
-        if plan.is_raw_bytes:
+        cache = self._argument_caches.get(id(hints)) or self._create_argument_cache(hints)
+        if cache.is_raw_bytes:
             return {next(iter(hints)): data}
         if not data:
             return {}
@@ -188,7 +188,7 @@ class JsonCodec:
             raise InvalidRequest(
                 'the payload must be a JSON object that maps parameter names to values, such as {"a": 1}'
             )
-        converters = plan.converters
+        converters = cache.converters
         name = ""
         try:
             for name, value in arguments.items():
@@ -205,10 +205,15 @@ class JsonCodec:
 
     # ---- Caches --------------------------------------------------------------------------------------
 
-    def _create_call_plan(self, hints: Hints) -> _CallPlan:
-        """Create the cache entry for one function's parameter types. Its converters are added on first use."""
-        plan = self._call_plans[id(hints)] = _CallPlan(hints, _is_raw_bytes(hints), {})
-        return plan
+    def _create_argument_cache(self, hints: Hints) -> _ArgumentCache:
+        """Create and store the cache of converters for one function's arguments. Converters are added on first use.
+
+        A function always passes the same ``hints`` object, so the cache is stored under that object's ``id``.
+        """
+        cache = self._argument_caches[id(hints)] = _ArgumentCache(
+            hints, is_raw_bytes=_is_raw_bytes(hints), converters={}
+        )
+        return cache
 
     def _result_converter(self, hint: Any) -> Converter:
         """Return the cached converter for a result type. The cache holds the hint, so that its ``id`` stays unique."""

@@ -32,29 +32,34 @@ _SPECIAL_KINDS: Final[dict[Any, Any]] = {
 
 
 def find_mismatch(returned: Any, accepted: Any) -> tuple[str, str] | None:
-    """Return the names of both types if ``returned`` can never be passed as ``accepted``, otherwise None."""
+    """Return the names of both types if a ``returned`` value can never be passed as ``accepted``, otherwise None.
+
+    If a group's results are passed to a fixed-length tuple, their number may be the problem. The first name then ends
+    with a note such as " with 3 items".
+    """
     if _is_compatible(returned, accepted, 0):
         return None
-    returned_shapes, accepted_shapes = find_list_shapes(returned)[:1], find_list_shapes(accepted)[:1]
+    returned_shapes, accepted_shapes = find_list_shapes(returned), find_list_shapes(accepted)
     are_both_fixed_length = (
         returned_shapes
         and accepted_shapes
         and returned_shapes[0].is_fixed_length
         and accepted_shapes[0].is_fixed_length
     )
-    count = (
+    length_note = (
         f" with {len(returned_shapes[0].item_types)} items"
         if are_both_fixed_length and get_origin(returned) is GroupResults
         else ""
     )
-    return _describe_type(returned) + count, type_name(accepted)
+    return _describe_type(returned) + length_note, type_name(accepted)
 
 
 def _is_compatible(returned: Any, accepted: Any, depth: int) -> bool:
     """Return whether some value of type ``returned`` could be deserialized as ``accepted``.
 
-    Types are compared by their JSON form (string, number, list, object and so on), and then by their items or fields.
-    Unknown types, and nesting beyond ``DEPTH_MAX``, are assumed to match.
+    Types are compared by their JSON kind (string, number, list, object and so on), and then by their items or fields. A
+    list shape describes the length and item types of a list-like type. Unknown types, and nesting beyond ``DEPTH_MAX``,
+    are assumed to match.
     """
     returned, accepted = unwrap_hint(returned), unwrap_hint(accepted)
     if depth > DEPTH_MAX or is_untyped(returned) or is_untyped(accepted):
@@ -66,6 +71,7 @@ def _is_compatible(returned: Any, accepted: Any, depth: int) -> bool:
     if stream_type(accepted, is_async=True) is not None and get_origin(returned) is not GroupResults:
         return False  # Only a group's results can be streamed.
     returned_shapes, accepted_shapes = find_list_shapes(returned), find_list_shapes(accepted)
+    # Both types are written as lists, so compare their items. `returned` is not a union, so it has only one shape.
     if returned_shapes and accepted_shapes:
         return any(_are_items_compatible(returned_shapes[0], shape, depth + 1) for shape in accepted_shapes)
     returned_kinds = {list} if returned_shapes else _json_kinds(returned)
@@ -78,7 +84,9 @@ def _is_compatible(returned: Any, accepted: Any, depth: int) -> bool:
         for accepted_kind in accepted_kinds
     ):
         return False
-    return returned_kinds != {dict} or _are_members_compatible(returned, accepted, depth + 1)
+    if returned_kinds == {dict}:  # Both types are written as JSON objects, so compare their contents.
+        return _are_members_compatible(returned, accepted, depth + 1)
+    return True
 
 
 def _are_items_compatible(returned: ListShape, accepted: ListShape, depth: int) -> bool:
@@ -96,12 +104,20 @@ def _are_items_compatible(returned: ListShape, accepted: ListShape, depth: int) 
 
 
 def _are_members_compatible(returned: Any, accepted: Any, depth: int) -> bool:
-    """Return whether two types that are serialized as JSON objects have compatible fields, or keys and values."""
+    """Return whether two types that are serialized as JSON objects have compatible contents.
+
+    For two different dataclasses or attrs classes, the accepted class must have every field that the returned class
+    writes, and must require no other. A field with ``init=False`` has no ``init_parameter``, so it is neither written
+    nor required. For two mappings, the key and value types are compared.
+    """
     returned_cls, accepted_cls = get_origin(returned) or returned, get_origin(accepted) or accepted
     if returned_cls is not accepted_cls and is_record(returned_cls) and is_record(accepted_cls):
-        returned_fields = {name for name, argument, _ in record_fields(returned_cls) if argument is not None}
+        returned_fields = {
+            name for name, init_parameter, _ in record_fields(returned_cls) if init_parameter is not None
+        }
         is_required_by_field = {
-            name: is_required and argument is not None for name, argument, is_required in record_fields(accepted_cls)
+            name: is_required and init_parameter is not None
+            for name, init_parameter, is_required in record_fields(accepted_cls)
         }
         return returned_fields <= is_required_by_field.keys() and all(
             name in returned_fields for name in is_required_by_field if is_required_by_field[name]
@@ -112,7 +128,7 @@ def _are_members_compatible(returned: Any, accepted: Any, depth: int) -> bool:
         or len(accepted_args) != 2
         or not (issubclass(returned_cls, abc.Mapping) and issubclass(accepted_cls, abc.Mapping))
     ):
-        return True
+        return True  # There are no declared key and value types to compare, so assume a match.
     return all(_is_compatible(*pair, depth) for pair in zip(returned_args, accepted_args, strict=True))
 
 

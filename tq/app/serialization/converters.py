@@ -67,14 +67,18 @@ class ScalarConverter(Converter):
     """
 
     def __init__(self, declared: Iterable[type]) -> None:
+        """Create the converter for the union of the ``declared`` classes."""
         types = set(declared)
+        # The declared type, for error messages.
         self._name = " or ".join("None" if cls is NONE else cls.__name__ for cls in SCALAR_TYPES if cls in types)
+        # As in Python's typing rules, `float` also accepts an `int`, and `int` also accepts a `bool`.
         if float in types:
             types.add(int)
         if int in types:
             types.add(bool)
         self._accepted = tuple(types)
         self.has_floats = float in types
+        # These classes need no further check. A float does, because JSON cannot represent NaN or infinity.
         self.passthrough_types = frozenset(types - {float})
 
     def to_json(self, value: Any) -> Any:
@@ -142,7 +146,10 @@ class EnumConverter(Converter):
 
     def __init__(self, cls: type[enum.Enum]) -> None:
         self._cls = cls
-        self._scalar = None if _scalar_base(cls) is NONE else ScalarConverter({_scalar_base(cls)})
+        base = _scalar_base(cls)
+        # For an enum that inherits from `str`, `int` or `float`, this converter checks the type of incoming values.
+        self._scalar = None if base is NONE else ScalarConverter({base})
+        # The members whose values JSON cannot represent. They are written by name instead.
         self._by_name = {member.name: member for member in cls if find_problem(member.value)}
 
     def to_json(self, value: Any) -> Any:

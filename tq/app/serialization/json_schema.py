@@ -48,9 +48,15 @@ def build_schema(hint: Any, depth: int = DEPTH_MAX) -> Schema:
     if not isinstance(cls, type):
         return {}
     if issubclass(cls, enum.Enum):
+        # A member is written by name if JSON cannot represent its value.
         return _enum_schema([member.name if find_problem(member.value) else member.value for member in cls])
     if is_record(cls):
-        fields = [(name, is_required) for name, argument, is_required in record_fields(cls) if argument is not None]
+        # Only the fields that the constructor accepts are listed.
+        fields = [
+            (name, is_required)
+            for name, init_parameter, is_required in record_fields(cls)
+            if init_parameter is not None
+        ]
         return _object_schema(hint, fields, depth)
     if issubclass(cls, (list, set, frozenset, abc.Sequence)) and len(args) == 1:
         return {"type": "array", "items": build_schema(args[0], depth - 1)}

@@ -36,11 +36,16 @@ class GroupResults:
 
 
 def group_result_type(types: list[Any], failed: str) -> Any:
-    """Return the type of a group's results, given each call's result type and the group's ``failed`` policy."""
+    """Return the type of a group's results, given each call's result type.
+
+    ``failed`` is the group's policy for members that fail. ``"skip"`` leaves them out, so the number of results is
+    unknown. ``"keep"`` puts a ``RemoteError`` in their place. Otherwise, there is exactly one result per call.
+    """
     distinct_types = distinct(types)
     if failed == "skip":
         return GenericAlias(GroupResults, (distinct_types[0] if len(distinct_types) == 1 else Any, ...))
     if failed == "keep":
+        # Build each union only once, because a group can have very many calls with the same result type.
         with_error = {
             id(hint): hint if is_untyped(unwrap_hint(hint)) else typing.Union[hint, RemoteError]  # noqa: UP007
             for hint in distinct_types
@@ -78,6 +83,7 @@ def find_list_shapes(hint: Any) -> list[ListShape]:
     Each ``ListShape`` has a factory and the item types. A union gives one shape for each suitable member, in order. The
     result is empty if the type cannot be built from a list.
     """
+    # A namespace holds the names that resolve quoted types inside the hint, so nested hints must keep it.
     namespaces = [extra for extra in getattr(hint, "__metadata__", ()) if isinstance(extra, Namespace)]
     hint = unwrap_hint(hint)
     if is_union(hint):
@@ -88,28 +94,30 @@ def find_list_shapes(hint: Any) -> list[ListShape]:
         ]
     cls, item_types = get_origin(hint) or hint, get_args(hint)
     root = root_model_type(cls)
-    if root is not None:
+    if root is not None:  # A Pydantic `RootModel`: build the type that it wraps, and then pass that value to the model.
         return [attrs.evolve(shape, factory=_compose(shape.factory, cls)) for shape in find_list_shapes(root)]
     is_fixed_length = False
     factory: Any = list
     if is_untyped(hint):
         item_types = ()
     elif cls is tuple or cls is GroupResults:
+        # `tuple[A, B]` has a fixed length. A bare `tuple` and `tuple[A, ...]` do not.
         factory, is_fixed_length = tuple, hint is not tuple and item_types[-1:] != (Ellipsis,)
         item_types = item_types if is_fixed_length else item_types[:-1]
     elif not isinstance(cls, type):
         return []
-    elif issubclass(cls, tuple) and hasattr(cls, "_fields"):
+    elif issubclass(cls, tuple) and hasattr(cls, "_fields"):  # A named tuple.
         types = field_types(hint)
         factory, is_fixed_length = lambda items: cls(*items), True
         item_types = tuple([types.get(name, Any) for name in cls._fields])
     elif cls in CONCRETE_TYPES or issubclass(cls, (collections.deque, set, frozenset)):
-        factory = CONCRETE_TYPES.get(cls, cls)
+        factory = CONCRETE_TYPES.get(cls, cls)  # An abstract type such as `Sequence` maps to a built-in class.
     elif cls in _ITERATOR_FACTORIES:
         factory = _ITERATOR_FACTORIES[cls]
     else:
         return []
-    item_types = item_types if is_fixed_length else item_types[:1] or (Any,)
+    if not is_fixed_length:
+        item_types = item_types[:1] or (Any,)  # All items have one type, which is `Any` if none is declared.
     return [
         ListShape(factory, tuple([_attach_namespaces(member, namespaces) for member in item_types]), is_fixed_length)
     ]

@@ -62,14 +62,18 @@ def field_types(hint: Any) -> dict[str, Any]:
             and is_type_checking_only(defining_module, error.name)
         )
         raise (ConversionError if is_never_defined else UnresolvedTypeError)(reason) from error
+    # A recursive alias still contains quoted names, so attach the module's names to resolve them later.
     module_names = vars(sys.modules.get(cls.__module__, typing))
     types = {name: _attach_namespace(type_, module_names) for name, type_ in types.items()}
-    bound = _bind_type_variables(hint, {})
-    if not any(bound.values()):
+    variables_by_class = _bind_type_variables(hint, {})
+    if not any(variables_by_class.values()):  # Neither the class nor its bases have type arguments.
         return types
-    all_variables = {variable: type_ for variables in reversed(bound.values()) for variable, type_ in variables.items()}
+    # The fallback for variables that a field's declaring class does not bind. Subclasses override their bases here.
+    all_variables = {
+        variable: type_ for variables in reversed(variables_by_class.values()) for variable, type_ in variables.items()
+    }
     return {
-        name: substitute_variables(type_, {**all_variables, **bound[_declaring_class(cls, name)]})
+        name: substitute_variables(type_, {**all_variables, **variables_by_class[_declaring_class(cls, name)]})
         for name, type_ in types.items()
     }
 

@@ -29,6 +29,7 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
     if original is restored:
         return None
     cls = original.__class__
+    # Fast path: common classes, such as strings and dates, have a key function that proves two values identical.
     fast_key = _FAST_COMPARISON_KEYS.get(cls)
     if fast_key is not None and restored.__class__ is cls and fast_key(original) == fast_key(restored):
         return None
@@ -36,7 +37,7 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
         return _compare_items(original, restored)
     if restored.__class__ is cls:
         names = _field_names(cls)
-        if names is not None:
+        if names is not None:  # A dataclass or attrs class.
             return _compare_fields(names, original, restored)
     if isinstance(original, Mapping) and isinstance(restored, Mapping):
         return _compare_entries(original, restored)
@@ -44,6 +45,7 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
         is_same = set(map(_comparison_key, original)) == set(map(_comparison_key, restored))
         return None if is_same else _describe_change(original, restored)
     if restored.__class__ is not cls:
+        # An equal string or number may change its class, as when a `str` subclass comes back as a plain `str`.
         is_scalar = isinstance(original, (str, int, float)) and not isinstance(original, enum.Enum)
         if is_scalar and isinstance(restored, (str, int, float)) and original == restored:
             return None
@@ -51,7 +53,7 @@ def find_difference(original: Any, restored: Any) -> Problem | None:
             "",
             f"{with_article(cls)} would be deserialized as {with_article(restored.__class__)}. Declare its actual type",
         )
-    if is_model(cls):
+    if is_model(cls):  # A Pydantic model is compared by its fields and private attributes.
         return find_difference(model_contents(original), model_contents(restored))
     return None if _comparison_key(original) == _comparison_key(restored) else _describe_change(original, restored)
 

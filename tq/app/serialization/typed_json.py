@@ -101,6 +101,7 @@ class RoundTripConverter(Converter):
         """Convert a value to JSON, and check that it converts back unchanged."""
         data = self._inner.to_json(value)
         problem = None if self._inner.verifies_round_trip else find_difference(value, self._inner.from_json(data))
+        # Only a recursive type can nest without limit, so check that its JSON form stays within the maximum depth.
         if problem is None and self._is_recursive:
             problem = find_problem(data)
         if problem is not None:
@@ -142,8 +143,8 @@ class FlatContainerConverter(Converter):
 def build_converter(hint: Any) -> Converter:
     """Return the converter that translates values of a type hint to and from JSON.
 
-    Except for scalars and untyped values, it verifies that each value reads back unchanged. A list or string-keyed dict
-    of scalars gets a fast path that skips conversion.
+    Except for scalars and untyped values, the converter verifies that each value reads back unchanged. A list of
+    scalars, or a dict of scalars with string keys, gets a fast path that skips conversion.
 
     Raises ``ConversionError`` if the type cannot be serialized, or ``UnresolvedTypeError`` for an undefined name.
     """
@@ -154,9 +155,11 @@ def build_converter(hint: Any) -> Converter:
     verified = RoundTripConverter(converter, is_recursive=builder.is_recursive)
     hint = unwrap_hint(hint)
     args = [unwrap_hint(arg) for arg in get_args(hint)]
-    cls = _FLAT_CONTAINERS.get((get_origin(hint), len(args)))
-    if cls is not None and args[-1] in SCALAR_TYPES and args[:-1] in ([], [str]):
-        return FlatContainerConverter(cls, ScalarConverter(args[-1:]), verified)
+    container = _FLAT_CONTAINERS.get((get_origin(hint), len(args)))  # `list`, `dict` or None.
+    if container is not None:
+        *key_types, item_type = args  # A list has no key type.
+        if item_type in SCALAR_TYPES and key_types in ([], [str]):
+            return FlatContainerConverter(container, ScalarConverter([item_type]), verified)
     return verified
 
 
@@ -292,14 +295,18 @@ class _ConverterBuilder:
 
         A type that contains itself gets a placeholder while it is being built, which ends the recursion.
         """
-        key = 0 if isinstance(hint, str) else id(get_origin(hint) or hint), repr(hint)
+        # Different classes can have the same `repr`, so the key includes the class's identity. A quoted name has none.
+        class_id = 0 if isinstance(hint, str) else id(get_origin(hint) or hint)
+        key = class_id, repr(hint)
         cached = self._built.get(key)
         if cached is not None:
             self.is_recursive |= isinstance(cached, ForwardConverter)
             return cached
         placeholder = self._built[key] = ForwardConverter()
-        placeholder.target = self._built[key] = build()
-        return placeholder.target
+        converter = build()  # If the type contains itself, the nested call receives the placeholder.
+        placeholder.target = converter
+        self._built[key] = converter
+        return converter
 
     def _build_union(self, hint: Any) -> Converter:
         """Return the converter for a union type.

@@ -116,12 +116,17 @@ class UnionConverter(Converter):
         return self._convert_memoized(self._read, data)
 
     def _convert_memoized(self, convert: Callable[[Any], Any], value: Any) -> Any:
-        """Call ``convert(value)``, reusing an earlier result or error inside ``memoize_conversions``."""
-        memo = getattr(_memo, "rows", None)
+        """Call ``convert(value)``, or reuse the result or error of an earlier call for the same object.
+
+        In a recursive type, every union member would convert the same nested values again, which takes exponential
+        time. Outcomes are therefore cached per thread while a value of such a type is converted. At other times, there
+        is no cache.
+        """
+        memo = getattr(_memo, "outcomes", None)
         if memo is None:
             return convert(value)
         key = convert.__name__, id(self), id(value)
-        if key not in memo:
+        if key not in memo:  # Each entry is (result, problem, value).
             try:
                 memo[key] = convert(value), None, value  # Holding the value keeps its `id` unique.
             except ConversionError as error:
@@ -155,11 +160,11 @@ _memo = threading.local()
 @contextmanager
 def memoize_conversions() -> Iterator[None]:
     """Memoize this thread's union conversions while one value of a recursive type is converted."""
-    _memo.rows = {}
+    _memo.outcomes = {}
     try:
         yield
     finally:
-        _memo.rows = None
+        _memo.outcomes = None
 
 
 def _is_equivalent(value: Any, candidate: Any) -> bool:

@@ -42,7 +42,7 @@ from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
 from tq.system import Clock
 
-COALESCE_CALLERS_MIN = 4  # With fewer callers woken together, one system call each is just as cheap.
+BATCH_CALLERS_MIN = 4  # With fewer callers woken together, one system call each is just as cheap.
 
 Connector = Callable[[Address], Awaitable[ConnectedSocket]]
 """Opens a connection to an address. Raises ``OSError`` or ``ConfigError``."""
@@ -51,34 +51,35 @@ Connector = Callable[[Address], Awaitable[ConnectedSocket]]
 ANYIO = EventLoop(anyio.create_task_group, anyio.move_on_after, anyio.wait_readable, anyio.wait_writable)
 
 
-async def open_socket(address: Address, access: ConnectionOptions) -> ConnectedSocket:
+async def open_socket(address: Address, connection_options: ConnectionOptions) -> ConnectedSocket:
     """Resolve an address and connect to it, with TLS if configured. See ``tq.net.connect``."""
     try:
         candidates = resolve_unix(address) or await anyio.getaddrinfo(*address, type=socket.SOCK_STREAM)
     except UnicodeError as error:
         raise OSError(f"{address[0]} is not a valid host name") from error
-    return await run_async(connect_steps(access, address, candidates), ANYIO)
+    return await run_async(connect_steps(connection_options, address, candidates), ANYIO)
 
 
 class AsyncDriver(AsyncRunner):
     """The async client's network I/O, run on the event loop for the protocol state machine (``ClientCore``)."""
 
     def __init__(self, core: ClientCore, clock: Clock, connector: Connector) -> None:
+        """Create the driver. Its background task (``supervise``) later opens connections and enforces deadlines."""
         self._core = core
         self._clock = clock
         self._connector = connector
         self._stream = SocketStream(core)
         self._is_started = False
         self._is_closed = False
-        self._tasks: anyio.abc.TaskGroup  # The supervisor's task group, with one task per connection.
+        self._tasks: anyio.abc.TaskGroup  # The background task's group, with one task per connection.
         self._connection_tasks: anyio.abc.TaskGroup | None = None  # The current connection's task group.
         self._blocked_socket: socket.socket | None = None  # The socket that a writer task is waiting on.
-        self._is_coalescing = False  # The reader will flush the callers' requests shortly.
-        self._awaited_calls: set[Call] = set()
-        self._next_wakeup_ms: float = math.inf  # When the supervisor will next wake up on its own.
-        self._wakeup: anyio.Event
+        self._is_batching_writes = False  # Whether the reader task is about to write several requests together.
+        self._awaited_calls: set[Call] = set()  # The calls that coroutines are waiting for, whose deadlines apply.
+        self._next_wakeup_ms: float = math.inf  # When the background task will next wake up on its own.
+        self._wakeup: anyio.Event  # Set to wake the background task.
         self._closed: anyio.Event
-        self._owner_thread = 0  # The thread of the event loop that runs the supervisor.
+        self._owner_thread = 0  # The thread of the event loop that opened the client.
         register_for_fork(self)
 
     def begin_anew(self) -> None:
@@ -88,15 +89,17 @@ class AsyncDriver(AsyncRunner):
     # ---- Callers -------------------------------------------------------------------------------------
 
     def _start_call(self, make_request: RequestFactory, deadline_ms: int | None) -> Call:
+        """Start a request without waiting for the reply, and return the call that tracks it."""
         self._check_usable()
         call = self._core.start(make_request, deadline_ms, anyio.Event())
-        self._after_start()
+        self._send_started_call()
         return call
 
     def subscribe(self, subscription: Subscription, deadline_ms: int) -> Call:
+        """Start opening an event subscription, and return the call that tracks the broker's confirmation."""
         self._check_usable()
         call = self._core.subscribe(subscription, deadline_ms, anyio.Event())
-        self._after_start()
+        self._send_started_call()
         return call
 
     async def _pause(self, wait_ms: int) -> None:
@@ -131,15 +134,15 @@ class AsyncDriver(AsyncRunner):
                 "and event loop, or share one Client between threads."
             )
 
-    def _after_start(self) -> None:
+    def _send_started_call(self) -> None:
         """Write a newly started call's request, unless the reader task is about to write several requests together.
 
         Also wake the background task that manages the connection (``supervise``) if there is no ready connection, or if
         the connection has been idle for so long that it must be checked.
         """
-        if self._core.has_output and not self._is_coalescing:
+        if self._core.has_output and not self._is_batching_writes:
             self._flush()
-        if not self._core.is_ready or self._core.silence.is_after_long_idle:
+        if not self._core.is_ready or self._core.keepalive.is_after_long_idle:
             self._wakeup.set()
         self._wake_callers()
 
@@ -218,7 +221,7 @@ class AsyncDriver(AsyncRunner):
                         case Wait(until_ms):
                             # New calls do not wake the supervisor, so it checks periodically whether the broker has
                             # gone silent.
-                            wakeup_ms = min(wakeup_ms, self._clock.monotonic_ms() + self._core.silence.ping_after_ms)
+                            wakeup_ms = min(wakeup_ms, self._clock.monotonic_ms() + self._core.keepalive.ping_after_ms)
                             await self._wait(wakeup_ms if until_ms is None else min(wakeup_ms, until_ms))
 
     def _expire_calls(self) -> float:
@@ -313,23 +316,23 @@ class AsyncDriver(AsyncRunner):
             else:
                 self._core.on_connection_lost(close_reason)
             self._flush()
-            is_burst = len(self._core.finished) >= COALESCE_CALLERS_MIN
+            is_burst = len(self._core.finished) >= BATCH_CALLERS_MIN
             self._wake_callers()
             if not self._core.is_steady:
                 self._wakeup.set()
             if not data:
                 return
             if is_burst:
-                await self._coalesce_writes()
+                await self._batch_writes()
 
-    async def _coalesce_writes(self) -> None:
+    async def _batch_writes(self) -> None:
         """Let the callers that were just woken start their next requests, then write them all at once."""
-        self._is_coalescing = True
+        self._is_batching_writes = True
         try:
             for _ in range(2):  # trio may schedule this task before the callers.
                 await anyio.lowlevel.checkpoint()
         finally:
-            self._is_coalescing = False
+            self._is_batching_writes = False
         self._flush()
 
     async def _write_backlog(self, sock: socket.socket) -> None:

@@ -1,11 +1,12 @@
-"""The fast path for a lone caller, which writes its request and reads the reply itself, without switching threads.
+"""The blocking client's fast path, on which a lone caller writes its request and reads the reply itself.
 
-While no call is in flight, the I/O thread lends out the connection, and it reclaims the connection when it has work of
-its own. It cannot ask for the connection back, because a caller may be interrupted at any instruction, either
-permanently or by another call on the same thread. So no thread ever holds the connection exclusively.
+Normally a background I/O thread operates the socket, which costs two thread switches per call. While no call is in
+flight, that thread lets callers use the socket directly, and it takes the socket back when it has work of its own. It
+cannot ask for the socket back, because a caller may be interrupted at any instruction, either permanently or by another
+call on the same thread. So no thread ever holds the connection exclusively.
 
-A call on a lent connection is a *round trip* with two actions, a write and a read. Each action is one atomic
-interpreter operation that does three things:
+A call on the fast path is a *round trip* with two actions, a write and a read. Each action is one atomic interpreter
+operation that does three things:
 
 1. It takes the permit, which is the only item of an iterator. A second taker finds none and does nothing.
 2. It makes the system call.
@@ -14,8 +15,8 @@ interpreter operation that does three things:
 Between any two instructions, an action is therefore either done and recorded, or not done. A thread that takes the
 permit knows that the action will never happen.
 
-Round trips form a chain. Once the last one is done, the first trip that is appended to it becomes the next. The I/O
-thread ends the chain by appending None. It then takes the remaining permits and continues from the recorded results.
+Round trips form a linked list. Once the last one is done, the first one that is appended to it becomes the next. The
+I/O thread ends the list by appending None. It then takes the remaining permits and continues from the recorded results.
 
 Unlike socket methods, ``os.write`` and ``os.read`` allocate nothing that can trigger garbage collection. No ``__del__``
 can run in the middle of an action, so the I/O thread can safely wait for its record. Only a failed action can lack a
@@ -37,12 +38,12 @@ from tq.client.requests import parse_single_reply
 from tq.protocol.peer import to_request_id
 
 READ_EVENTS = select.POLLIN | select.POLLHUP | select.POLLERR
-LOAN_IDLE_MS = 100  # The I/O thread takes over after this long without a call or a reply.
+FAST_PATH_IDLE_MS = 100  # The I/O thread takes over after this long without a call or a reply.
 RECORD_WAIT_MS_MAX = 200  # Longer than a thread normally waits for the GIL. After that, the connection is abandoned.
 
 
 class RoundTrip:
-    """One call on a lent connection, with the permits and recorded results of its write and its read."""
+    """One request that a calling thread writes to the socket itself, and the progress of its write and its read."""
 
     __slots__ = ("call", "read", "read_permit", "size", "successors", "write_permit", "written")
 
@@ -50,16 +51,18 @@ class RoundTrip:
         frame = call.frame or b""
         self.call = call
         self.size = len(frame)
+        # Each permit is a one-item iterator. Only the thread that takes the item may perform that write or read.
         self.write_permit = iter((frame,))
         self.written: list[int] = []  # The number of bytes that the socket accepted.
         self.read_permit = iter((READ_BYTES,))
         self.read: list[bytes | None] = []  # The data that was read, or None if the read failed.
+        # Candidates for the next round trip, of which the first wins. None means that no further one may start.
         self.successors: list[RoundTrip | None] = []
 
 
 @attrs.frozen
-class UnfinishedTrip:
-    """The state from which the I/O thread continues a round trip.
+class UnfinishedCall:
+    """The progress of a call that its caller started directly on the socket, and that the I/O thread must finish.
 
     Attributes:
         written: The number of request bytes that were written, or None if that is unknown.
@@ -71,128 +74,141 @@ class UnfinishedTrip:
     data: bytes | None = None
 
 
-class ConnectionLoan:
-    """An idle connection that the I/O thread lets calling threads use directly, one request at a time."""
+class FastPath:
+    """An idle socket that calling threads may use directly, one request at a time, bypassing the I/O thread."""
 
-    def __init__(self, descriptor: int, reclaimed_descriptor: int, index_cell: list[int], finished_call: Call) -> None:
-        """Lend out the socket with the file descriptor ``descriptor``.
+    def __init__(
+        self, descriptor: int, reclaimed_descriptor: int, last_index_heap: list[int], finished_call: Call
+    ) -> None:
+        """Make the socket with the file descriptor ``descriptor`` available to calling threads.
 
         Args:
-            reclaimed_descriptor: Becomes readable when the I/O thread has taken over a caller's round trip.
-            index_cell: The core's cell for the highest log index.
-            finished_call: Any finished call, which starts the chain.
+            reclaimed_descriptor: Becomes readable when the I/O thread has taken over a caller's request.
+            last_index_heap: A one-item heap with the highest log index that the client has seen, which callers update.
+            finished_call: Any finished call. A new request may start only after the previous one is done, so this
+                stands in for the first request's predecessor.
         """
-        self._descriptors = (descriptor,)
-        self._index_cell = index_cell
+        self._descriptors = (descriptor,)  # A tuple, so that it can be passed to `map`.
+        self._last_index_heap = last_index_heap
         self._poll = select.poll()
         self._poll.register(descriptor, READ_EVENTS)
         self._poll.register(reclaimed_descriptor, select.POLLIN)
-        self.last_trip = RoundTrip(finished_call)  # This can lag behind the real end of the chain.
+        self.last_round_trip = RoundTrip(finished_call)  # This can briefly lag behind the newest one.
 
     # ---- Callers -------------------------------------------------------------------------------------
 
     def begin(self, call: Call) -> RoundTrip | None:
-        """Reserve the connection for ``call``, and return the record of its write and read.
+        """Reserve the socket for ``call``, and return the object that tracks its write and its read (a round trip).
 
-        Return None if another call is in progress or the I/O thread has taken the connection back. No lock is used:
-        competing threads append to the previous round trip's ``successors``, and the first entry wins.
+        Return None if another call is in progress or the I/O thread has taken the socket back. No lock is used: each
+        competing thread appends its round trip to the ``successors`` list of the previous one, and the first entry
+        wins.
         """
-        last = self.last_trip
+        last = self.last_round_trip
         if not last.call.done:
             return None
-        trip = RoundTrip(call)
-        last.successors.append(trip)
-        if last.successors[0] is not trip:
+        round_trip = RoundTrip(call)
+        last.successors.append(round_trip)
+        if last.successors[0] is not round_trip:
             return None
-        self.last_trip = trip
-        return trip
+        self.last_round_trip = round_trip
+        return round_trip
 
-    def perform(self, trip: RoundTrip, wait_ms: int) -> None:
+    def perform(self, round_trip: RoundTrip, wait_ms: int) -> None:
         """Write a call's request and read its reply on the calling thread, waiting up to ``wait_ms`` for the reply.
 
-        If the call is not done afterwards, the I/O thread must continue it. Each ``extend(map(...))`` consumes a
-        single-use permit, makes the system call and records the result in one uninterruptible step. It does nothing if
-        the I/O thread has already taken that permit.
+        If the call is not done afterwards, the I/O thread must finish it. That thread can take over at any moment, so
+        the write and the read each need a permit: a one-item iterator that holds the system call's argument.
+        ``extend(map(...))`` takes the item, makes the system call and records the result in one uninterruptible step.
+        It does nothing if the I/O thread has taken the item first.
         """
-        call = trip.call
+        call = round_trip.call
         call.sent = True
         try:
-            trip.written.extend(map(os.write, self._descriptors, trip.write_permit))
+            round_trip.written.extend(map(os.write, self._descriptors, round_trip.write_permit))
         except OSError:
-            trip.written.append(0)  # The I/O thread will retry the write and see the error.
+            round_trip.written.append(0)  # The I/O thread will retry the write and see the error.
             return
-        if trip.written != [trip.size] or not self._poll.poll(wait_ms):
+        # Leave the call to the I/O thread if the write was partial or the reply is slow.
+        if round_trip.written != [round_trip.size] or not self._poll.poll(wait_ms):
             return
         try:
-            trip.read.extend(map(os.read, self._descriptors, trip.read_permit))
+            round_trip.read.extend(map(os.read, self._descriptors, round_trip.read_permit))
         except OSError:
-            trip.read.append(None)
+            round_trip.read.append(None)
             return
         reply = (
-            parse_single_reply(trip.read[0], to_request_id(call.number), call.reply_type)
-            if trip.read and trip.read[0]
+            parse_single_reply(round_trip.read[0], to_request_id(call.number), call.reply_type)
+            if round_trip.read and round_trip.read[0]
             else None
         )
         if reply is not None:
-            heappushpop(self._index_cell, getattr(reply, "index", 0))
+            # Atomically raise the client's highest seen log index to the index of this reply.
+            heappushpop(self._last_index_heap, getattr(reply, "index", 0))
             call.reply = reply
-            call.done = True  # This comes last, because it lets the next trip start.
+            call.done = True  # This comes last, because it lets the next round trip start.
 
     # ---- The I/O thread ------------------------------------------------------------------------------
 
-    def end(self) -> UnfinishedTrip | None:
-        """Take the connection back from the calling threads, so that the I/O thread can continue their last call.
+    def end(self) -> UnfinishedCall | None:
+        """Take the socket back from the calling threads, so that the I/O thread can finish their last call.
 
         Return None if that call is done. Otherwise return how far it got, with ``written=None`` if that is unknown.
 
-        A caller must take a single-use permit before its write, and another before its read. If this method takes a
-        permit first, the caller can no longer perform that action.
+        A caller may write only after taking the single item of the iterator ``write_permit``, and likewise for reading.
+        If this method takes the item first, the caller has not performed that action and never will.
         """
-        trip = self._end_chain()
-        if trip.call.done:
+        round_trip = self._stop_round_trips()
+        if round_trip.call.done:
             return None
         # The caller has not written the request.
-        if next(trip.write_permit, None) is not None:
-            return UnfinishedTrip(trip.call, 0)
+        if next(round_trip.write_permit, None) is not None:
+            return UnfinishedCall(round_trip.call, 0)
         # The caller started the write, but may have been interrupted before recording its result.
-        if not _wait_until_recorded(trip.written):
-            return UnfinishedTrip(trip.call, None)
+        if not _wait_until_recorded(round_trip.written):
+            return UnfinishedCall(round_trip.call, None)
+        written_bytes = round_trip.written[0]
         # The caller has written, but has not read the reply.
-        if next(trip.read_permit, None) is not None:
-            return UnfinishedTrip(trip.call, trip.written[0])
+        if next(round_trip.read_permit, None) is not None:
+            return UnfinishedCall(round_trip.call, written_bytes)
         # The caller started the read. Without its result, part of the reply may be lost.
-        if not _wait_until_recorded(trip.read):
-            return UnfinishedTrip(trip.call, None)
-        return UnfinishedTrip(trip.call, trip.written[0], trip.read[0])
+        if not _wait_until_recorded(round_trip.read):
+            return UnfinishedCall(round_trip.call, None)
+        return UnfinishedCall(round_trip.call, written_bytes, round_trip.read[0])
 
     def revoke(self) -> None:
-        """Prevent any further use in a forked child, because the connection belongs to the parent.
+        """Stop all direct use of the socket in a forked child process, because the connection belongs to the parent.
 
-        Consuming the single-use permits stops a call in progress from writing or reading.
+        No new call can start afterwards. A call in progress must take the single item of a permit iterator before it
+        writes or reads, so emptying both iterators stops that call too.
         """
-        trip = self._end_chain()
-        next(trip.write_permit, None)
-        next(trip.read_permit, None)
+        round_trip = self._stop_round_trips()
+        next(round_trip.write_permit, None)
+        next(round_trip.read_permit, None)
 
-    def _end_chain(self) -> RoundTrip:
+    def _stop_round_trips(self) -> RoundTrip:
         """Stop callers from starting further round trips on the connection, and return the last one.
 
         Round trips form a linked list in which the first entry of ``successors`` is the next one. Putting None there
         ends the list. If a caller got there first, its round trip is followed instead.
         """
-        trip = self.last_trip
+        round_trip = self.last_round_trip
         while True:
-            trip.successors.append(None)
-            successor = trip.successors[0]
+            round_trip.successors.append(None)
+            successor = round_trip.successors[0]
             if successor is None:
-                return trip
-            trip = successor
+                return round_trip
+            round_trip = successor
 
 
 def _wait_until_recorded(results: list[int] | list[bytes | None]) -> bool:
-    """Wait briefly for a calling thread to append the result of its socket write or read, and return whether it did."""
+    """Wait briefly until ``results`` is not empty, and return whether that happened.
+
+    The I/O thread calls this when another thread has begun a write or read on the socket. That thread appends the
+    outcome to ``results``, unless an exception interrupts it first.
+    """
     for _ in range(RECORD_WAIT_MS_MAX):
         if results:
             return True
-        select.select([], [], [], 0.001)
+        select.select([], [], [], 0.001)  # Sleep for one millisecond.
     return False

@@ -2,9 +2,9 @@
 
 One *I/O thread* owns the core and the connection. A caller encodes its request, posts the call to that thread, and
 sleeps on its own lock until the call is done or times out. Posting appends to ``_commands``, which is atomic and needs
-no lock. It costs two thread switches, which is as much as the rest of a call. While no call is in flight, the
-connection is therefore lent to a lone caller, also without a lock (see ``fast_path``), and reclaimed for the next
-command.
+no lock. It costs two thread switches, which is as much as the rest of a call. While no call is in flight, a
+lone caller may therefore use the socket directly, also without a lock (see ``fast_path``). The I/O thread takes the
+socket back for the next command.
 
 Because there are no shared locks, these things can happen to a caller at any point:
 
@@ -51,7 +51,7 @@ from tq.client.core import (
 )
 from tq.client.effects import Effect, Operation, SendRequest, StartRequest, T
 from tq.client.fork_safety import register_for_fork
-from tq.client.io.fast_path import LOAN_IDLE_MS, READ_EVENTS, ConnectionLoan
+from tq.client.io.fast_path import FAST_PATH_IDLE_MS, READ_EVENTS, FastPath
 from tq.client.io.runner import Runner
 from tq.client.io.stream import READ_BYTES, SocketStream
 from tq.errors import BrokerUnavailable, InvalidState, TqError
@@ -61,37 +61,43 @@ from tq.protocol.addresses import Address
 from tq.system import Clock
 
 CALLER_POLL_MS = 1_000
-LOAN_COOLDOWN_MS = 100  # The fast path stays off for this long after a call could not finish on it.
+FAST_PATH_COOLDOWN_MS = 100  # The fast path stays off for this long after a call could not finish on it.
 POLL_MS_MAX = 60_000
 CLOSE_TIMEOUT_S = 5.0  # Enough for the I/O thread to exit, unless it is waiting for DNS.
 
 
 class SyncDriver(Runner):
-    """The blocking client's network I/O, run on a background I/O thread for the protocol state machine
-    (``ClientCore``).
+    """The blocking client's network I/O, which a background I/O thread performs on behalf of the calling threads.
 
     Attributes:
-        is_fast_path_enabled: Whether connections are lent to callers. This applies to all drivers in the process.
+        is_fast_path_enabled: Whether callers may use an idle socket directly. This applies to all drivers in the
+            process.
     """
 
     is_fast_path_enabled = True
 
     def __init__(
-        self, core: ClientCore, access: ConnectionOptions, clock: Clock, new_core: Callable[[], ClientCore]
+        self, core: ClientCore, connection_options: ConnectionOptions, clock: Clock, new_core: Callable[[], ClientCore]
     ) -> None:
-        """Create the driver. ``new_core`` creates another core like ``core``, for calls made on the I/O thread."""
+        """Create the driver for the protocol state machine ``core``. The I/O thread starts with the first call.
+
+        A call that is made on the I/O thread itself needs a second connection, for which ``new_core`` creates a state
+        machine.
+        """
         self._core = core
-        self._access = access
+        self._connection_options = connection_options
         self._clock = clock
         self._new_core = new_core
         self._stream = SocketStream(core)
+        # (function, argument) pairs that callers have queued for the I/O thread to run.
         self._commands: deque[tuple[Callable[[Any], object], Any]] = deque()
-        self._thread_token = deque([None])  # The thread that pops this token becomes the I/O thread.
-        # The thread may not be running yet, or may have died at its first instruction.
+        # Several threads may be started. The one that pops this single item becomes the I/O thread, and the rest exit.
+        self._thread_token = deque([None])
+        # Whether a thread was launched. It may not be running yet, or may have died at its first instruction.
         self._is_thread_started = False
         self._io_thread_id = 0  # Zero unless the I/O thread is running.
         self._close_waiters: list[threading.Lock] = []  # Released when the I/O thread exits.
-        self._is_asleep = False
+        self._is_asleep = False  # Whether the I/O thread must be woken to notice a new command.
         self._is_closing = False
         self._is_stopped = False  # No further commands will be run.
         self._is_forked = False
@@ -99,8 +105,8 @@ class SyncDriver(Runner):
         self._open_wakeup_sockets()
         self._watched_descriptor: int | None = None  # The socket that `_poll` watches, besides the wakeup socket.
         self._is_watching_writable = False
-        self._loan: ConnectionLoan | None = None  # Set while callers may use the connection.
-        self._next_loan_ms = 0  # The earliest time for the next loan.
+        self._fast_path: FastPath | None = None  # Set while callers may use the socket directly.
+        self._cooldown_until_ms = 0  # Until this time, callers may not use the socket directly.
         register_for_fork(self)
 
     def _open_wakeup_sockets(self) -> None:
@@ -116,8 +122,16 @@ class SyncDriver(Runner):
 
         Doing so earlier would be unsafe, because a caller may be about to write to them.
         """
+        self._close_wakeup_sockets()
+
+    def _close_wakeup_sockets(self) -> None:
         self._wake_read.close()
         self._wake_write.close()
+
+    @property
+    def _has_io_thread_run(self) -> bool:
+        """Whether an I/O thread has begun to run, which it records by popping the only item of ``_thread_token``."""
+        return not self._thread_token
 
     def begin_anew(self) -> None:
         """Reset the driver in a forked child process, which does not inherit the I/O thread.
@@ -126,14 +140,14 @@ class SyncDriver(Runner):
         because its connection belongs to the parent.
         """
         # No I/O thread has started and no work is queued, so only the shared wakeup sockets must be replaced.
-        if self._thread_token and not self._commands:
-            self.__del__()
+        if not self._has_io_thread_run and not self._commands:
+            self._close_wakeup_sockets()
             self._open_wakeup_sockets()
             self._is_thread_started = False
             return
         self._is_forked = True
-        if self._loan is not None:
-            self._loan.revoke()
+        if self._fast_path is not None:
+            self._fast_path.revoke()  # Stop callers from using the parent's socket directly.
 
     # ---- Callers -------------------------------------------------------------------------------------
 
@@ -143,6 +157,7 @@ class SyncDriver(Runner):
         A call from the I/O thread itself, for example from a ``__del__``, would wait for its own thread. It uses a
         second driver instead.
         """
+        # A forked child has no I/O thread, so there the stored thread ID is stale and a match means nothing.
         if threading.get_ident() == self._io_thread_id and not self._is_forked:
             return self._run_reentrant(operation)
         return super().run(operation)
@@ -160,10 +175,10 @@ class SyncDriver(Runner):
                     del started_calls[0]  # The operation has already received this reply.
                 call = self._core.prepare(make_request, deadline_ms, _new_waiter())
                 left_ms = None if deadline_ms is None else deadline_ms - call.started_ms
-                self._track_call(call, started_calls)
-                if not call.done:
+                self._register_call(call, started_calls)
+                if not call.done:  # A request that could not be encoded has already failed.
                     if self._try_fast_path(call, left_ms):
-                        return self._await_reply(call)
+                        return self._await_reply(call)  # Time has passed, so this recomputes the time left.
                     self._post_command(self._core.begin, call)
                 return self._block_for_reply(call, left_ms)
             case StartRequest(make_request, deadline_ms):
@@ -172,17 +187,19 @@ class SyncDriver(Runner):
                 return super()._perform(effect, started_calls)
 
     def _submit_call(self, call: Call, started_calls: list[Call]) -> Call:
-        """Post a prepared call to the I/O thread, and return it."""
-        self._track_call(call, started_calls)
-        if not call.done:
+        """Hand an encoded request to the I/O thread without waiting for the reply, and return its call.
+
+        The call is also added to ``started_calls``, the calls to abandon if an exception interrupts the caller.
+        """
+        self._register_call(call, started_calls)
+        if not call.done:  # A request that could not be encoded has already failed.
             self._post_command(self._core.begin, call)
         return call
 
-    def _track_call(self, call: Call, started_calls: list[Call]) -> None:
-        """Prepare to send a call: check that the client is usable, and start the I/O thread if necessary.
+    def _register_call(self, call: Call, started_calls: list[Call]) -> None:
+        """Check that the client is usable, start the I/O thread if necessary, and add the call to ``started_calls``.
 
-        The call is added to ``started_calls``. If an exception interrupts the caller, ``run`` abandons the calls in
-        that list.
+        That list holds the calls to abandon if an exception interrupts the caller.
         """
         self._check_usable()
         if not self._is_thread_started:
@@ -192,17 +209,17 @@ class SyncDriver(Runner):
     def _try_fast_path(self, call: Call, left_ms: int | None) -> bool:
         """Try to send a request and read its reply on the calling thread, which avoids two thread switches.
 
-        This is possible only while the I/O thread has made the idle socket available to callers (``_loan``), and no
-        other call is using it or is queued. Return whether this path was taken. True does not mean that the call is
-        done: if the reply does not arrive promptly, the I/O thread is woken to finish the call.
+        This is possible only while the I/O thread has made the idle socket available to callers, and no other call is
+        using it or is queued. Return whether the socket was used. True does not mean that the call is done: if the
+        reply does not arrive promptly, the I/O thread is woken to finish the call.
 
         ``left_ms`` is the time until the call's deadline, or None if it has no deadline.
         """
-        loan = self._loan
-        trip = None if loan is None or self._commands else loan.begin(call)
-        if loan is None or trip is None:
+        fast_path = self._fast_path
+        round_trip = None if fast_path is None or self._commands else fast_path.begin(call)
+        if fast_path is None or round_trip is None:
             return False
-        loan.perform(trip, LOAN_IDLE_MS if left_ms is None else max(0, min(left_ms, LOAN_IDLE_MS)))
+        fast_path.perform(round_trip, FAST_PATH_IDLE_MS if left_ms is None else max(0, min(left_ms, FAST_PATH_IDLE_MS)))
         if not call.done:
             self._wake()
         return True
@@ -230,8 +247,8 @@ class SyncDriver(Runner):
             caller_cancelled = CALLER.cancelled
             if caller_cancelled is not None and caller_cancelled.is_set():
                 raise CallerGone
-            # A running I/O thread would have taken the token, so its start must have been interrupted.
-            if self._thread_token:
+            # The I/O thread should have begun by now, so an exception must have interrupted its start.
+            if not self._has_io_thread_run:
                 self._start_thread()
             if left_ms is not None:
                 left_ms -= poll_ms
@@ -269,6 +286,7 @@ class SyncDriver(Runner):
 
     def unsubscribe(self, subscription: Subscription) -> None:
         self._post_command(self._core.unsubscribe, subscription)
+        # A subscription that was opened on the I/O thread itself belongs to the second driver that serves such calls.
         if self._reentrant_driver is not None:
             self._reentrant_driver.unsubscribe(subscription)
 
@@ -276,7 +294,7 @@ class SyncDriver(Runner):
 
     def _pause(self, wait_ms: int) -> None:
         """Sleep for ``wait_ms``, and then raise if the client has been closed or is otherwise unusable."""
-        _new_waiter().acquire(timeout=wait_ms / 1000)
+        _new_waiter().acquire(timeout=wait_ms / 1000)  # Nobody releases this lock, so this is just a sleep.
         self._check_usable()
 
     def _post_command(self, command: Callable[[Any], object], argument: Any) -> None:
@@ -312,7 +330,9 @@ class SyncDriver(Runner):
         """Run an operation that was started on the I/O thread, using a second driver so that it cannot deadlock."""
         driver = self._reentrant_driver
         if driver is None:
-            driver = self._reentrant_driver = SyncDriver(self._new_core(), self._access, self._clock, self._new_core)
+            driver = self._reentrant_driver = SyncDriver(
+                self._new_core(), self._connection_options, self._clock, self._new_core
+            )
         try:
             return driver.run(operation)
         finally:
@@ -325,14 +345,14 @@ class SyncDriver(Runner):
     # ---- The I/O thread ------------------------------------------------------------------------------
 
     def _start_thread(self) -> None:
-        """Start the background I/O thread. Calling this more than once is safe.
+        """Start the background I/O thread. Calling this more than once is safe, because surplus threads exit
+        immediately.
 
-        A caller that was interrupted by an exception cannot know whether the thread started, so it may start another.
-        Only the thread that takes ``_thread_token`` continues, and any other exits.
+        That matters because an exception can interrupt a caller here, and nobody then knows whether the thread started.
 
-        This uses ``_thread`` because ``Thread.start`` can hang in two cases. A signal handler may interrupt another
-        thread start. Or, up to Python 3.12, an exception meant for the starting thread may be raised in the new one.
-        Waiting callers check whether the token was taken, and call this again if it was not.
+        This uses the low-level ``_thread`` module, because ``threading.Thread.start`` can hang. It hangs if it is
+        called from a signal handler that has interrupted another thread start. Up to Python 3.12, it also hangs if an
+        exception meant for the starting thread is raised in the new thread.
         """
         try:
             _thread.start_new_thread(self._run_io_thread, ())
@@ -370,18 +390,23 @@ class SyncDriver(Runner):
             self._shut_down()
 
     def _shut_down(self) -> None:
-        """Fail the remaining calls, close the connection, and release the threads that are waiting in ``close``."""
+        """Fail the remaining calls, close the connection, and release the threads that are waiting in ``close``.
+
+        The I/O thread runs this just before it exits.
+        """
         self._is_closing = True
-        if self._loan is not None:
-            self._reclaim_connection(self._loan)
+        if self._fast_path is not None:  # Callers are using the socket directly.
+            self._reclaim_connection(self._fast_path)
         self._core.close()
         self._close_socket()
-        self._is_stopped = True  # Set before the commands are run for the last time, so that none is missed.
+        # Stop accepting work from callers before running the queued work, so that nothing is left in the queue.
+        self._is_stopped = True
         self._run_commands()
         self._wake_callers()
-        if self._reentrant_driver is not None:
+        if self._reentrant_driver is not None:  # The second driver, which serves calls made on the I/O thread itself.
             self._reentrant_driver.close()
-        self._io_thread_id = 0  # Cleared before the waiters are released, so that none is missed.
+        # Clear the ID first, so that a thread that calls `close` after the loop below does not wait.
+        self._io_thread_id = 0
         for waiter in self._close_waiters:
             waiter.release()
 
@@ -414,21 +439,23 @@ class SyncDriver(Runner):
         if (
             self.is_fast_path_enabled
             and self._core.finished
-            and now_ms >= self._next_loan_ms
+            and now_ms >= self._cooldown_until_ms
             and self._core.is_idle
             and not self._stream.unsent
             and self._stream.is_plaintext
         ):
-            self._lend_connection()
+            self._start_fast_path()
+        # Register the socket with `_poll` if it is not registered, or if the need to watch for writability may have
+        # changed.
         elif self._stream.unsent or self._is_watching_writable or self._watched_descriptor is None:
-            self._watch()
+            self._watch_socket()
         # Set the flag before checking for commands, so that a caller that posts one later wakes this thread.
         self._is_asleep = True
         if self._commands or self._is_closing:
             wait_ms = 0
         if self._core.finished:
             self._wake_callers()  # This comes last, because the callers need the GIL, which `poll` releases next.
-        ready = self._poll.poll(wait_ms) if self._loan is None else self._wait_during_loan(self._loan)
+        ready = self._poll.poll(wait_ms) if self._fast_path is None else self._wait_during_fast_path(self._fast_path)
         self._is_asleep = False
         for descriptor, events in ready:
             if descriptor == self._wake_descriptor:
@@ -436,47 +463,52 @@ class SyncDriver(Runner):
             elif events & READ_EVENTS:
                 self._read()
 
-    # ---- Lending the connection ----------------------------------------------------------------------
+    # ---- The fast path -------------------------------------------------------------------------------
 
-    def _lend_connection(self) -> None:
+    def _start_fast_path(self) -> None:
         """Let calling threads write to and read from the idle socket directly, bypassing the I/O thread.
 
         Nobody reads unsolicited broker messages meanwhile, so the I/O thread takes the socket back when the calls stop.
         """
-        self._unwatch()
+        self._unwatch_socket()
+        # The wakeup sockets also work in reverse, to wake a caller when this thread takes the socket back. Discard any
+        # such byte that is left from the last time.
         try:
             self._wake_write.recv(4096)
         except BlockingIOError:
-            pass  # No earlier loan left a signal to clear.
+            pass  # There was no byte to discard.
         assert self._stream.socket is not None
-        self._loan = ConnectionLoan(
-            self._stream.socket.fileno(), self._wake_write.fileno(), self._core.index_cell, self._core.finished[-1]
+        self._fast_path = FastPath(
+            descriptor=self._stream.socket.fileno(),
+            reclaimed_descriptor=self._wake_write.fileno(),
+            last_index_heap=self._core.last_index_heap,
+            finished_call=self._core.finished[-1],
         )
 
-    def _wait_during_loan(self, loan: ConnectionLoan) -> list[tuple[int, int]]:
+    def _wait_during_fast_path(self, fast_path: FastPath) -> list[tuple[int, int]]:
         """Sleep while calling threads use the socket directly, then take it back and return the ``poll`` results.
 
         The sleep ends when a caller wakes this thread or queues a command, or when no call has started for
-        ``LOAN_IDLE_MS``.
+        ``FAST_PATH_IDLE_MS``.
         """
         ready: list[tuple[int, int]] = []
-        last_trip = None
-        while not ready and not self._commands and last_trip is not loan.last_trip:
-            last_trip = loan.last_trip
-            ready = self._poll.poll(LOAN_IDLE_MS)
+        last_round_trip = None
+        # Each call creates a new round trip object, so an unchanged one means that no call started during the sleep.
+        while not ready and not self._commands and last_round_trip is not fast_path.last_round_trip:
+            last_round_trip = fast_path.last_round_trip
+            ready = self._poll.poll(FAST_PATH_IDLE_MS)
         self._is_asleep = False  # Cleared before reclaiming, which takes time, so that new callers skip the wakeup.
-        self._reclaim_connection(loan)
+        self._reclaim_connection(fast_path)
         return ready
 
-    def _reclaim_connection(self, loan: ConnectionLoan) -> None:
+    def _reclaim_connection(self, fast_path: FastPath) -> None:
         """Take the socket back from the callers that were using it directly, and continue any unfinished call."""
-        self._loan = None
-        unfinished = loan.end()
+        self._fast_path = None
+        unfinished = fast_path.end()
         if unfinished is None:
             return
-        self._next_loan_ms = (
-            self._clock.monotonic_ms() + LOAN_COOLDOWN_MS
-        )  # There are several callers, or replies are slow.
+        # An unfinished call suggests several callers or slow replies, so direct use would not pay off for a while.
+        self._cooldown_until_ms = self._clock.monotonic_ms() + FAST_PATH_COOLDOWN_MS
         # It is unknown how much of the call was written or read, so drop the connection and resend the call.
         if unfinished.written is None:
             self._core.write(unfinished.call)
@@ -504,7 +536,7 @@ class SyncDriver(Runner):
             return self._is_closing
 
         try:
-            steps = connect_steps(self._access, address, resolve(address))
+            steps = connect_steps(self._connection_options, address, resolve(address))
             self._stream.open(run_blocking(steps, within_ms, (self._wake_descriptor, should_abort)))
         except OSError as error:
             self._core.on_connect_failed(describe_error(error))
@@ -529,25 +561,24 @@ class SyncDriver(Runner):
         if not data:
             self._core.on_connection_lost("the broker closed the connection")
 
-    def _watch(self) -> None:
+    def _watch_socket(self) -> None:
         """Register the current socket with ``_poll``, also for writing if there are unsent bytes."""
-        self._unwatch()
+        self._unwatch_socket()
         sock = self._stream.socket
         if sock is not None:
             self._watched_descriptor = sock.fileno()
             self._is_watching_writable = bool(self._stream.unsent)
-            self._poll.register(
-                self._watched_descriptor, READ_EVENTS | select.POLLOUT if self._is_watching_writable else READ_EVENTS
-            )
+            events = (READ_EVENTS | select.POLLOUT) if self._is_watching_writable else READ_EVENTS
+            self._poll.register(self._watched_descriptor, events)
 
-    def _unwatch(self) -> None:
+    def _unwatch_socket(self) -> None:
         """Unregister the socket. This must happen before it is closed, because its descriptor may then be reused."""
         if self._watched_descriptor is not None:
             self._poll.unregister(self._watched_descriptor)
             self._watched_descriptor = None
 
     def _close_socket(self) -> None:
-        self._unwatch()
+        self._unwatch_socket()
         sock = self._stream.drop()
         if sock is not None:
             sock.close()

@@ -67,7 +67,9 @@ class KeyInfo:
     @property
     def role(self) -> str:
         """The role that matches the key's permissions, or the comma-separated permissions if no role matches."""
-        permissions = from_names(name for name in self.permissions if name in names_of(from_names(["admin"])))
+        # `admin` implies every permission that this client knows. Others, from a newer broker, are ignored.
+        known_names = names_of(from_names(["admin"]))
+        permissions = from_names(name for name in self.permissions if name in known_names)
         return next(
             (role for role, role_permissions in ROLES.items() if role_permissions == permissions),
             ",".join(self.permissions),

@@ -158,14 +158,17 @@ class BulkOperations(BaseOperations):
         if check_text("verb", verb) not in JOB_OPERATIONS:
             raise InvalidRequest.of("verb", verb, f"must be one of {', '.join(JOB_OPERATIONS)}")
         wire_filter, max_tasks = encode_filters(self.clock, filter), _validate_limit(limit)
-        for undos in [True, False] if verb == "cancel" else [False]:  # Brokers of 0.2.0 cannot count compensations.
-            make = bind_request(undos, lambda rid, undos: m.DryRun(rid, verb, wire_filter, max_tasks, undos))
+        # A cancellation also asks how many compensations would run. Brokers of 0.2.0 reject that, so it is then
+        # repeated without that question.
+        for counts_undos in [True, False] if verb == "cancel" else [False]:
+            make = bind_request(counts_undos, lambda rid, flag: m.DryRun(rid, verb, wire_filter, max_tasks, flag))
             try:
                 reply = yield from self.request(make, m.DryRunReply, timeout)
             except Unsupported:
                 continue
             tasks = tuple([decode.task_info(row, reply.index) for row in reply.tasks])
             return DryRun(verb, reply.count, not reply.is_whole, tasks, reply.as_of_ms / 1000, reply.undos)
+        # Brokers of 0.1.0 have no dry run at all, so the client counts the matching tasks itself.
         return (yield from legacy_jobs.count_matching(self, verb, wire_filter, max_tasks))
 
     def jobs(self, *, limit: int = 100, timeout: float | None = None) -> Operation[ListOf[Job]]:

@@ -156,16 +156,18 @@ class DurableTaskOperations(BaseOperations):
             raise errors[task.id]
         resolved = Resolved([task.id])
         if all_alike:
-            yield from self._resolve_alike(task, choice, resolved, timeout)
+            yield from self._resolve_similar(task, choice, resolved, timeout)
         return resolved
 
-    def _resolve_alike(
+    def _resolve_similar(
         self, example: TaskInfo, choice: tuple[str, str, str], resolved: Resolved, timeout: float | None
     ) -> Operation[None]:
-        """Apply the resolution ``choice`` to all other durable tasks that are paused in the same way as ``example``.
+        """Apply an operator's choice for the paused task ``example`` to all other tasks that are paused in the same
+        way.
 
-        These tasks have the same type, and the same mismatch between their code and their step history. Successes and
-        rejections are added to ``resolved``.
+        These tasks have the same type, and the same mismatch between their code and their step history. ``choice`` is
+        the name of the unmatched history record, the action, and the name of the new call to which the action applies.
+        Successes and rejections are added to ``resolved``.
         """
         cursor = None
         while True:
@@ -226,8 +228,11 @@ def _select_call(divergence: DivergenceInfo, action: str, call: str | None) -> s
         return ""
     if not held:
         raise InvalidRequest.of("action", action, "needs a held call, but the task has none. Use skip, or fix the code")
-    if call is None and (len(held) == 1 or (action == Action.USE_RECORDED and divergence.recorded in held)):
-        return held[0] if len(held) == 1 else divergence.recorded
+    if call is None and len(held) == 1:
+        return held[0]
+    # To reuse a recorded result, the obvious choice is the held call with the same name as the unmatched record.
+    if call is None and action == Action.USE_RECORDED and divergence.recorded in held:
+        return divergence.recorded
     if call is None or call not in held:
         raise InvalidRequest.of("call", call, f"must be one of the held calls: {', '.join(held)}")
     return call

@@ -117,10 +117,20 @@ class GroupInfo:
         total, failed = members.pop("total"), members.pop("failed")
         ended_ms, group = row["ended_ms"], row["group"]
         return cls(
-            to_text(row["id"]), row["type"], state_name(row["state"]) or "", row["reason"], total, failed, members, row["open"],
-            None if group is None else to_text(group), tuple(row["queues"]), row["created_ms"] / 1000,
-            None if ended_ms is None else ended_ms / 1000, index,
-        )  # fmt: skip
+            id=to_text(row["id"]),
+            name=row["type"],
+            state=state_name(row["state"]) or "",
+            reason=row["reason"],
+            total=total,
+            failed=failed,
+            members=members,
+            is_open=row["open"],
+            group=None if group is None else to_text(group),
+            queues=tuple(row["queues"]),
+            created_at=row["created_ms"] / 1000,
+            ended_at=None if ended_ms is None else ended_ms / 1000,
+            index=index,
+        )
 
 
 class GroupOperations(SubmitOperations):
@@ -176,9 +186,9 @@ class GroupOperations(SubmitOperations):
             )
         rows = [group.row() for group in group_specs]
         running_task = None if by is None else list(id_and_fence(by))
-        chain = self._chain
-        if chain is not None:
-            tasks = [chain.before(task) for task in tasks]
+        middleware = self._middleware
+        if middleware is not None:
+            tasks = [middleware.before(task) for task in tasks]
         ids, encoded_specs, rejections = self._encode_all(tasks)
         size = sum(map(len, encoded_specs))
         if size > limits.BATCH_BYTES_MAX:
@@ -202,9 +212,9 @@ class GroupOperations(SubmitOperations):
                 Submitted.of(item, group_id) for item, (group_id, *_) in zip(reply.groups or [], rows, strict=True)
             ]
             outcomes = GroupsSubmitted(decode_submit_reply(reply, ids), group_outcomes)
-        if chain is not None:
+        if middleware is not None:
             for task, item in zip(tasks, outcomes.tasks, strict=True):
-                chain.after(task, item)
+                middleware.after(task, item)
         raise_if_rejected([*outcomes.tasks, *outcomes.groups])
         return outcomes
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any, Final, Literal
 
 from tq import limits
-from tq.client.effects import Operation, SendRequest, bind_request, expect_reply
+from tq.client.effects import Operation, SendRequest, expect_reply
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Heard
 from tq.client.operations.base import BaseOperations
@@ -112,7 +113,8 @@ class KeyValueOperations(BaseOperations):
             ```
         """
         rows, ranks = [], []
-        for operation, key, body, seconds, *rank in _validate_rows("changes", changes, 4, CHANGES_FORMAT, 5):
+        valid_changes = _validate_rows("changes", changes, size_min=4, size_max=5, expected=CHANGES_FORMAT)
+        for operation, key, body, seconds, *rank in valid_changes:
             rows.append(
                 [
                     _encode_change(operation),
@@ -130,7 +132,7 @@ class KeyValueOperations(BaseOperations):
                     lambda rid: m.ChangeNotes(rid, rows, ranks), m.ChangeNotesReply, timeout
                 )
             except Unsupported:
-                pass
+                pass  # The cluster is too old for ranks, so send the changes without them below.
             else:
                 return reply.items
         return (yield from self.request(lambda rid: m.ChangeNotes(rid, rows), m.ChangeNotesReply, timeout)).items
@@ -153,14 +155,15 @@ class KeyValueOperations(BaseOperations):
         all_keys, after = check_texts("keys", keys), check_integer("after", after)
         wait_ms = min(duration_ms("wait", wait), limits.WAIT_MS_MAX)
         values: list[bytes | None] = []
+
+        def build_request(unread_keys: list[str], wait_ms: int, rid: int) -> m.Message:
+            return m.ReadNotes(rid, unread_keys, after, wait_ms, self.read_index())
+
         while True:  # Large values arrive in several replies.
-            arguments = all_keys[len(values) :], wait_ms
-            make = bind_request(
-                arguments, lambda rid, arguments: m.ReadNotes(rid, arguments[0], after, arguments[1], self.read_index())
-            )
+            make = partial(build_request, all_keys[len(values) :], wait_ms)
             reply = expect_reply((yield SendRequest(make, self.deadline_ms(timeout) + wait_ms)), m.ReadNotesReply)
             values += reply.notes
-            wait_ms = 0
+            wait_ms = 0  # Only the first request waits for a change.
             if len(values) >= len(all_keys):
                 return reply.index, values
 
@@ -184,7 +187,11 @@ def _encode_change(operation: Any) -> int:
 
 
 def _encode_body(operation: str, body: Any) -> bytes | str | None:
-    """Validate the body of a change: bytes for ``set``, a string for ``count``, and None for other operations."""
+    """Validate the data of one change to the key-value store.
+
+    ``set`` takes the bytes to store. ``count`` takes the string to add to a counter of distinct strings. The other
+    operations take no data.
+    """
     if operation == "set":
         return as_bytes("body", body)
     return check_text("body", body) if operation == "count" else None

@@ -48,33 +48,38 @@ def decode_job(reply: Any) -> Job:
 
 def cancel_matching(
     operations: BaseOperations,
-    operation: bytes,
+    job_id: bytes,
     wire_filter: WireFilter,
     limit: int | None,
     grace_ms: int,
     progress: Callable[[Job], None] | None,
     deadline_ms: int | None,
 ) -> Operation[Job]:
-    """Cancel the matching tasks page by page, and return the final status.
+    """Cancel the matching tasks page by page from the client, and return the final status of this bulk operation.
 
-    It starts with the newest tasks, so that tasks submitted meanwhile cannot keep it running forever.
+    ``operations`` sends the client's requests. The newest tasks come first, so that tasks submitted meanwhile cannot
+    keep the loop running forever.
     """
-    job = Job(to_text(operation), "cancel", 0, 0, False)
+    job = Job(to_text(job_id), "cancel", done=0, matched=0, finished=False)
     cursor: bytes | None = None
     while not job.finished:
         tasks, cursor = yield from _fetch_page(operations, {"state": "live", **wire_filter}, cursor)
-        unfinished_ids = [info.id for info in tasks if info.state not in FINAL_STATE_NAMES][
-            : None if limit is None else limit - job.done
-        ]
+        unfinished_ids = [info.id for info in tasks if info.state not in FINAL_STATE_NAMES]
+        if limit is not None:
+            unfinished_ids = unfinished_ids[: limit - job.done]
         states = yield from _cancel_batch(
             operations, [bytes.fromhex(id.replace("-", "")) for id in unfinished_ids], grace_ms
         )
         stopping, cancelled = states.count(State.RUNNING), states.count(State.CANCELLED)
         done = job.done + stopping + cancelled
         job = Job(
-            job.operation, "cancel", done, job.matched + len(unfinished_ids), cursor is None or done == limit,
-            asked=job.asked + stopping,
-        )  # fmt: skip
+            job.operation,
+            "cancel",
+            done=done,
+            matched=job.matched + len(unfinished_ids),
+            finished=cursor is None or done == limit,
+            asked=job.asked + stopping,  # The running tasks that were asked to stop.
+        )
         if progress is not None:
             progress(job)
         if not job.finished and deadline_ms is not None and operations.clock.monotonic_ms() >= deadline_ms:

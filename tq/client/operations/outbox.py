@@ -102,6 +102,8 @@ def use_outbox(outbox: Outbox | None) -> Iterator[None]:
         yield
     finally:
         _SCOPE.set(before)
+        # A coroutine or thread that copied the context inside the block still sees this scope. Close the scope, so that
+        # its later submissions do not go to a transaction that has ended.
         scope.outbox, scope.is_open = None, False
 
 
@@ -214,20 +216,22 @@ def _to_outbox_entries(request: m.SubmitTask, destination: tuple[str, ...]) -> I
     An atomic batch becomes one row, so that it is also delivered atomically. The row is labelled with the batch's first
     task, or with its first group if it has no tasks. Any other request becomes one row per task.
     """
-    # `by` identifies a running task that is adding members to its own group.
-    if request.by is not None:
+    is_adding_to_own_group = request.by is not None  # `request.by` is the running task that makes the submission.
+    if is_adding_to_own_group:
         raise InvalidRequest(
             "cannot add a task to the running task's group through the outbox, because the group may finish before "
             "the row is delivered. Submit it after the commit, outside the outbox."
         )
     specs = [parse(raw) for raw in request.specs]
-    if request.atomic and len(specs) + len(request.groups or []) > 1:
-        first = specs[0] if specs else None
-        id = first.id if first else (request.groups or [])[0][0]
-        data = dumps([request.specs, request.groups or []])
-        yield OutboxEntry(
-            to_text(id), first.type if first else "group", first.queue if first else "", data, destination
-        )
+    groups = request.groups or []
+    if request.atomic and len(specs) + len(groups) > 1:
+        data = dumps([request.specs, groups])
+        if specs:
+            first = specs[0]
+            yield OutboxEntry(to_text(first.id), first.type, first.queue, data, destination)
+        else:
+            group_id, *_ = groups[0]
+            yield OutboxEntry(to_text(group_id), "group", "", data, destination)
         return
     for spec, raw in zip(specs, request.specs, strict=True):
         yield OutboxEntry(to_text(spec.id), spec.type, spec.queue, raw, destination)

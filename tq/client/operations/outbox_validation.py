@@ -31,6 +31,7 @@ def _parse_batch(data: bytes) -> list[bytes]:
     """Return the encoded tasks of an atomic batch, after decoding it as a broker would."""
     match loads_shaped(data):
         case [list(specs), list(groups)] if specs or groups:
-            decode(m.SubmitTask.TYPE, dumps([1, specs, True, groups or None]))
+            rid, is_atomic = 1, True  # Any request ID will do, because this request is only validated and never sent.
+            decode(m.SubmitTask.TYPE, dumps([rid, specs, is_atomic, groups or None]))
             return specs
     raise ValueError("the outbox row is corrupt: its data is not an encoded list of tasks")

@@ -141,12 +141,15 @@ class QueueOperations(BaseOperations):
     def _set_queue(
         self, queue: str, changes: dict[str, Any], by: str | None, timeout: float | None
     ) -> Operation[QueueSettings]:
-        """Send changes that are already in the wire format, and return the queue's new settings."""
-        operation = self.new_id()
+        """Send changes that are already in the wire format, and return the queue's new settings.
+
+        ``by`` is the author to record for the change. It defaults to this process's ``user@host``.
+        """
+        operation_id = self.new_id()  # Lets the broker recognize a resent request.
         check_text("queue", queue)
         author = check_text("by", by or self.caller_name)
         reply = yield from self.request(
-            lambda rid: m.SetQueue(rid, operation, queue, changes, author), m.SetQueueReply, timeout
+            lambda rid: m.SetQueue(rid, operation_id, queue, changes, author), m.SetQueueReply, timeout
         )  # fmt: skip
         return decode.queue_settings(reply.settings)
 
@@ -155,6 +158,7 @@ def _encode_setting(field: Field, value: Any) -> Any:
     """Validate a queue setting and convert it to the wire format. None resets the setting."""
     if value is None:
         return None
-    if field.form is not None:
+    if field.form is not None:  # The setting is a simple value, such as an integer or a duration.
         return encode_option(field, value)
+    # The only other settings are the retry policy and rate limits.
     return encode_retry(value) if field.name == "retry" else str(rates.parse(field.name, value))

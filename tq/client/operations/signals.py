@@ -121,8 +121,10 @@ class SignalOperations(BaseOperations):
         deadline for the signal, on the replicated log's clock. After that deadline, a result of None is final: no
         signal with an earlier time can still arrive.
         """
-        # The entry that granted this attempt follows all entries in which earlier attempts received signals.
-        min_index = self.read_index(fence // limits.FENCE_ORDINALS)
+        # A fencing token encodes the index of the log entry that started the attempt. A node that has applied that
+        # entry has also recorded every signal that earlier attempts received.
+        attempt_start_index = fence // limits.FENCE_ORDINALS
+        min_index = self.read_index(attempt_start_index)
         reply = yield from self.request(
             lambda rid: m.PeekSignal(rid, id, name, after, wait_ms, until_ms, min_index),
             m.PeekSignalReply,

@@ -104,11 +104,11 @@ class StepOperations(BaseOperations):
         Raises:
             NotFound: The task does not exist.
         """
-        raw = to_bytes("id", id)
+        raw_id = to_bytes("id", id)
         start = b"" if cursor is None else as_bytes("cursor", cursor)
         if len(start) > CURSOR_BYTES_MAX:
             raise InvalidRequest.of("cursor", cursor, "must be the `cursor` of the previous page")
-        reply = yield from self._fetch_rows(raw, start, min_index, timeout)
+        reply = yield from self._fetch_rows(raw_id, start, min_index, timeout)
         steps = [step for time_ms, row in reply.rows or () if (step := decode_step_info(time_ms, row)) is not None]
         return StepPage(merge_by_key(steps), reply.cursor, reply.index)
 
@@ -122,21 +122,29 @@ class StepOperations(BaseOperations):
         Raises:
             NotFound: The task does not exist.
         """
-        raw = to_bytes("id", id)
+        raw_id = to_bytes("id", id)
         rows: ListOf[ListOf[Any]] = []
         cursor: bytes | None = b""
         while cursor is not None:
-            page = yield from self._fetch_rows(raw, cursor, 0, timeout)
+            page = yield from self._fetch_rows(raw_id, cursor, min_index=0, timeout=timeout)
             rows += page.rows or ()
             cursor = page.cursor
         reply = yield from self.request(
-            lambda rid: m.GetTask(rid, raw, PART_PAYLOAD, self.read_index()), m.GetReply, timeout
+            lambda rid: m.GetTask(rid, raw_id, PART_PAYLOAD, self.read_index()), m.GetReply, timeout
         )
         task = task_info(reply.task, reply.index)
         return ExportedHistory(
-            task.id, task.type, task.queue, task.state, task.attempt, task.payload or b"", task.content_type or "",
-            task.headers, bool(task.depends_on), rows,
-        ).to_json()  # fmt: skip
+            id=task.id,
+            type=task.type,
+            queue=task.queue,
+            state=task.state,
+            attempt=task.attempt,
+            payload=task.payload or b"",
+            content_type=task.content_type or "",
+            headers=task.headers,
+            has_dependencies=bool(task.depends_on),
+            rows=rows,
+        ).to_json()
 
     def run_again(self, id: TaskId, step: str | None = None, *, timeout: float | None = None) -> Operation[Submitted]:
         """Rerun a finished task as a new task, either from the beginning or from a given step.
@@ -158,10 +166,10 @@ class StepOperations(BaseOperations):
             InvalidState: The task has not finished, or its compensations are running or must run first.
             InvalidRequest: The task has no such step.
         """
-        raw = to_bytes("id", id)
-        rows = [] if step is None else (yield from self._inherited_row_numbers(raw, step, timeout))
+        raw_id = to_bytes("id", id)
+        rows = [] if step is None else (yield from self._inherited_row_numbers(raw_id, step, timeout))
         new_id = self.new_id()
-        reply = yield from self.request(lambda rid: m.RunAgain(rid, new_id, raw, rows), m.RunAgainReply, timeout)
+        reply = yield from self.request(lambda rid: m.RunAgain(rid, new_id, raw_id, rows), m.RunAgainReply, timeout)
         return Submitted(new_id, state=state_name(reply.state))
 
     def _inherited_row_numbers(self, id: bytes, step: str, timeout: float | None) -> Operation[ListOf[int]]:
@@ -179,7 +187,7 @@ class StepOperations(BaseOperations):
         cursor: bytes | None = b""
         # Read every page, because an operator's resolution of a reused row can appear anywhere in the history.
         while key and cursor is not None:
-            reply = yield from self._fetch_rows(id, cursor, 0, timeout)
+            reply = yield from self._fetch_rows(id, cursor, min_index=0, timeout=timeout)
             steps += [_decode_without_result(row) for _time_ms, row in reply.rows or ()]
             cursor = reply.cursor
         row_numbers = rows_finished_before(steps, key)
@@ -201,8 +209,10 @@ def _decode_without_result(row: bytes) -> StepRecord:
     """Decode a history row and drop its result, which can be large."""
     try:
         return attrs.evolve(decode(row), result=None)
-    except ValueError:  # The row comes from a newer version.
-        return StepRecord(Kind.PASSED, b"", "")
+    except ValueError:
+        # The row comes from a newer version. An empty bookkeeping record takes its place, so that the other rows keep
+        # their numbers.
+        return StepRecord(Kind.PASSED, key=b"", name="")
 
 
 def merge_by_key(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
@@ -218,6 +228,7 @@ def merge_by_key(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
             step = attrs.evolve(
                 step,
                 kind=earlier.kind,
+                # A wait for tasks started with its first entry. A retried step reports its latest start.
                 started_at=earlier.started_at if earlier.kind == "task" else step.started_at,
                 tasks=step.tasks or earlier.tasks,
                 undo=step.undo or earlier.undo,
@@ -240,22 +251,23 @@ def decode_step_info(time_ms: int, row: bytes) -> StepInfo | None:
     at, key = time_ms / 1000, step.key.hex()
     ids = tuple(map(to_text, step.ids))
     match step.kind:
-        case Kind.PASSED if step.error is not None:
+        case Kind.PASSED if step.error is not None:  # A display-only note about the step that failed the task.
             return StepInfo(key, "step", step.name, at - step.ms / 1000, at, "failed", error=tuple(step.error))
-        case Kind.TRY if step.error is not None:
+        case Kind.TRY if step.error is not None:  # A failed try of a step that has its own retry policy.
             return StepInfo(key, "step", step.name, at - step.ms / 1000, error=tuple(step.error), retries=step.tries)
         case Kind.PATCH:
             return StepInfo(key, "step", f"patched({step.name})", at, at, "completed")
-        case Kind.PASSED | Kind.START | Kind.RESOLUTION | Kind.RETRY | Kind.TRY:
+        case Kind.PASSED | Kind.START | Kind.RESOLUTION | Kind.RETRY | Kind.TRY:  # Internal bookkeeping.
             return None
-        case Kind.CUT if step.is_late:  # An earlier row has the step's outcome.
+        case Kind.CUT if step.is_late:  # Cancelled after it had finished, so an earlier row has its outcome.
             return None
         case Kind.SLEEP | Kind.TASKS:
             ends_ms = step.ends_ms(time_ms)
             ended_at = None if ends_ms is None else ends_ms / 1000
             return StepInfo(key, "sleep" if step.kind is Kind.SLEEP else "task", step.name, at, ended_at, tasks=ids)
-        case Kind.BEGUN:
+        case Kind.BEGUN:  # A step with a compensation has started. `ids` holds the compensation task's ID.
             return StepInfo(key, "step", step.name, at, undo=ids[0])
+    # The step returned, raised, or was cancelled by a timeout.
     outcome = _OUTCOMES[step.kind]
     error = None if step.error is None else tuple(step.error)
     content_type = step.content_type or None

@@ -56,24 +56,29 @@ GAP: Final = Part(b"", "", kind="gap")
 
 
 @attrs.frozen
-class Ear:
-    """The state of a stream subscription.
+class StreamListener:
+    """A reader's position in a task's stream of partial results, which is carried from one page to the next.
 
     Attributes:
-        last: The sequence number of the last message received, with a broker before 0.4.0.
-        ends_within: Seconds to wait for the task to finish when it appears to be finishing, otherwise None.
+        id: The subscriber ID, with a broker before 0.4.0.
+        topic: The task's queue and ID.
+        last_sequence: The sequence number of the last message received, with a broker before 0.4.0.
+        finish_wait_s: How long the next read first waits for the task to finish. None skips that check.
         offset: The offset of the last entry received, or None to start at the end of the stream.
-        is_resumed: Whether the listener started from an offset.
-        is_closed: Whether the last entry received ends a run.
+        started_from_offset: Whether the listener resumed from an offset that the caller passed.
+        has_run_ended: Whether the last entry received marks the end of a run of the task function.
     """
 
     id: bytes
     topic: tuple[str, str]
-    last: int = 0
-    ends_within: float | None = None
+    last_sequence: int = 0
+    finish_wait_s: float | None = None
     offset: int | None = None
-    is_resumed: bool = False
-    is_closed: bool = False
+    started_from_offset: bool = False
+    has_run_ended: bool = False
+
+
+Ear = StreamListener  # The name in release 0.3.0.
 
 
 @attrs.frozen
@@ -89,7 +94,7 @@ class StreamPage:
 
     parts: list[Part]
     end: str | None
-    ear: Ear = attrs.field(repr=False)
+    ear: StreamListener = attrs.field(repr=False)
     entries: list[Part] = attrs.field(default=attrs.Factory(lambda page: page.parts, takes_self=True), repr=False)
 
 
@@ -128,86 +133,99 @@ def next_page(
 
     ``after`` is the previous page, an offset to resume from, or None to receive only future parts.
     """
-    raw, final_state, wait = to_bytes("id", id), None, 0.0
+    raw_id, final_state, wait = to_bytes("id", id), None, 0.0
     if isinstance(after, StreamPage):
-        listener, wait = after.ear, POLL_WAIT_S
+        listener, wait = after.ear, POLL_WAIT_S  # `ear` is the listener's state after the previous page.
     elif after is None or isinstance(after, int):
         offset = None if after is None else check_offset(after)
         # This also checks that the caller may see the task.
-        task = yield from operations.get(raw, parts=0, timeout=timeout)
+        task = yield from operations.get(raw_id, parts=0, timeout=timeout)
         topic = (task.queue, task.id)
-        listener = Ear(operations.random.bytes(len(raw)), topic, offset=offset, is_resumed=offset is not None)
+        listener = StreamListener(
+            operations.random.bytes(len(raw_id)), topic, offset=offset, started_from_offset=offset is not None
+        )
         if task.ended and offset is None:
             return StreamPage([], task.state, listener)
         final_state = task.state if task.ended else None
     else:
         raise InvalidRequest.of("after", after, "must be an offset, or the page that the previous call returned")
     # The previous page suggested that the task may be finishing, so wait for its final state.
-    if listener.ends_within is not None:
+    if listener.finish_wait_s is not None:
         try:
-            final_state = (yield from operations.wait(raw, listener.ends_within)).state
+            final_state = (yield from operations.wait(raw_id, listener.finish_wait_s)).state
         except WaitTimeout:
             pass  # The task will run again.
     # Parts can arrive after the task has finished. A resumed listener waits briefly for the end marker.
     if final_state is not None:
-        wait = LATE_PARTS_WAIT_S if listener.is_resumed and not listener.is_closed else 0
+        wait = LATE_PARTS_WAIT_S if listener.started_from_offset and not listener.has_run_ended else 0
     try:
         return (yield from _read_retained(operations, listener, final_state, wait, timeout))
     except Unsupported:
         # Brokers before 0.4.0 retain no parts, so use publish/subscribe. Resuming then starts with a gap.
-        if listener.is_resumed and not isinstance(after, StreamPage):
+        if listener.started_from_offset and not isinstance(after, StreamPage):
             page = yield from _read_published(operations, listener, final_state, 0, timeout)
             return attrs.evolve(page, entries=[GAP, *page.entries])
         return (yield from _read_published(operations, listener, final_state, wait, timeout))
 
 
 def _read_retained(
-    operations: Operations, listener: Ear, final_state: str | None, wait: float, timeout: float | None
+    operations: Operations, listener: StreamListener, final_state: str | None, wait: float, timeout: float | None
 ) -> Operation[StreamPage]:
-    """Read the partial results that the leader has retained after the listener's offset, waiting up to ``wait``
-    seconds.
+    """Return the next page of a task's partial results from the leader's buffer, waiting up to ``wait`` seconds.
 
-    ``final_state`` is the task's state if it is known to have finished. The page reports it only when no more entries
-    can follow. ``ends_within`` sets how long the next call waits for the task to finish: 0 only checks its state,
-    ``FINISH_WAIT_S`` follows the end marker of a run, and None skips the check while parts are arriving.
+    ``final_state`` is the task's state if it is known to have finished. The page reports that state only when no more
+    entries can follow. The page also carries the listener's new position, for the next call.
     """
-    queue, id = listener.topic[0], to_bytes("id", listener.topic[1])
-    reply = expect_reply(
-        (
-            yield SendRequest(
-                lambda rid: m.ReadStream(rid, queue, id, listener.offset, round(wait * 1000)),
-                operations.deadline_ms(timeout) + round(wait * 1000),
-            )
-        ),
-        m.ReadStreamReply,
+    queue, task_id = listener.topic
+    raw_id, wait_ms = to_bytes("id", task_id), round(wait * 1000)
+    request = SendRequest(
+        lambda rid: m.ReadStream(rid, queue, raw_id, listener.offset, wait_ms),
+        operations.deadline_ms(timeout) + wait_ms,
     )
+    reply = expect_reply((yield request), m.ReadStreamReply)
     rows = reply.entries
-    is_closed = rows[-1][0] == EntryKind.END if rows else listener.is_closed
-    is_idle = not rows or final_state is not None
-    may_continue = reply.has_more or (listener.is_resumed and bool(rows) and not is_closed)
-    ends_within = 0 if is_idle else FINISH_WAIT_S if is_closed and not reply.has_more else None
+    # A worker adds an END entry each time the task function returns or raises.
+    has_run_ended = listener.has_run_ended
+    if rows:
+        last_kind, _step_id, _message = rows[-1]
+        has_run_ended = last_kind == EntryKind.END
+    # A listener that resumed from an offset keeps reading while entries arrive, until it has seen that END entry.
+    may_have_more = reply.has_more or (listener.started_from_offset and bool(rows) and not has_run_ended)
+    finish_wait_s: float | None
+    if not rows or final_state is not None:
+        finish_wait_s = 0  # The next call only checks whether the task has finished.
+    elif has_run_ended and not reply.has_more:
+        finish_wait_s = FINISH_WAIT_S  # The task is probably about to finish, so the next call waits for that.
+    else:
+        finish_wait_s = None  # Parts are still arriving, so the next call skips the check.
     entries = decode_entries(rows, reply.last - len(rows) + 1)
     return StreamPage(
         [entry for entry in entries if entry.kind == "part"],
-        None if may_continue else final_state,
-        attrs.evolve(listener, offset=reply.last, ends_within=ends_within, is_closed=is_closed),
+        None if may_have_more else final_state,
+        attrs.evolve(listener, offset=reply.last, finish_wait_s=finish_wait_s, has_run_ended=has_run_ended),
         [GAP, *entries] if reply.has_gap else entries,
     )
 
 
 def _read_published(
-    operations: Operations, listener: Ear, final_state: str | None, wait: float, timeout: float | None
+    operations: Operations, listener: StreamListener, final_state: str | None, wait: float, timeout: float | None
 ) -> Operation[StreamPage]:
-    """Read a task's partial results by publish/subscribe, for brokers before 0.4.0, which do not retain them.
+    """Return the next page of a task's partial results by publish/subscribe, waiting up to ``wait`` seconds.
 
-    If the task has finished (``final_state``), the subscription is ended. ``ends_within`` sets how long the next call
-    waits for the task to finish: 0 only checks its state, ``FINISH_WAIT_S`` follows the end marker of a run, and None
-    skips the check while parts are arriving.
+    This serves brokers before 0.4.0, which do not buffer partial results. ``final_state`` is the task's state if it is
+    known to have finished, in which case the subscription is ended.
     """
-    response = yield from operations.hear(listener.id, [listener.topic], listener.last, wait, timeout=timeout)
+    # `hear` is the publish/subscribe long poll, and `words` are the messages that it received.
+    response = yield from operations.hear(listener.id, [listener.topic], listener.last_sequence, wait, timeout=timeout)
     if final_state is not None:
-        yield from operations.hear(listener.id, [], response.last, timeout=timeout)
+        yield from operations.hear(listener.id, [], response.last, timeout=timeout)  # No topics means unsubscribe.
     messages = [message for _queue, _id, message in response.words]
-    ends_within = 0 if not messages else FINISH_WAIT_S if messages[-1] == END else None
-    listener = attrs.evolve(listener, last=response.last, ends_within=ends_within)
+    finish_wait_s: float | None
+    if not messages:
+        finish_wait_s = 0  # The next call only checks whether the task has finished.
+    elif messages[-1] == END:
+        finish_wait_s = FINISH_WAIT_S  # The task function has ended, so the next call waits for the task to finish.
+    else:
+        finish_wait_s = None  # Parts are still arriving, so the next call skips the check.
+    listener = attrs.evolve(listener, last_sequence=response.last, finish_wait_s=finish_wait_s)
     return StreamPage([decode_part(message) for message in messages if message != END], final_state, listener)

@@ -35,7 +35,7 @@ class SubmitOperations(BaseOperations):
         self, core: ClientCore, clock: Clock, random: Random, timeout_ms: int, chain: MiddlewareChain | None = None
     ) -> None:
         super().__init__(core, clock, random, timeout_ms)
-        self._chain = chain if chain is not None and chain.has_submit_hooks else None
+        self._middleware = chain if chain is not None and chain.has_submit_hooks else None
 
     def submit(
         self, type: str, payload: bytes = b"", *, request_timeout: float | None = None, **fields: Unpack[TaskFields]
@@ -86,18 +86,19 @@ class SubmitOperations(BaseOperations):
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
         check_spec("spec", spec)
-        chain = self._chain
-        if chain is not None:
-            spec = chain.before(spec)
+        middleware = self._middleware
+        if middleware is not None:
+            spec = middleware.before(spec)
         task_id = self.ids.take(1)[0].to_bytes(16, "big") if spec.id is None else to_bytes("id", spec.id)
         raw = encode(spec, task_id)
         if len(raw) > limits.SPEC_BYTES_MAX:
             raise _too_large_error(spec)
         reply = yield SendRequest(lambda rid: m.SubmitTask(rid, [raw]), self.deadline_ms(timeout))
         item = expect_reply(reply, m.SubmitReply).items[0]
+        # The broker abbreviates the usual result, a newly created pending task, as 0.
         result = Submitted(task_id) if item == 0 else Submitted.of(item, task_id)
-        if chain is not None:
-            chain.after(spec, result)
+        if middleware is not None:
+            middleware.after(spec, result)
         if result.error is not None:
             raise result.error
         return result
@@ -139,8 +140,8 @@ class SubmitOperations(BaseOperations):
             check_spec("specs", task)
         if not tasks:
             return []
-        if self._chain is not None:
-            tasks = [self._chain.before(task) for task in tasks]
+        if self._middleware is not None:
+            tasks = [self._middleware.before(task) for task in tasks]
         ids, encoded_specs, rejections = self._encode_all(tasks)
         if atomic:
             outcomes = yield from self._submit_atomic(ids, encoded_specs, rejections, timeout)
@@ -153,9 +154,9 @@ class SubmitOperations(BaseOperations):
             outcomes = decode_submit_reply(reply, ids)
         else:
             outcomes = yield from self._submit_batches(ids, encoded_specs, rejections, timeout)
-        if self._chain is not None:
+        if self._middleware is not None:
             for task, item in zip(tasks, outcomes, strict=True):
-                self._chain.after(task, item)
+                self._middleware.after(task, item)
         if atomic:
             raise_if_rejected(outcomes)
         return outcomes

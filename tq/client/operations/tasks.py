@@ -484,14 +484,15 @@ class Operations(
         tasks: list[TaskInfo] = []
         payload_bytes = limits.LIST_PAYLOAD_BYTES_MAX if check_bool("arguments", arguments) else 0
         while True:  # A broker scans a limited number of tasks per reply, so a page can take several.
-            page = limit - len(tasks), cursor, self.read_index(min_index), linearizable, oldest_first, payload_bytes
-            make = bind_request(page, lambda rid, page: m.ListTasks(rid, wire_filter, *page))
+            remaining_count, read_index = limit - len(tasks), self.read_index(min_index)
+            request_fields = remaining_count, cursor, read_index, linearizable, oldest_first, payload_bytes
+            make = bind_request(request_fields, lambda rid, fields: m.ListTasks(rid, wire_filter, *fields))
             try:
                 reply = expect_reply((yield SendRequest(make, end_ms)), m.ListReply)
             except Unsupported:
                 if not payload_bytes:
                     raise
-                payload_bytes = 0
+                payload_bytes = 0  # An older broker cannot preview arguments, so ask again without the preview.
                 continue
             tasks += [decode.task_info(row, reply.index) for row in reply.tasks]
             cursor = reply.cursor
@@ -735,14 +736,13 @@ class Operations(
         Raises:
             NotFound: The node no longer has this backup. Start a new one.
         """
-        id, offset, index = (
-            (None if backup is None else to_bytes("backup", backup)),
-            check_integer("offset", offset),
-            self.read_index(min_index),
-        )
+        id = None if backup is None else to_bytes("backup", backup)
+        offset = check_integer("offset", offset)
+        index = self.read_index(min_index)
+        wants_members = id is None  # A new backup also asks for the list of the cluster's members.
         try:
             reply = yield from self.request(
-                lambda rid: m.Backup(rid, id, offset, index, id is None), m.BackupReply, timeout
+                lambda rid: m.Backup(rid, id, offset, index, wants_members), m.BackupReply, timeout
             )  # fmt: skip
         except Unsupported:  # Brokers of 0.2.0 cannot include the member list.
             reply = yield from self.request(lambda rid: m.Backup(rid, id, offset, index), m.BackupReply, timeout)

@@ -7,14 +7,14 @@ import json
 import pytest
 
 from tests.unit.cli.fake import ID, FakeClient, run
-from tq.client.operations.streams import Ear, Part, StreamPage
+from tq.client.operations.streams import Part, StreamListener, StreamPage
 
-EAR = Ear(bytes(16), ("default", ID))
+LISTENER = StreamListener(bytes(16), ("default", ID))
 JSON = "application/json"
 
 
 def client(*pages: list[Part]) -> FakeClient:
-    left = [*(StreamPage(parts, None, EAR) for parts in pages), StreamPage([], "completed", EAR)]
+    left = [*(StreamPage(parts, None, LISTENER) for parts in pages), StreamPage([], "completed", LISTENER)]
     return FakeClient(streamed=lambda *_: left.pop(0))
 
 
@@ -45,7 +45,7 @@ def test_json_output_has_one_part_per_line() -> None:
 
 def test_stream_resumes_and_reports_markers_on_standard_error() -> None:
     entries = [Part(b'"a"', JSON), Part(b"", "", 9, ID, "restart"), Part(b'"b"', JSON)]
-    pages = {7: StreamPage(entries[::2], "completed", EAR, entries)}
+    pages = {7: StreamPage(entries[::2], "completed", LISTENER, entries)}
     result = run(FakeClient(streamed=lambda _id, after: pages[after]), "stream", ID, "--after", "7")
     assert result.stdout == "a\nb\n"
     assert ID in result.stderr

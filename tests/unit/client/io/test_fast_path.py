@@ -11,13 +11,13 @@ import pytest
 from tests.unit.client.rig import CoreRig
 from tq.client.core import Call
 from tq.client.io import fast_path
-from tq.client.io.fast_path import ConnectionLoan, UnfinishedTrip
+from tq.client.io.fast_path import FastPath, UnfinishedCall
 from tq.protocol import messages as m
 from tq.protocol.codec import encode
 
 
 class Lent:
-    """A connection loan, with the broker's end of the connection."""
+    """A fast path, with the broker's end of the connection."""
 
     def __init__(self) -> None:
         self.core = CoreRig().core
@@ -26,7 +26,7 @@ class Lent:
         self.ended, self.ends = socket.socketpair()
         done = self.call()
         done.done = True
-        self.loan = ConnectionLoan(self.near.fileno(), self.ended.fileno(), self.core.index_cell, done)
+        self.fast_path = FastPath(self.near.fileno(), self.ended.fileno(), self.core.last_index_heap, done)
 
     def call(self) -> Call:
         return self.core.prepare(m.Queues, None)
@@ -47,7 +47,7 @@ def here() -> Iterator[Lent]:
 
 def begin(here: Lent) -> tuple[Call, Any]:
     call = here.call()
-    trip = here.loan.begin(call)
+    trip = here.fast_path.begin(call)
     assert trip is not None
     return call, trip
 
@@ -55,33 +55,33 @@ def begin(here: Lent) -> tuple[Call, Any]:
 def test_callers_use_the_connection_one_at_a_time(here: Lent) -> None:
     for index in (7, 6, 9):
         call, trip = begin(here)
-        assert here.loan.begin(here.call()) is None, "one is under way"
+        assert here.fast_path.begin(here.call()) is None, "one is under way"
         here.answer(call, index)
-        here.loan.perform(trip, 10_000)
+        here.fast_path.perform(trip, 10_000)
         assert here.far.recv(1_000) == call.frame
         assert call.done
         assert call.reply.index == index
         assert here.core.last_index == max(7, index)
-    assert here.loan.end() is None
-    assert here.loan.begin(here.call()) is None, "it is lent no more"
+    assert here.fast_path.end() is None
+    assert here.fast_path.begin(here.call()) is None, "it is lent no more"
 
 
-def test_request_is_not_written_after_the_loan_ends(here: Lent) -> None:
+def test_request_is_not_written_after_the_fast_path_ends(here: Lent) -> None:
     call, trip = begin(here)
-    assert here.loan.end() == UnfinishedTrip(call, 0)
-    here.loan.perform(trip, 0)
+    assert here.fast_path.end() == UnfinishedCall(call, 0)
+    here.fast_path.perform(trip, 0)
     assert not call.done
     here.far.setblocking(False)
     with pytest.raises(BlockingIOError):
         here.far.recv(1)
 
 
-def test_reply_is_not_read_after_the_loan_ends(here: Lent) -> None:
+def test_reply_is_not_read_after_the_fast_path_ends(here: Lent) -> None:
     call, trip = begin(here)
-    here.loan.perform(trip, 0)
-    assert here.loan.end() == UnfinishedTrip(call, trip.size)
+    here.fast_path.perform(trip, 0)
+    assert here.fast_path.end() == UnfinishedCall(call, trip.size)
     data = here.answer(call)
-    here.loan.perform(trip, 0)
+    here.fast_path.perform(trip, 0)
     assert not call.done
     assert here.near.recv(1_000) == data
 
@@ -97,16 +97,16 @@ def test_anything_but_a_single_reply_is_left_to_the_io_thread(here: Lent, case: 
     here.far.sendall(data)
     if not data:
         here.far.shutdown(socket.SHUT_WR)
-    here.loan.perform(trip, 10_000)
+    here.fast_path.perform(trip, 10_000)
     assert not call.done
-    assert here.loan.end() == UnfinishedTrip(call, trip.size, data)
+    assert here.fast_path.end() == UnfinishedCall(call, trip.size, data)
 
 
 def test_lost_connection_is_left_to_the_io_thread(here: Lent) -> None:
     here.far.close()
     call, trip = begin(here)
-    here.loan.perform(trip, 10_000)
-    assert here.loan.end() == UnfinishedTrip(call, 0)
+    here.fast_path.perform(trip, 10_000)
+    assert here.fast_path.end() == UnfinishedCall(call, 0)
 
 
 @pytest.mark.parametrize("permit", ["write_permit", "read_permit"])
@@ -115,14 +115,14 @@ def test_unrecorded_action_leaves_the_state_unknown(here: Lent, permit: str, mon
     monkeypatch.setattr(fast_path, "RECORD_WAIT_MS_MAX", 1)
     call, trip = begin(here)
     if permit == "read_permit":
-        here.loan.perform(trip, 0)
+        here.fast_path.perform(trip, 0)
     next(getattr(trip, permit))
-    assert here.loan.end() == UnfinishedTrip(call, None)
+    assert here.fast_path.end() == UnfinishedCall(call, None)
 
 
-def test_forked_child_cannot_use_the_loan(here: Lent) -> None:
+def test_forked_child_cannot_use_the_fast_path(here: Lent) -> None:
     call, trip = begin(here)
-    here.loan.revoke()
-    here.loan.perform(trip, 0)
+    here.fast_path.revoke()
+    here.fast_path.perform(trip, 0)
     assert (trip.written, trip.read) == ([], [])
     assert not call.done
