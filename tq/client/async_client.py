@@ -326,13 +326,8 @@ class AsyncSession(SessionBase, OperationHost[SessionOperations]):
 
     # The parameter names are part of the released interface.
     def __init__(self, verbs: SessionOperations, chain: MiddlewareChain | None, shell: AsyncDriver) -> None:
-        """Wrap a session's state. ``AsyncClient.register_worker`` calls this.
-
-        Args:
-            verbs: The session's state and the requests that it can make.
-            chain: The client's middleware, or None.
-            shell: The client's driver, which performs the network I/O.
-        """
+        # `verbs` holds the session's state and builds its requests, `chain` is the client's middleware, and `shell` is
+        # the driver that performs the network I/O.
         self._operations = verbs
         self._chain = chain
         self._run = shell.run
@@ -413,16 +408,8 @@ class AsyncEvents(EventsBase):
         timeout: float | None,
         only: EventFilters,
     ) -> None:
-        """Prepare a subscription, which is opened on first use. ``AsyncClient.events`` calls this.
-
-        Args:
-            shell: The client's driver, which performs the network I/O.
-            verbs: The client's operations, which build the request to subscribe.
-            id: The task whose events to receive, or None for all tasks.
-            after: The position of the event to resume after, or None for new events only.
-            timeout: The seconds without an event after which iteration stops, or None.
-            only: The filters by queue, task type and event kind.
-        """
+        # `shell` is the driver that performs the network I/O, and `verbs` builds the client's requests. `after` is the
+        # position of the event to resume after, and `only` holds the filters by queue, task type and event kind.
         self._rows: deque[ListOf[Any] | TqError] = deque()  # Unread events, or the error that ended the subscription.
         super().__init__(id, after, self._enqueue, self._rows.__len__, only)
         self._driver = shell

@@ -324,13 +324,8 @@ class Session(SessionBase, OperationHost[SessionOperations]):
 
     # The parameter names are part of the released interface.
     def __init__(self, verbs: SessionOperations, chain: MiddlewareChain | None, shell: SyncDriver) -> None:
-        """Wrap a session's state. ``Client.register_worker`` calls this.
-
-        Args:
-            verbs: The session's state and the requests that it can make.
-            chain: The client's middleware, or None.
-            shell: The client's driver, which performs the network I/O.
-        """
+        # `verbs` holds the session's state and builds its requests, `chain` is the client's middleware, and `shell` is
+        # the driver that performs the network I/O.
         self._operations = verbs
         self._chain = chain
         self._run = shell.run
@@ -384,16 +379,8 @@ class Events(EventsBase):
         timeout: float | None,
         only: EventFilters,
     ) -> None:
-        """Subscribe, and wait for the broker's confirmation. ``Client.events`` calls this.
-
-        Args:
-            shell: The client's driver, which performs the network I/O.
-            verbs: The client's operations, which build the request to subscribe.
-            id: The task whose events to receive, or None for all tasks.
-            after: The position of the event to resume after, or None for new events only.
-            timeout: The seconds without an event after which iteration stops, or None.
-            only: The filters by queue, task type and event kind.
-        """
+        # `shell` is the driver that performs the network I/O, and `verbs` builds the client's requests. `after` is the
+        # position of the event to resume after, and `only` holds the filters by queue, task type and event kind.
         # Unread events, or the error that ended the subscription.
         self._rows: stdlib_queue.SimpleQueue[list[Any] | TqError] = stdlib_queue.SimpleQueue()
         self._driver = shell

@@ -122,9 +122,6 @@ class SyncDriver(Runner):
 
         Doing so earlier would be unsafe, because a caller may be about to write to them.
         """
-        self._close_wakeup_sockets()
-
-    def _close_wakeup_sockets(self) -> None:
         self._wake_read.close()
         self._wake_write.close()
 
@@ -141,7 +138,8 @@ class SyncDriver(Runner):
         """
         # No I/O thread has started and no work is queued, so only the shared wakeup sockets must be replaced.
         if not self._has_io_thread_run and not self._commands:
-            self._close_wakeup_sockets()
+            self._wake_read.close()
+            self._wake_write.close()
             self._open_wakeup_sockets()
             self._is_thread_started = False
             return
