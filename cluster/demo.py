@@ -88,11 +88,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 class Demo:
     """One run of the demo. ``handlers`` is the module that the workers load."""
 
-    def __init__(self, ground: Sandbox, handlers: str = "cluster.demo_tasks") -> None:
-        self.nodes = ground.brokers(3, SETTINGS)
+    def __init__(self, sandbox: Sandbox, handlers: str = "cluster.demo_tasks") -> None:
+        self.nodes = sandbox.brokers(3, SETTINGS)
         self.brokers = ",".join(node.address for node in self.nodes)
         self.workers = [
-            ground.worker(self.brokers, handlers, "--concurrency", "4", name=name, path=[ROOT])
+            sandbox.worker(self.brokers, handlers, "--concurrency", "4", name=name, path=[ROOT])
             for name in ("worker-1", "worker-2")
         ]
         self.started_at = time.perf_counter()

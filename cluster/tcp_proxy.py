@@ -34,7 +34,7 @@ class Route:
     scopes: set[trio.CancelScope] = attrs.field(factory=set)
 
     async def wait_until_open(self) -> None:
-        """Wait for as long as this route is cut by a simulated partition."""
+        """Wait for as long as this route is cut by a simulated partition. The ``healed`` event exists only then."""
         while self.healed is not None:
             await self.healed.wait()
 

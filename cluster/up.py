@@ -140,9 +140,10 @@ class Cluster:
         self.spec = cluster
         self.nodes = [Node(cluster, node.id) for node in cluster.nodes]
         self.proxy_state = ProxyState.for_cluster(cluster)
-        mark = str(self.proxy_state.path)
+        # The state file's path is unique, so it also identifies the proxy process. "links" is that process's name.
+        state_path = str(self.proxy_state.path)
         self.proxy = DetachedProcess(
-            "links", [sys.executable, "-m", "cluster.proxy_process", mark], mark, cluster.folder
+            "links", [sys.executable, "-m", "cluster.proxy_process", state_path], state_path, cluster.folder
         )
 
     def node(self, name: str) -> Node:
@@ -317,13 +318,14 @@ def foreground(cluster: Cluster, with_links: bool) -> int:
             "with `make cluster-up`"
         )
     started = cluster.start(with_links=with_links)
-    followed = threading.Event()
-    follower = threading.Thread(target=follow_logs, args=(cluster.nodes, followed), daemon=True)
+    stop_following = threading.Event()
+    follower = threading.Thread(target=follow_logs, args=(cluster.nodes, stop_following), daemon=True)
     follower.start()
     try:
         try:
             leader = cluster.wait_for_leader(started)
         except ClusterError as error:
+            # The logs are already on the screen, so remove their copy from the message.
             raise ClusterError(str(error).partition(" Log output:")[0] + " See the log above") from None
         _print_addresses(cluster, leader)
         log_status("press Ctrl-C to stop all nodes")
@@ -335,7 +337,7 @@ def foreground(cluster: Cluster, with_links: bool) -> int:
         return 0
     finally:
         cluster.stop()
-        followed.set()
+        stop_following.set()
         follower.join()
 
 
@@ -383,7 +385,7 @@ def _print_addresses(cluster: Cluster, leader: Node) -> None:
 
 
 def find_web_url(brokers: str) -> str:
-    """Return the web UI URL of one node, or an empty string if no reachable node has one."""
+    """Return the web UI URL (``page`` in a node's status) of one node, or "" if no reachable node has one."""
     try:
         with Client(brokers, timeout=STATUS_TIMEOUT_SECONDS) as client:
             nodes = client.cluster_status()["nodes"]

@@ -90,7 +90,11 @@ class OldPathFinder:
 
 
 def _package_attribute(package: str, name: str) -> Any:
+    """Return an attribute of a package that has moved, looking it up under the package's current path.
+
+    Special names such as ``__file__`` are not forwarded, and neither are the names of moved submodules.
+    """
     if name.startswith("__") or f"{package}.{name}" in old_paths():
-        # On this error, `from package import name` imports the submodule through the finder.
+        # After this error, `from package import name` tries to import `name` as a submodule, which finds its new path.
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
     return getattr(import_module(current_path(package)), name)

@@ -181,8 +181,10 @@ def is_strictly_local(address: str) -> bool:
 def parse_address(field: str, value: str) -> tuple[str, int]:
     """Split ``"127.0.0.1:7379"`` or ``"[::1]:7379"`` into host and port. Raises ValueError that names ``field``."""
     host, _colon, port = value.strip().rpartition(":")
-    bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    if not _is_host(bare) or (":" in host and bare is host) or not _is_port(port):
+    has_brackets = host.startswith("[") and host.endswith("]")
+    bare = host[1:-1] if has_brackets else host
+    is_unbracketed_ipv6 = ":" in host and not has_brackets
+    if not _is_host(bare) or is_unbracketed_ipv6 or not _is_port(port):
         raise ValueError(
             f'{field} = "{value}": must have the form "host:port", such as "127.0.0.1:{limits.PORT_CLIENT}"'
         )

@@ -17,7 +17,7 @@ class Verdict(Exception):
 
         By default, unpickling passes the message to ``__init__``, but ``Snooze`` and ``RetryAfter`` expect seconds.
         """
-        return _again, (type(self), self.args), self.__dict__
+        return _again, (type(self), self.args), self.__dict__  # `_again` creates the instance with `__new__` only.
 
 
 class RetryAfter(Verdict):

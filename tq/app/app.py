@@ -145,17 +145,17 @@ class App(CopiedByReference):
         self._client: Client | None = None
         self._client_pid = 0  # The process that created `_client`.
         self._open_blocks = 0  # The number of open `with app:` blocks across all threads.
-        self._client_overrides: list[Any] = []
+        self._client_overrides: list[Any] = []  # The clients installed with `use`. The last one is in effect.
         self.stands_as = ""  # The app's name in its module, cached when it is first pickled.
         self._async_clients = AsyncClients()
-        self.teller = PartPublisher(self)
+        self.teller = PartPublisher(self)  # Publishes the partial results that tasks stream.
         register_for_fork(self)
 
     def __repr__(self) -> str:
         return f"<App {self._brokers or brokers_default()} with {len(self._tasks)} tasks>"
 
     def __reduce__(self) -> str:
-        """Pickle the app as a reference to its module-level name."""
+        """Pickle the app as a reference to its module-level name, which is cached in ``stands_as``."""
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 
@@ -321,16 +321,16 @@ class App(CopiedByReference):
         submission_options = {option: value for option, value in options.items() if option not in EXECUTION_OPTIONS}
         task_class = AsyncTask if definition.is_async else Task
         task: Task[..., Any] | AsyncTask[..., Any] = task_class(self, definition, submission_options)
-        task.check()
-        definition.check_declared()
+        task.check()  # Validate the name and the options.
+        definition.check_declared()  # Validate the argument and result types.
         self._handlers.register(
             name,
             make_handler(definition, self, is_durable=is_durable),
             executor=_choose_executor(definition, options),
             content_type="",
             gives_up=make_permanence_check(options.get("retry_on"), options.get("give_up_on")),
-            asks=definition.resources,
-            reads_pages=True,
+            asks=definition.resources,  # The resources to inject, by parameter name.
+            reads_pages=True,  # The handler fetches the results of parent tasks itself.
         )
         if is_durable:
             self._handlers.mark_durable(name)
@@ -512,13 +512,15 @@ class App(CopiedByReference):
         Raises:
             InvalidRequest: ``id`` is not a UUID.
         """
-        return GroupHandle(self, Submitted(to_bytes("id", id), "", None), self.decode, [], [])
+        submitted = Submitted(to_bytes("id", id), outcome="", state=None)  # Nothing but the ID is known.
+        return GroupHandle(self, submitted, self.decode, steps=[], rescues=[])
 
     def decode(self, info: TaskInfo) -> Any:
         """Deserialize a task's result, using the declared return type if this app has the task."""
         task, promise = self._tasks.get(info.type), self._promises.get(info.type)
         if promise is not None:
-            return promise.question(None).decode(info)
+            promise_task = promise.question(key=None)  # The task that represents the promise in the broker.
+            return promise_task.decode(info)
         data, content_type = info.result or b"", info.result_content_type or ""
         if task is not None:
             return task.definition.decode_result(data, content_type)

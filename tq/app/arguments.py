@@ -32,7 +32,8 @@ class Parameters:
 
     def __init__(self, function: Callable[..., Any], name: str, injected: Collection[str] = ()) -> None:
         self.name = name
-        self._injected = injected
+        self._injected = injected  # The parameters that the worker supplies, which callers cannot pass.
+        # Advice to append to the error for a missing argument, if a decorator might supply that argument.
         self._decorator_hint = _DECORATOR_HINT if hasattr(function, "__wrapped__") else ""
         self.var_args: str | None = None
         self.var_kwargs: str | None = None
@@ -44,8 +45,10 @@ class Parameters:
         for parameter in signature_of(function).parameters.values():
             if parameter.name not in injected:
                 self._add(parameter)
+        # All parameter names: positional, then keyword-only, then `*args` and `**kwargs`.
         self.names = [*self.positional, *sorted(self.keyword - set(self.positional)), *self._variadic_names()]
         self._name_set = frozenset(self.names)
+        # Whether every argument can be passed by keyword.
         self._is_simple = not self.positional_only and self.var_args is None and self.var_kwargs is None
 
     def _add(self, parameter: inspect.Parameter) -> None:
@@ -143,8 +146,8 @@ class Parameters:
 
         A placeholder takes that parameter's place while the call is validated.
         """
-        position = self.positional.index(omitted) if omitted in self.positional else len(args) + 1
-        if position <= len(args):
+        position = self.positional.index(omitted) if omitted in self.positional else None
+        if position is not None and position <= len(args):  # The positional arguments reach that parameter.
             args = (*args[:position], None, *args[position:])
         else:
             kwargs = {**kwargs, omitted: None}

@@ -96,7 +96,8 @@ class CronRegistry:
             )
             with _as_config_error(name):
                 problem = find_schedule_problem(declaration.schedule, encode_schedule(declaration.schedule))
-                task.definition.parameters.bind(declaration.args, declaration.kwargs)
+                task.definition.parameters.bind(declaration.args, declaration.kwargs)  # Raises for wrong arguments.
+            # The schedule would not behave as written. That is only a warning, because older versions accepted it.
             if problem is not None:
                 warnings.warn(f"schedule {name}: {problem.message}", RuntimeWarning, stacklevel=2)
             self._declarations[name] = declaration

@@ -111,6 +111,7 @@ class Definition:
         """
         bound = self.parameters.bind(args, kwargs)
         self._materialize_iterables(bound)
+        # A lone `bytes` argument is sent as the raw payload, where an omitted value would look like an empty one.
         if not bound and len(self.hints) == 1:
             self._fill_bytes_default(bound, self.hints)
         return self.codec.encode(bound, self.hints)
@@ -122,6 +123,7 @@ class Definition:
         bound = self.parameters.bind_except(args, kwargs, result_to)
         self._materialize_iterables(bound)
         hints = self.hints_except(frozenset({result_to}))
+        # A lone `bytes` argument is sent as the raw payload, where an omitted value would look like an empty one.
         if not bound and len(hints) == 1:
             self._fill_bytes_default(bound, hints)
         return self.codec.encode(bound, hints)

@@ -265,7 +265,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         from tq.app.durable import await_tasks
 
         context = await_tasks.current_durable_context()
-        if context is None:
+        if context is None:  # Only a task with a step history can be suspended. Any other caller waits in place.
             try:
                 return await self.aresult_here(timeout)
             except WaitTimeout as error:
@@ -344,6 +344,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     def result_here(self, timeout: float | None) -> T:
         """Wait for the result without giving up the calling task's worker slot. The caller is never suspended."""
         self._raise_if_rejected()
+        # Without a timeout, the ID is passed so that a task cannot wait forever for its own result.
         with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
             info = self._app.client.wait(self._submitted.raw_id, timeout)
         return self._extract_result(info)
@@ -351,6 +352,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     async def aresult_here(self, timeout: float | None) -> T:
         """Await the result without giving up the calling task's worker slot. The caller is never suspended."""
         self._raise_if_rejected()
+        # Without a timeout, the ID is passed so that a task cannot wait forever for its own result.
         with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
             info = await self._app.ask("wait", self._submitted.raw_id, timeout)
         return self._extract_result(info)

@@ -76,7 +76,7 @@ class _TaskInvoker:
         self._is_durable = is_durable
         self._definition = definition
         self._app = app
-        self._publisher = None if app is None else app.teller
+        self._publisher = None if app is None else app.teller  # Publishes the partial results that the task streams.
 
     def run(self, payload: bytes, context: Context, **resources: Any) -> Any:
         """Run one attempt of a ``def`` task, and return its serialized result or the workflow that it delegates to.
@@ -92,8 +92,8 @@ class _TaskInvoker:
             return self._call(payload, context, resources)
         step_log, call = context.ensure_step_log(), partial(self._call, payload, context, resources)
         step_log.enter_function(is_durable=self._is_durable)
-        check_failed_attempts(step_log, call)
-        with step_log.checking_end():
+        check_failed_attempts(step_log, call)  # Before a retry, verify that the code still matches failed attempts.
+        with step_log.checking_end():  # Pause the task if the function ends without making all the recorded calls.
             return call()
 
     def _call(self, payload: bytes, context: Context, resources: dict[str, Any]) -> Any:
@@ -244,6 +244,7 @@ class _TaskInvoker:
 
         Raises ``BadArguments`` if they do not match the function's signature.
         """
+        # The payload lacks the parameters that receive other tasks' results.
         hints = (
             self._definition.hints
             if context.inputs is None
@@ -252,9 +253,9 @@ class _TaskInvoker:
         try:
             bound: dict[str, Any] = self._definition.codec.decode(payload, context.content_type, hints)
             return self._definition.parameters.unbind(bound | parent_results if parent_results else bound)
-        # A `field` in the detail means that the payload is readable, but its names or types differ.
         except InvalidRequest as error:
-            # Such a payload may suit a worker with another version of the code. That is not assumed for a payload
+            # If the error names a field, the payload is readable but has other names or types than this function. A
+            # worker with another version of the function may then accept it. That is not assumed for a payload
             # without a content type, because it was written manually.
             has_content_type = context.content_type != CONTENT_TYPE_DEFAULT
             raise BadArguments(error, may_fit_elsewhere=has_content_type and "field" in error.detail) from error
@@ -312,26 +313,26 @@ def _workflow_result(inputs: Inputs, converter: ResultConverter, hint: Any) -> A
     """Return the result of the finished workflow that a task returned.
 
     For a chain, this is its last task's result, still serialized. For a group, it is the members' results converted to
-    ``hint``. The marker in ``inputs`` tells the two apart, and carries the group's policy for failed members: stop,
-    skip them, or keep their errors.
+    ``hint``. In place of a parameter name, ``inputs`` has a marker string that tells the two apart. A group's marker
+    also gives its policy for failed members: stop, skip them, or keep their errors.
 
     All ``inputs`` must have been fetched. Raises ``WorkflowFailed`` if a required result is missing.
     """
     (marker,) = inputs.parameters
-    if marker != _GROUP_MARKERS["skip"]:
+    skips_failed, keeps_errors = marker == _GROUP_MARKERS["skip"], marker == _GROUP_MARKERS["keep"]
+    if not skips_failed:
         for parent in inputs.parents():
-            if parent.result is None and (parent.error is None or marker != _GROUP_MARKERS["keep"]):
+            is_kept_as_error = keeps_errors and parent.error is not None
+            if parent.result is None and not is_kept_as_error:
                 raise WorkflowFailed(
                     f"the workflow that this task returned has no result because of task {parent.id}: "
                     f"{parent.error or 'its result is no longer retained'}"
                 ) from parent.error
-    if marker == DELEGATED_MARKER:
+    if marker == DELEGATED_MARKER:  # The workflow ends in a single task.
         (parent,) = inputs.parents()
         assert parent.result is not None, "a missing result raises WorkflowFailed above"
+        # A result without a content type stands for None.
         return Result(parent.content_type, parent.result) if parent.content_type else None
-    rows = (
-        inputs.rows
-        if marker == _GROUP_MARKERS["keep"]
-        else [row for row in inputs.rows if row[INPUT_STATE] in ("completed", GROUP)]
-    )
+    # A `GROUP` row only marks the start of a nested group, so it is always kept.
+    rows = inputs.rows if keeps_errors else [row for row in inputs.rows if row[INPUT_STATE] in ("completed", GROUP)]
     return converter.convert(list(iter_member_results(inputs, [rows])), hint)

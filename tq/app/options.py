@@ -145,7 +145,7 @@ def static_spec_fields(options: Mapping[str, Any]) -> dict[str, Any]:
     Tags and headers are copied, so that they can be reused. Options that are None are left to the broker's defaults.
     """
     fields = {name: value for name, value in options.items() if value is not None and name not in PER_CALL_OPTIONS}
-    if callable(fields.get("tags")):
+    if callable(fields.get("tags")):  # A function computes the tags from each call's arguments.
         del fields["tags"]
     elif "tags" in fields:
         fields["tags"] = check_tags(fields["tags"])
@@ -175,8 +175,8 @@ def make_permanence_check(retry_on: Any, give_up_on: Any) -> GivesUp | None:
     def is_permanent(error: BaseException) -> str:
         """Return the reason why the error is permanent, or an empty string if it should be retried.
 
-        An exception group is judged by its contents, and a middleware error by its cause, unless a matcher names the
-        wrapper's own class.
+        An exception group and ``MiddlewareFailed`` only wrap other exceptions, so the options are applied to the
+        wrapped ones (``parts``). An option that lists the class of ``error`` itself also applies.
         """
         cause = error.__cause__ if isinstance(error, MiddlewareFailed) else None
         parts = parts_of(cause or error)

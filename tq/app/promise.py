@@ -70,21 +70,23 @@ class Promise(CopiedByReference, Generic[R]):
         self._app = app
         self.name = name
         self.queue = str(options.get("queue") or "default")
+        # A promise has no function, so a stub supplies the signature from which its types are read.
         definition = Definition(name, _make_signature_stub(name, hint), app.codec)
         definition.check_declared()
         headers = dict(options.get("headers") or {})
         if isinstance(app.codec, JsonCodec):
+            # The JSON Schema of the value travels in a header, so that a form can be shown for it.
             schema = json.dumps(build_schema(definition.result_hint), separators=(",", ":"))
             headers |= {PROMISE_SCHEMA_HEADER: schema} if len(schema) <= SCHEMA_BYTES_MAX else {}
         self._task = _PromiseTask(app, definition, {**options, "headers": headers, "promise": True}, self)
         self._task.check()
-        self.stands_as = ""
+        self.stands_as = ""  # The promise's name in its module, cached when it is first pickled.
 
     def __repr__(self) -> str:
         return f"<Promise {self.name}>"
 
     def __reduce__(self) -> str:
-        """Pickle the promise as a reference to its module-level name."""
+        """Pickle the promise as a reference to its module-level name, which is cached in ``stands_as``."""
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 
@@ -105,10 +107,12 @@ class Promise(CopiedByReference, Generic[R]):
             InvalidRequest: The question cannot be serialized, or the key is invalid.
         """
         arguments = {} if question is None else {"question": question}
-        context, task = CURRENT.get(None), self.question(key)
+        task = self.question(key)  # The task that represents this promise in the broker.
+        context = CURRENT.get(None)
         if context is not None:
-            check_submitted(context, self.name, sys._getframe(1))
-            if key is None and context.channel is not None:
+            check_submitted(context, self.name, sys._getframe(1))  # Warn if the caller discards the request.
+            is_in_worker = context.channel is not None
+            if key is None and is_in_worker:
                 task = self._task.owned_by(context.id)
         return _PromiseRequest(task.task(**arguments).nodes)
 

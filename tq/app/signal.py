@@ -164,7 +164,12 @@ class Signal(Generic[T]):
         return self.app.handle((yield from send(self, to, value, idempotency_key)))
 
     def _send_with_start(self, call: Workflow[R], value: T, idempotency_key: str | None) -> Effects[TaskHandle[R]]:
-        """Send the signal with the call's spec as its receiver, so that the broker can submit the call if necessary."""
+        """Send the signal to the task that ``call`` describes, and let the broker submit that task if it does not
+        exist.
+
+        ``call`` must be a single task without an ``undo`` option. The broker receives only that task's spec, so the
+        compensation could not be registered.
+        """
         node = call.nodes[0] if isinstance(call, Workflow) and len(call.nodes) == 1 else None
         if not isinstance(node, TaskNode) or node.task.chosen.get("undo"):
             raise InvalidRequest.of("call", call, "must be one call without an `undo`, such as `cart.task(customer)`")

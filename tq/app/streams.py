@@ -43,7 +43,7 @@ class PartPublisher:
 
     def __init__(self, app: App) -> None:
         self._app = app
-        self.begin_anew()
+        self.begin_anew()  # Create the buffer. A forked child calls this again.
         register_for_fork(self)
 
     def begin_anew(self) -> None:
@@ -65,9 +65,11 @@ class PartPublisher:
             )
         step_log, step = context.step_log, CURRENT_STEP.get()
         if step is None and step_log is not None and (step_log.is_dry_run or step_log.sequencer.is_check):
-            return  # This pass of the function only checks the code against the history.
+            return  # The function is running only to verify its code against the history.
+        # Identify the attempt, try and step, so that readers can detect a restart. `step()` returns the step's ID.
         source = Source(context.fence, CURRENT_TRY.get(), None if step is None else step())
         if (simulated := _simulated_client(self._app)) is not None:
+            # The client of `tq.testing` stores the part directly.
             simulated.hand_out(context.id_bytes, data, source)
             return
         self._streaming_attempts.add((context.id_bytes, context.fence))
@@ -80,10 +82,15 @@ class PartPublisher:
             self._enqueue((context.queue, context.id, END, None))
 
     def _enqueue(self, message: Message) -> None:
-        """Buffer a message, and start the thread if necessary. A full buffer drops everything except end markers."""
+        """Buffer a message, and start the sending thread if necessary.
+
+        If the buffer is full, a partial result is dropped. The message that marks the end of a run (``END``) is always
+        kept.
+        """
         with self._changed:
             size = _message_size(message)
-            if self._buffered_bytes + size > BUFFER_BYTES_MAX and message[2] is not END:
+            _queue, _task_id, data, _source = message
+            if self._buffered_bytes + size > BUFFER_BYTES_MAX and data is not END:
                 return
             self._buffered_bytes += size
             self._buffer.append(message)
@@ -97,6 +104,7 @@ class PartPublisher:
         """Send batches of buffered partial results on the background thread, until none arrive for a while."""
         while messages := self._take_batch():
             try:
+                # `tell` publishes. `_with_sources` adds messages that identify the attempt and step of the parts.
                 self._app.client.tell(_with_sources(messages))
             except TqError:
                 pass  # Streaming is best effort, so these parts are lost.
@@ -109,7 +117,8 @@ class PartPublisher:
                 return []
             messages: list[Message] = []
             size = 0
-            # Each part may need a source message.
+            # Fill only half of a request, because each part may be preceded by a message that identifies its attempt
+            # and step.
             while self._buffer and len(messages) < limits.PUBSUB_MESSAGES_MAX // 2:
                 size += _message_size(self._buffer[0])
                 if messages and size > REQUEST_BYTES_MAX:
@@ -138,7 +147,8 @@ def _with_sources(messages: list[Message]) -> list[tuple[str, str, bytes]]:
 def _simulated_client(app: App) -> Any:
     """Return the app's client if it belongs to ``tq.testing``, otherwise None.
 
-    That client stores all parts directly, because a background thread would make virtual time non-deterministic.
+    Such a client was installed with ``App.use`` (``has_stand_in``), and has a ``hand_out`` method that stores a partial
+    result directly. A background thread would make virtual time non-deterministic.
     """
     return app.client if app.has_stand_in and hasattr(app.client, "hand_out") else None
 
@@ -218,8 +228,9 @@ class _Subscriber:
     def fetch_events(self) -> Effects[list[StreamEvent]]:
         """Fetch and deserialize the next events of the task's stream. The list can be empty.
 
-        The first call looks up the task's type to choose the codec. The simulated client of ``tq.testing`` stores
-        partial results itself, and is read by offset instead of by page.
+        The first call looks up the task's type to choose the codec. A real client returns pages from ``streamed``. The
+        simulated client of ``tq.testing`` stores partial results itself, and returns those after an offset from
+        ``handed_out``.
         """
         if self._codec is None:
             task = self._app.tasks.get((yield client_call(self._app, "get", self._task_id, parts=0)).type)
@@ -230,6 +241,7 @@ class _Subscriber:
             self._offset = offset + len(rows)
             parts = decode_entries(rows, offset + 1)
         else:
+            # Continue after the previous page, or start after the caller's offset.
             page = self._page = yield client_call(self._app, "streamed", self._task_id, self._page or self._offset)
             parts, self.is_finished = page.entries, page.end is not None
         return [

@@ -60,7 +60,8 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         self.app = app
         self.definition = definition
         self.chosen = options  # The options that each submission uses.
-        self._static_fields = static_spec_fields(options)
+        self._static_fields = static_spec_fields(options)  # The `TaskSpec` fields that are the same for every call.
+        # The keys, such as `idempotency_key`, and the tags, which a function may compute from each call's arguments.
         self._per_call_options = {name: key for name in KEY_OPTIONS if (key := options.get(name)) is not None}
         if callable(tags := options.get("tags")):
             self._per_call_options["tags"] = tags
@@ -83,8 +84,10 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
     def __reduce__(self) -> Any:
         """Pickle this object as the declared task plus the options that differ from it."""
         task = self.app.tasks[self.name]
-        changed = {name: value for name, value in self.chosen.items() if task.chosen.get(name, _UNSET) is not value}
-        return _with_options, (task, changed, [name for name in task.chosen if name not in self.chosen])
+        declared_options, options = task.chosen, self.chosen
+        changed = {name: value for name, value in options.items() if declared_options.get(name, _UNSET) is not value}
+        removed = [name for name in declared_options if name not in options]
+        return _with_options, (task, changed, removed)
 
     def options(self, **changes: Unpack[Options]) -> BoundTask[P, R]:
         """Return a copy of this task with different submission options. The original is unchanged.
@@ -130,11 +133,13 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
             ```
         """
         context = CURRENT.get(None)
+        # In a task with a step history, or with an `undo` option, submit as a workflow. A workflow records the
+        # submission in the history, so that a replay does not repeat it.
         if context is not None and (context.step_log is not None or self.chosen.get("undo")):
             return self._to_task_handle(self.task(*args, **kwargs).submit())
         spec = self.spec(*args, **kwargs)
         submitted = self.app.client.submit_spec(spec)
-        if context is not None:
+        if context is not None:  # The calling task may start a step history later, which must include this submission.
             _note_early_submission(context, spec, submitted)
         return self._make_handle(submitted)
 
@@ -172,11 +177,13 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         event loop's own connection. Otherwise it runs in a thread.
         """
         context = CURRENT.get(None)
+        # In a task with a step history, or with an `undo` option, submit as a workflow. A workflow records the
+        # submission in the history, so that a replay does not repeat it.
         if context is not None and (context.step_log is not None or self.chosen.get("undo")):
             return self._to_task_handle(await self.task(*args, **kwargs).asubmit())
         spec = self.spec(*args, **kwargs)
         submitted: Submitted = await self.app.ask("submit_spec", spec)
-        if context is not None:
+        if context is not None:  # The calling task may start a step history later, which must include this submission.
             _note_early_submission(context, spec, submitted)
         return self._make_handle(submitted)
 
@@ -200,9 +207,9 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
             add.task(2, 2).then(add, 4).submit()  # computes (2 + 2) + 4
             ```
         """
-        self.definition.encode_call(args, kwargs)
+        self.definition.encode_call(args, kwargs)  # Only to report invalid arguments now.
         if (context := CURRENT.get(None)) is not None:
-            check_submitted(context, self.name, sys._getframe(1))
+            check_submitted(context, self.name, sys._getframe(1))  # Warn if the caller discards the workflow.
         return Workflow((TaskNode(self, args, kwargs),))
 
     def spec(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskSpec:
@@ -356,16 +363,21 @@ _UNSET: Final = object()
 
 
 def _with_options(task: BoundTask[P, R], changed: dict[str, Any], removed: list[str]) -> BoundTask[P, R]:
-    """Unpickle a ``BoundTask``. Pickles refer to this function by name."""
+    """Unpickle a ``BoundTask`` from the declared task and the options that were changed or removed.
+
+    ``task.chosen`` holds the declared options. Pickles refer to this function by name.
+    """
     options = {name: value for name, value in task.chosen.items() if name not in removed}
     return BoundTask(task.app, task.definition, {**options, **changed})
 
 
 def _note_early_submission(context: Context, spec: TaskSpec, submitted: Submitted) -> None:
-    """Remember a submission by a task that has no step history yet, in case that task later runs a step.
+    """Remember a submission by a task that has no step history yet.
 
-    A replay must then not repeat the submission. Computing its identifying key is deferred, because only durable tasks
-    need it. A large payload is hashed immediately instead, so that it need not stay in memory.
+    If that task later runs a step, the submission is added to its history, so that a replay does not repeat it. The
+    history identifies it by a hash of the payload. Most tasks never need the hash, so the payload is kept instead,
+    wrapped in a tuple to tell it from a hash. A large payload is hashed immediately, so that it need not stay in
+    memory.
     """
     is_large = len(spec.payload) > RETAINED_PAYLOAD_BYTES_MAX
     key_or_payload = submit_key([task_key(spec.type, spec.payload)]) if is_large else (spec.payload,)
@@ -406,7 +418,7 @@ class _DeclaredTask(BoundTask[P, R]):
         continue_as_new(self.definition, args, kwargs)
 
     def __reduce__(self) -> str:
-        """Pickle the task as a reference to its module-level name, like a function."""
+        """Pickle the task as a reference to its module-level name, like a function. ``stands_as`` caches that name."""
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as or self.__qualname__))
         return self.stands_as
 

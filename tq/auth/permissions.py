@@ -48,12 +48,10 @@ def names_of(permissions: Permission) -> list[str]:
 
 
 def note_prefix(key_name: str) -> str:
-    """Return the prefix of the key-value entries that belong to the API keys with this name.
+    """Return the prefix of the key-value entries ("notes") that belong to the API keys with this name.
 
-    The HTTP API uses these entries ("notes") to record requests that have an ``Idempotency-Key``. They do not depend on
-    the queues to which a key is restricted.
-
-    The HTTP API records requests that have an ``Idempotency-Key`` in these notes.
+    The HTTP API uses these entries to record requests that have an ``Idempotency-Key``. An API key may use its own
+    entries even if it is restricted to some queues.
     """
     return f"tq-request:{key_name}:"
 

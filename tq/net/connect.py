@@ -134,12 +134,13 @@ def _start_connect(info: AddressInfo) -> socket.socket:
 
 
 def _interleave_families(address_infos: Sequence[AddressInfo]) -> list[AddressInfo]:
-    """Order the addresses so that the address families alternate."""
-    seen: Counter[int] = Counter()
+    """Order the addresses so that IPv4 and IPv6 alternate: the first of each family, then the second, and so on."""
+    count_by_family: Counter[int] = Counter()
     ranked = []
     for info in address_infos:
-        ranked.append((seen[info[0]], info))
-        seen[info[0]] += 1
+        family = info[0]
+        ranked.append((count_by_family[family], info))
+        count_by_family[family] += 1
     return [info for _rank, info in sorted(ranked, key=lambda pair: pair[0])]
 
 

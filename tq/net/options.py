@@ -48,6 +48,8 @@ class ConnectionOptions:
     ) -> None:
         """Validate the options, which ``ClientBase`` documents. Raises InvalidRequest or ConfigError."""
         self.addresses = parse(brokers)
+        # The pin remembers which cluster these addresses led to first, and logs a warning if another replaces it.
+        # Clients that pass the same `pins` and addresses share one pin.
         pin = ClusterPin(_log_replacement)
         self.pin = pin if pins is None else pins.setdefault(frozenset(self.addresses), pin)
         self.tls: ClientTls | None = None

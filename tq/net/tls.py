@@ -114,7 +114,8 @@ def _create_context(ca_file: str | None, ca_data: bytes | None) -> ssl.SSLContex
 def translate_handshake_error(error: ssl.SSLError, address: Address, next_bytes: bytes) -> ConfigError | OSError:
     """Return a ConfigError that explains a failed handshake, or an OSError if a retry may succeed.
 
-    ``next_bytes`` are those after the five bytes that OpenSSL read as a record header.
+    ``next_bytes`` are those after the five bytes that OpenSSL read as a record header. If the peer is a web server,
+    those five were ``HTTP/``, so ``next_bytes`` is an HTTP version.
     """
     if isinstance(error, ssl.SSLCertVerificationError):
         verify_message = error.verify_message

@@ -21,16 +21,15 @@ READ_ONLY_ERRNOS: Final = (errno.EACCES, errno.EPERM, errno.EROFS)
 def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterator[IO[bytes]]:
     """Open a stream whose content atomically replaces the file at ``path`` when the block ends without an error.
 
-    The content goes to a draft file next to the target, which is then renamed over it.
-
-    The owner, group, mode and access control list are preserved, and so is a symlink to the file.
+    The content goes to a draft file next to the target, which is then renamed over it. The owner, group, mode and
+    access control list are preserved, and so is a symlink to the file. If the draft cannot be created there, given
+    those permissions or renamed, the file is overwritten in place instead, which is not atomic.
 
     Args:
         mode: The mode to use if the file does not exist yet.
 
     Raises:
-        OSError: The file is unchanged, with one exception. If no draft can be created next to the file or be given its
-            owner, the file is overwritten in place, and a full disk may leave it incomplete.
+        OSError: The file is unchanged, unless the disk filled up while it was being overwritten in place.
     """
     old_stat = os.stat(path) if os.path.exists(path) else None
     if old_stat is not None and not stat.S_ISREG(old_stat.st_mode):  # A pipe or a terminal.
@@ -44,6 +43,7 @@ def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterato
     except OSError as error:
         if old_stat is None or error.errno not in READ_ONLY_ERRNOS:
             raise
+        # The directory is read-only, but the file itself may be writable.
         with tempfile.TemporaryFile() as draft:
             yield draft
             _overwrite(draft, target)
@@ -54,9 +54,8 @@ def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterato
             draft.flush()
             if old_stat is None:
                 os.fchmod(draft.fileno(), mode)
-            if (old_stat is None or _try_copy_permissions(draft.fileno(), target, old_stat)) and _try_rename(
-                draft, draft_path, target
-            ):
+            has_right_permissions = old_stat is None or _try_copy_permissions(draft.fileno(), target, old_stat)
+            if has_right_permissions and _try_rename(draft, draft_path, target):
                 return
             _overwrite(draft, target)
             os.unlink(draft_path)

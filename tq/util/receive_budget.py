@@ -81,12 +81,12 @@ class ReceiveBudget:
         self._new_event = new_event
         self._now_s = now_s
         self._limit = limit
-        self._reserved = reserved
-        self._sizes = [0, 0]  # Charged bytes, indexed by `is_large`.
+        self._reserved = reserved  # The part of `limit` that large messages cannot use.
+        self._sizes = [0, 0]  # The bytes of the budget that are in use: `[by other messages, by large messages]`.
         self._uploads: OrderedDict[Hashable, Upload] = OrderedDict()  # Oldest first.
-        # Paused uploads, indexed by `is_large`.
+        # The paused uploads, by sender: `(other messages, large messages)`.
         self._waiting: tuple[OrderedDict[Hashable, Upload], ...] = (OrderedDict(), OrderedDict())
-        self._has_waiters = new_event()
+        self._has_waiters = new_event()  # Set when an upload is paused, which wakes `watch`.
 
     def __contains__(self, sender: Hashable) -> bool:
         return sender in self._uploads
@@ -146,10 +146,10 @@ class ReceiveBudget:
         while True:
             await self._has_waiters.wait()
             await sleep(POLL_S)
-            if any(self._waiting):
+            if any(self._waiting):  # A large or another upload is paused.
                 self.abort_stalled()
             else:
-                self._has_waiters = self._new_event()
+                self._has_waiters = self._new_event()  # An event cannot be cleared, so it is replaced.
 
     def abort_stalled(self) -> None:
         """Disconnect the senders whose uploads have made too little progress for ``STALLED_S``. Paused uploads are
@@ -171,18 +171,23 @@ class ReceiveBudget:
     def _can_continue(self, sender: Hashable, upload: Upload) -> bool:
         """Return whether the budget allows one more read of this upload.
 
-        Large uploads must leave a reserve free, which the other uploads (counted in ``_sizes[0]``) can always use. The
-        oldest upload may always continue, so that at least one finishes.
+        Large uploads must leave a reserve free, which the other uploads can always use. The oldest upload may always
+        continue, so that at least one finishes.
         """
         size, next_bytes = self.size, limits.SOCKET_READ_BYTES
         if upload.is_large:
             fits = size + next_bytes <= self._limit - self._reserved
         else:
-            fits = size + next_bytes <= self._limit or self._sizes[0] + next_bytes <= self._reserved
+            not_large_bytes, _large_bytes = self._sizes
+            fits = size + next_bytes <= self._limit or not_large_bytes + next_bytes <= self._reserved
         return fits or next(iter(self._uploads)) is sender
 
     def _resume_waiters(self) -> None:
-        """Resume paused uploads while the budget allows, starting with those that are not large."""
+        """Resume paused uploads while the budget allows, first those that are not large and then the large ones.
+
+        In each class, the oldest of all uploads is tried first, because it may continue even if the budget is
+        exhausted. A resumed upload's share includes its next read, and its stall timer restarts.
+        """
         for waiting in self._waiting:
             while waiting:
                 oldest = next(iter(self._uploads))

@@ -320,10 +320,10 @@ CURRENT: Final[ContextVar[Context]] = ContextVar("tq_current")
 
 @contextmanager
 def waiting_for_tasks(untimed_task_id: bytes | None = None) -> Iterator[None]:
-    """Count the block as a wait for other tasks, if a handler is running.
+    """Mark the running handler, if any, as waiting for other tasks, so that the worker can warn if all its slots are.
 
     ``untimed_task_id`` is the task that is awaited without a timeout. Raises ``InvalidState`` if that is the handler's
-    own task.
+    own task, because the wait would never end.
     """
     context = CURRENT.get(None)
     if context is None:

@@ -145,9 +145,8 @@ class WorkerCore:
 
     def __init__(self, settings: WorkerSettings, handlers: Handlers, clock: Clock, random: Random) -> None:
         self.state = WorkerState.RUNNING
-        self._silence = Keepalive(
-            MULTI_BROKER_SILENCE_MS if settings.has_multiple_brokers else PING_AFTER_MS
-        )  # A claim is always outstanding, so the broker is always expected to respond.
+        # Detects a broker that has stopped responding. A claim is always outstanding, so a response is always expected.
+        self._silence = Keepalive(MULTI_BROKER_SILENCE_MS if settings.has_multiple_brokers else PING_AFTER_MS)
         self.statistics = Statistics()
         self.session: bytes | None = None  # The ID of the open session.
         self.registration: m.RegisterReply | None = None
@@ -162,25 +161,27 @@ class WorkerCore:
         self._is_connected = False
         self._connected_ms = 0
         self._goaway_deadline_ms: int | None = None  # When to drop the connection after GOAWAY.
-        self._is_dropped = False
+        self._is_dropped = False  # Whether the core has asked the driver to close the current connection.
         self._next_rid = map(to_request_id, count()).__next__
-        self._next_session = random.bytes(limits.ID_BYTES)
+        self._next_session = random.bytes(limits.ID_BYTES)  # The ID under which the next session will be registered.
         self._register_rid: int | None = None
         self._queue_checker = QueueNameChecker(settings.explicit_queues, settings.app_queues)
         self._schedule_declarer = ScheduleDeclarer(settings.crons, self._log_event)
-        self._logged_rejections: set[str] = set()  # Since the last session was opened.
+        self._logged_rejections: set[str] = set()  # The errors that have been logged since the last session opened.
         self._claim_seq = 0
         self._claim: PendingClaim | None = None
         self._was_claim_full = False  # The last claim received as many tasks as it asked for.
         self._empty_claims = 0  # Consecutive claims that immediately returned nothing.
-        self._claim_after_ms = 0
-        self._backoff_until_ms = 0
+        self._claim_after_ms = 0  # No new claim is sent before this time, after claims came back empty.
+        self._backoff_until_ms = 0  # No request at all is sent before this time, after an error.
+        # The outcomes that the broker has not acknowledged yet.
         self._reports: RetransmitQueue[OutcomeItem] = RetransmitQueue(estimate_size, limits.BATCH_TASKS_MAX)
-        self.side_channel = SideChannel(clock)
+        self.side_channel = SideChannel(clock)  # Carries running handlers' progress, checkpoints and step records.
         self.prefetch = PrefetchQueue(settings.prefetch_max)
         self.attempts = AttemptTracker(
             handlers, clock, self._reports, self.statistics, self._log_event, settings.concurrency, self.prefetch, self.side_channel
         )  # fmt: skip
+        # Asks the broker whether tasks are queued while all slots are in use.
         self._backlog = self.side_channel.backlog = BacklogProbe(
             clock, settings.queues, lambda: len(self.attempts.running) >= settings.concurrency
         )
@@ -203,6 +204,7 @@ class WorkerCore:
         self.attempts.set_log_time(hello.time_ms)
         self.side_channel.on_connected([attempt.context for attempt in self.attempts.running.values()])
         self.leader_hint = None
+        # The optional features depend on the cluster's version, which may have changed since the last connection.
         self.attempts.supports_prefetch = PREFETCH_FEATURE in hello.features
         self.attempts.last_lines.is_supported = LAST_LINES_FEATURE in hello.features
         self.side_channel.supports_steps = STEPS_FEATURE in hello.features
@@ -243,8 +245,9 @@ class WorkerCore:
             self._on_result_reply(message)  # type: ignore[arg-type]
         elif isinstance(message, m.CheckpointReply):
             self.side_channel.on_checkpoint_reply(message.rid, message.items)
-        elif isinstance(message, m.RememberReply):
-            self.attempts.on_leases_lost(self.side_channel.on_steps_stored(message))
+        elif isinstance(message, m.RememberReply):  # The response to a write of step records.
+            stale_leases = self.side_channel.on_steps_stored(message)
+            self.attempts.on_leases_lost(stale_leases)
         elif isinstance(message, (m.InputsReply, m.StepsReply)):
             self.side_channel.on_page_reply(message)
         elif isinstance(message, m.CancelRunning):
@@ -279,9 +282,9 @@ class WorkerCore:
         if now_ms - self._expected_step_ms > STALL_MS:
             # A handler blocked the loop or the process was paused, so the silence is not the broker's fault.
             self._silence.on_received(now_ms)
-        self._expected_step_ms = now_ms + FOREVER_MS
+        self._expected_step_ms = now_ms + FOREVER_MS  # No further step is due until `wake_ms` schedules one.
         side_channel = self.side_channel
-        if side_channel.is_busy:
+        if side_channel.is_busy:  # Running handlers have made requests, or have suspended their tasks.
             side_channel.collect()
             while side_channel.suspended:
                 self.attempts.on_suspended(side_channel.suspended.popleft())
@@ -354,7 +357,7 @@ class WorkerCore:
                         due_times_ms.append(side_channel_ms)
         if not due_times_ms:
             return None
-        self._expected_step_ms = min(due_times_ms)
+        self._expected_step_ms = min(due_times_ms)  # Lets `step` detect that it was called late.
         return self._expected_step_ms
 
     def _add_register(self, messages: list[m.Message]) -> None:
@@ -387,13 +390,14 @@ class WorkerCore:
             lease_capacity = limits.SESSION_TASKS_MAX - len(self.attempts.leased)
             free_slots = min(self._settings.concurrency - len(self.attempts.running), lease_capacity)
             prefetch_count = 0
+            # Without a free slot, prefetch only if the last claim was filled, which suggests that more tasks are ready.
             if self.attempts.supports_prefetch and (free_slots > 0 or self._was_claim_full):
                 prefetch_count = min(self.prefetch.capacity(now_ms), lease_capacity - free_slots)
             if free_slots + prefetch_count <= 0:
                 return
             self._claim_seq += 1
             claim = self._claim = PendingClaim(self._claim_seq, free_slots + prefetch_count, free_slots)
-        elif claim.rid is not None:
+        elif claim.rid is not None:  # The claim is in flight.
             return
         claim.rid = self._next_rid()
         claim.sent_ms = now_ms
@@ -403,7 +407,7 @@ class WorkerCore:
         if claim.is_prefetching and not self.attempts.supports_prefetch:
             claim.max_n = claim.slots = max(1, claim.slots)
         wait_ms = limits.CLAIM_WAIT_MS_MAX if claim.slots else 0
-        slots = claim.slots if claim.is_prefetching else None
+        slots = claim.slots if claim.is_prefetching else None  # None means that every claimed task has a free slot.
         messages.append(m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots))
 
     def _add_reports(self, messages: list[m.Message], now_ms: int, linger_ms: int = 0) -> None:
@@ -462,9 +466,9 @@ class WorkerCore:
         """Start using the session that the broker has opened. A reply to an earlier registration is ignored."""
         if reply.rid != self._register_rid:
             return
-        self.success_count += 1
+        self.success_count += 1  # This resets the driver's backoff between connections.
         self._register_rid = None
-        self._logged_rejections.clear()
+        self._logged_rejections.clear()  # If the worker is rejected again, that is logged again.
         self.session = self._next_session
         self._schedule_declarer.on_session_opened()
         self.registration = reply
@@ -500,11 +504,11 @@ class WorkerCore:
         grants = reply.grants
         self._was_claim_full = len(grants) >= claim.max_n
         if not grants:
-            if claim.slots:
+            if claim.slots:  # A claim without a free slot only prefetches, and is expected to come back empty.
                 self._on_empty_claim(claim)
             return
         self._empty_claims = 0
-        self.side_channel.grant_index = reply.index
+        self.side_channel.grant_index = reply.index  # These tasks' step histories must be read at least this recently.
         if self.state is not WorkerState.RUNNING:
             self.attempts.release_grants(grants)
             return
@@ -632,7 +636,9 @@ class WorkerCore:
     def on_request_failed(self, rid: int | None, error: TqError) -> None:
         """Handle a request that the broker rejected or that could not be encoded. Other requests are unaffected.
 
-        ``rid`` is None for an error that concerns the whole connection.
+        ``rid`` is None for an error that concerns the whole connection. Outcomes, checkpoints, step records and page
+        requests are queued again if a retry may help. Otherwise ``_retry_or_drop`` returns the item, and the error goes
+        to whoever is waiting for that item.
         """
         if rid is None:
             self._drop_connection("broker is closing the connection", error=error.message)
@@ -642,7 +648,7 @@ class WorkerCore:
             if item is not None:
                 self._replace_rejected_outcome(item, error)
         elif self._schedule_declarer.on_request_failed(rid, error, self._clock.monotonic_ms()):
-            pass
+            pass  # The request declared the app's schedules, and the declarer has handled the error.
         elif rid in self.side_channel.checkpoints:
             checkpoint = self._retry_or_drop(self.side_channel.checkpoints, rid, error)
             if checkpoint is not None:

@@ -64,6 +64,7 @@ class WorkerDriver:
         self.on_session: Callable[[], None] = lambda: None  # Called when a session has been opened.
         self._core = core
         self._access = access
+        # Chooses the next broker. The pin keeps the worker on the cluster that it reached first.
         self._addresses = AddressRotation(access.addresses, access.pin)
         self._rejections = 0  # Consecutive permanent rejections.
         self._client_name = client_name
@@ -74,11 +75,11 @@ class WorkerDriver:
         self._connection: Connection | None = None
         self._connection_scope = trio.CancelScope()  # Cancelling it closes the current connection.
         self._sleep_scope = trio.CancelScope()  # Its deadline is the core's next timer.
-        self._is_woken = False
-        self._is_starting = False
-        self._sleeping_task: trio.lowlevel.Task | None = None
-        self._wake_ms = math.inf
-        self._session: bytes | None = None
+        self._is_woken = False  # Whether another tick has been requested.
+        self._is_starting = False  # Whether `_start_attempts` is running, which guards against recursion.
+        self._sleeping_task: trio.lowlevel.Task | None = None  # The task of `run`, while it sleeps.
+        self._wake_ms = math.inf  # The monotonic time of the core's next timer.
+        self._session: bytes | None = None  # The core's session at the last tick, to detect a new one.
 
     # ---- ticks ----------------------------------------------------------------------------------------
 
@@ -306,10 +307,10 @@ class WorkerDriver:
     async def _yield_to_handlers(self) -> None:
         """Let the handlers whose step records were just acknowledged run, and send their next records immediately.
 
-        The broker can then store this batch while the worker processes the reply for another.
+        The broker can then store those records while the worker handles the remaining replies.
         """
-        await trio.lowlevel.checkpoint()  # The tasks resume.
-        await trio.lowlevel.checkpoint()  # Each task has reached its next wait.
+        await trio.lowlevel.checkpoint()  # Trio schedules the woken handlers during this checkpoint.
+        await trio.lowlevel.checkpoint()  # They run until their next wait during this one.
         self._tick_now()
 
     def _on_rejected(self, error: TqError) -> str:

@@ -81,7 +81,7 @@ def capture_line(fields: Mapping[str, Any]) -> None:
 
 
 def admit_and_capture(fields: Mapping[str, Any]) -> bool:
-    """Count and capture a line, and return whether it may be written."""
+    """Keep a log line among the current task's latest ones, and return whether its rate limit allows writing it."""
     is_admitted = admit_line(fields)
     capture_line(fields)
     return is_admitted
@@ -168,9 +168,8 @@ def report_dropped_lines(context: Context, count: int = 0) -> None:
     if context.log_capture is not None:
         count += context.log_capture.take_dropped()
     if count:
-        log = (
-            get_log().error if "error" in log_setup.current_settings() else get_log().warning
-        )  # Visible at every log level.
+        is_warning_hidden = "error" in log_setup.current_settings()  # The settings are the log level and format.
+        log = get_log().error if is_warning_hidden else get_log().warning
         # Outside the task's context, this line is not subject to the limit that it reports.
         contextvars.Context().run(
             log, "task exceeded the log rate limit, lines dropped", **_task_fields(context), left_out=count

@@ -126,9 +126,10 @@ class Observer(Middleware):
         """Handle a result that cannot be stored. Called before ``call_next()`` returns that result."""
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
-        """Handle any other failure that ``around`` did not see. Called in the worker's main process, on its loop.
+        """Handle a failure that never passed through ``around`` as an exception, such as a crash or a timeout.
 
-        ``saw_error`` is True if ``around`` saw a different error in this attempt, such as ``Stopped`` after a timeout.
+        It is called in the worker's main process, on its event loop. ``saw_error`` is True if ``around`` saw a
+        different error in this attempt, such as ``Stopped`` after a timeout.
         """
 
 
@@ -142,7 +143,11 @@ def is_suspended(ctx: Context) -> bool:
 
 
 def create_failure_notifier(layers: Sequence[Middleware]) -> FailureCallback | None:
-    """Return a function that delivers a failure to each observer that has not seen it, or None without observers."""
+    """Return a function that reports a failed attempt to the error-reporting middleware, or None if there is none.
+
+    A middleware is skipped if it has already seen that error as an exception. The others are notified through
+    ``failed_outside``, which is how they learn of crashes and timeouts.
+    """
     observers = [(index, layer) for index, layer in enumerate(layers) if isinstance(layer, Observer)]
     variables = copy_context()  # the function may be called within the context of an unrelated task
 
@@ -151,7 +156,8 @@ def create_failure_notifier(layers: Sequence[Middleware]) -> FailureCallback | N
         for index, observer in observers:
             if (index, failure.type) in seen:
                 continue
-            saw_error = any(other == index for other, _type in seen)
+            # Whether this middleware saw a different error in the same attempt.
+            saw_error = any(seen_by_index == index for seen_by_index, _type in seen)
             seen.append((index, failure.type))
             try:
                 variables.copy().run(observer.failed_outside, failure, saw_error=saw_error)
@@ -174,7 +180,9 @@ def validate_middleware(layers: Sequence[Any], handlers: Handlers) -> None:
             raise ConfigError(f"worker middleware must be an instance of a `tq.Middleware` subclass, got {layer!r}")
         name = type(layer).__name__
         has_sync, has_async = _is_overridden(layer, "around"), _is_overridden(layer, "around_async")
-        for handler in handlers if has_sync != has_async else ():
+        if has_sync == has_async:  # With both methods or neither, the layer suits every handler.
+            continue
+        for handler in handlers:
             if handler.is_async != has_async:
                 defined, missing = ("around_async", "around") if has_async else ("around", "around_async")
                 kind = "async def" if handler.is_async else "def"
@@ -204,7 +212,11 @@ def prepare_handlers(
 
 
 def apply_middleware(function: Function, layers: Sequence[Middleware], *, is_async: bool) -> Function:
-    """Return the function wrapped in the middleware layers, with the first layer outermost."""
+    """Return the function wrapped in the middleware layers, with the first layer outermost.
+
+    Error-reporting middleware (``Observer``) gets an additional inner wrapper, which records the errors that it sees so
+    that the worker does not report them again.
+    """
     for index, layer in reversed(list(enumerate(layers))):
         if isinstance(layer, Observer):
             function = _wrap_for_observer(function, layers, index, is_async=is_async)
@@ -213,16 +225,17 @@ def apply_middleware(function: Function, layers: Sequence[Middleware], *, is_asy
 
 
 def _wrap_for_observer(inner: Function, layers: Sequence[Any], index: int, *, is_async: bool) -> Function:
-    """Wrap the function that an error-reporting middleware calls, and record the errors that this middleware sees.
+    """Wrap the function that the error-reporting middleware ``layers[index]`` calls, and record the errors it raises.
 
-    The worker later delivers only unrecorded failures to it, so none is reported twice. A result that cannot be stored
-    is reported to it immediately, unless an outer middleware could still replace that result.
+    The worker later reports only unrecorded failures to that middleware, so none is reported twice. A result that
+    cannot be stored is reported immediately, through ``failed_inside``, unless an outer middleware could still replace
+    the result.
     """
     around = "around_async" if is_async else "around"
     is_result_final = all(isinstance(outer, Observer) or not _is_overridden(outer, around) for outer in layers[:index])
 
     def on_error(ctx: Context, error: BaseException) -> None:
-        decisive = deciding(error)
+        decisive = deciding(error)  # Of an exception group, the member that determines the outcome.
         # Two exceptions are not recorded as seen: a `Snooze`, and a `Fatal` for a task that another worker might be
         # able to run. The middleware cannot tell whether they will fail the task, so the worker notifies it later if
         # they do.

@@ -71,7 +71,7 @@ def plan_resources(handlers: Handlers, factories: Mapping[str, Factory]) -> Reso
     """
     by_name: dict[str, list[Handler]] = {name: [] for name in factories}
     for handler in handlers:
-        for name in handler.asks.values():
+        for name in handler.asks.values():  # `asks` maps the handler's parameters to the resources that they request.
             if name not in by_name:
                 registered = ", ".join(sorted(by_name)) or "none"
                 raise ConfigError(
@@ -94,10 +94,10 @@ def _choose_locations(name: str, factory: Factory, requesters: list[Handler], ha
     def`` factory runs on the one event loop that its handlers use. Raises ``ConfigError`` if there is no such loop.
     """
     if not is_async_factory(factory):
-        in_child = {requester.executor == "process" for requester in requesters}
-        if True in in_child:
+        executors = {requester.executor for requester in requesters}
+        if "process" in executors:
             yield "child"
-        if in_child != {True}:
+        if executors != {"process"}:  # This includes a resource that no handler requests.
             yield "process"
         return
     for requester in requesters:
@@ -106,6 +106,7 @@ def _choose_locations(name: str, factory: Factory, requesters: list[Handler], ha
                 f"the `def` task {requester.type!r} cannot use resource {name!r}, whose factory is `async def`. Define the "
                 "task with `async def`, or the factory with `def`."
             )
+    # A resource that no handler requests uses the loop of the app's `async def` handlers, or else trio.
     runtimes = (
         {requester.executor for requester in requesters}
         or {handler.executor for handler in handlers if handler.executor in RUNTIMES}
@@ -128,7 +129,10 @@ def is_async_factory(factory: Factory) -> bool:
 
 
 def create_resources(names: Iterable[str], factories: Mapping[str, Factory], stack: ExitStack) -> dict[str, Any]:
-    """Create resources from ``def`` factories, and push their cleanup onto ``stack``. Cleanup errors are only logged.
+    """Call the named synchronous factories, and return their resources by name.
+
+    A generator factory yields its resource, and its remaining code is pushed onto ``stack`` as cleanup. Cleanup errors
+    are only logged.
 
     Raises:
         ResourceFailed: A factory raised. The resources created before it are on the stack.
@@ -138,9 +142,8 @@ def create_resources(names: Iterable[str], factories: Mapping[str, Factory], sta
         factory = factories[name]
         try:
             created: Any = contextmanager(factory)() if inspect.isgeneratorfunction(factory) else factory()
-            if isinstance(created, ContextDecorator) and isinstance(
-                created, AbstractContextManager
-            ):  # Only objects from contextlib.contextmanager are entered.
+            # This matches what `contextmanager` creates. Any other context manager is the resource itself.
+            if isinstance(created, ContextDecorator) and isinstance(created, AbstractContextManager):
                 resources[name] = created.__enter__()
                 stack.callback(_close, name, created.__exit__)
             else:
@@ -162,6 +165,7 @@ async def create_async_resources(
         factory = factories[name]
         try:
             created: Any = asynccontextmanager(factory)() if inspect.isasyncgenfunction(factory) else factory()
+            # This matches what `asynccontextmanager` creates. Any other factory has returned a coroutine.
             if isinstance(created, AsyncContextDecorator) and isinstance(created, AbstractAsyncContextManager):
                 resources[name] = await created.__aenter__()
                 stack.push_async_callback(_close_async, name, created.__aexit__)

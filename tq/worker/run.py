@@ -78,19 +78,19 @@ def main(options: WorkerOptions) -> int:
     if options.queues == []:
         raise ConfigError("--queues is empty. Specify at least one queue, as in `--queues default`.")
     configure_logging(options.log_level, options.log_format, _duplicate_stderr())
-    revision.begin()  # Heartbeats report the revision.
+    revision.begin()  # Start looking up tq's source revision in the background, because heartbeats report it.
     directory = os.getcwd()
-    with pinned_logger():
+    with pinned_logger():  # The app must not be able to reconfigure the worker's own logger.
         if options.should_reload:
             now_ms = RealClock().wall_ms()
-            code = reload.run_or_wait_for_change(
-                lambda: run_once(options, directory, now_ms), now_ms, threading.Event().wait, RESTART
-            )
+            sleep = threading.Event().wait
+            # If the user's code does not load, wait until it changes and then restart.
+            code = reload.run_or_wait_for_change(lambda: run_once(options, directory, now_ms), now_ms, sleep, RESTART)
         else:
             code = run_once(options, directory)
-        if code == RESTART:
+        if code == RESTART:  # The code has changed, or the worker has reached a recycling limit.
             reload.restart_process(directory)
-        _arm_exit_timer(code)
+        _arm_exit_timer(code)  # Threads that handlers left running must not keep the process alive.
     return code
 
 
@@ -121,11 +121,12 @@ def default_queues(app: object | None) -> list[str]:
     return list(getattr(app, "queues", ())) or [QUEUE_DEFAULT]
 
 
-def run_once(options: WorkerOptions, directory: str, since_ms: int | None = None) -> int:
+def run_once(options: WorkerOptions, directory: str, reload_since_ms: int | None = None) -> int:
     """Load the app and run a worker. Return its exit code, or ``RESTART``.
 
-    ``since_ms`` is the current Unix time if the worker should restart when its code changes, and otherwise None.
+    If ``reload_since_ms`` is set, the worker restarts when a source file is modified after that Unix time.
     """
+    # With `--reload`, the caller handles import errors. Otherwise they become a `ConfigError` with the traceback.
     loaded = load(options.module) if options.should_reload else load_or_explain(options.module)
     random = RealRandom()
     app_queues = default_queues(loaded.app)
@@ -154,10 +155,10 @@ def run_once(options: WorkerOptions, directory: str, since_ms: int | None = None
         options.module,
         resolve_connection_options(options, loaded),
         recycling=RecyclingLimits(options.tasks_max, options.memory_bytes_max),
-        reload_since_ms=since_ms,
+        reload_since_ms=reload_since_ms,
         exit_timer=partial(ExitTimer, end=partial(_exit_or_restart, directory)),
     )
-    keep_app_open(loaded.app)
+    keep_app_open(loaded.app)  # A handler's own `with app:` must not close the shared connection.
     _freeze_garbage()
     with fifo_scheduling():
         return trio.run(worker.serve)
@@ -177,7 +178,11 @@ def keep_app_open(app: Any) -> None:
 
 
 def resolve_connection_options(options: WorkerOptions, loaded: LoadedApp) -> ConnectionOptions:
-    """Return the worker's connection options, and apply them to the app so that handlers submit to the same cluster."""
+    """Return the worker's connection options, and apply them to the app so that handlers submit to the same cluster.
+
+    ``access`` holds the API key and TLS arguments, where the command line overrides the app. ``pins`` is the app's
+    record of the cluster that it reached first, which the worker shares.
+    """
     app = loaded.app
     if app is None:
         return ConnectionOptions(options.brokers, **options.access)
@@ -192,7 +197,7 @@ def _freeze_garbage() -> None:
     """Exclude existing objects from garbage collection, because they live as long as the process."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(10_000, 20, 100)
+    gc.set_threshold(10_000, 20, 100)  # Collect far less often than by default, to spend less time per task.
 
 
 def generate_name(random_hex: str) -> str:

@@ -98,19 +98,19 @@ class Worker:
         self._access = access
         self._recycling = recycling
         self._reload_since_ms = reload_since_ms
-        self._stop_timer = exit_timer(STOP_TIMEOUT_S)
-        self._close_timer = exit_timer(CLOSE_TIMEOUT_S)
+        self._stop_timer = exit_timer(STOP_TIMEOUT_S)  # Forces an exit if handlers do not stop.
+        self._close_timer = exit_timer(CLOSE_TIMEOUT_S)  # Forces an exit if resources do not close.
         self._log = get_log()
         self._clock = RealClock()
         self._random = RealRandom()
-        self._code = EXIT_OK
+        self._code = EXIT_OK  # The exit code, or `RESTART`.
         self._is_signalled = False
         self._client_name = f"tq-worker/{self._settings.name}"
         self._call_soon = _CallSoon()
         self._watchdog = Watchdog(self._clock, self._run_periodic_checks, self._wake_heartbeats, self._force_exit)
         self._core: WorkerCore | None = None  # This and the following attributes are set while the worker starts.
         self._driver: WorkerDriver | None = None
-        self._done: FinishCallback | None = None
+        self._done: FinishCallback | None = None  # Receives the outcome of each handler that runs in this process.
         self._completion_queues: list[CompletionQueue] = []
         self._heartbeats: HeartbeatThread | None = None
         self._signals = ShutdownSignals(self._on_signal, self._on_second_signal)
@@ -264,6 +264,7 @@ class Worker:
         if self._core is not None and self._core.state is WorkerState.RUNNING:
             self._code = RESTART
             if self._core.has_registered:
+                # Tell the restarted worker that its configuration works, so that it retries if brokers reject it.
                 os.environ[HAS_REGISTERED_VARIABLE] = "1"
             self._log.info("worker restarting after drain", reason=reason)
             self._drain()
@@ -338,6 +339,7 @@ class Worker:
         # A shutdown signal may have arrived before the driver existed.
         if self._is_signalled:
             driver.drain()
+        # With recycling, attempts that finish in this process count toward the limit at which the worker restarts.
         budget = RecyclingBudget(self._recycling, random)
         done = self._with_task_limit(core, budget) if self._recycling.is_enabled else driver.on_finished
         self._done = done
@@ -354,15 +356,17 @@ class Worker:
                 executors["asyncio"] = asyncio_executor
             driver.executors = executors
             if self._fork_server is not None:
+                # Forked children are ready immediately, so start all of them before claiming tasks.
                 failure = await processes.prestart(self._settings.concurrency)
                 self._fork_server.on_worker_ready()
             else:
+                # If child processes need resources, start one now, so that a failing factory is reported at startup.
                 failure = await processes.prestart() if self._resource_plan.child else None
             if failure is None:
                 await self._run_session(core, driver, nursery, budget, processes)
                 failure = core.failure
-            self._watchdog.stop()  # The exit timers take over from here.
-            # A handler that ignores cancellation would block the nursery forever.
+            self._watchdog.stop()
+            # A handler that ignores cancellation would block the nursery forever, so this timer then ends the process.
             self._stop_timer.arm(self._exit_code)
             nursery.cancel_scope.cancel()
         threads.close()

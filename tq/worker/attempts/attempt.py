@@ -55,18 +55,22 @@ class RunningAttempt:
         self.payload = payload
         self.handler = handler
         self.context = context
-        self.stop_reason: StopReason | None = None
+        self.stop_reason: StopReason | None = None  # Set when the worker asks the handler to stop.
         self.is_finished = False  # The handler has finished and its slot is free.
         self.is_abandoned = False  # The worker no longer holds the lease, so the outcome is discarded.
+        # The thread, process, task or scope through which the executor stops the handler.
         self.executor_handle: Any = None
         self.timeout_ms: int | None = None
         self.started_ms = 0  # The monotonic time at which the attempt got its slot.
-        # The prefetched attempt that inherited the slot. See ``TakeSuccessor``.
+        # The prefetched attempt that takes over this attempt's slot when it finishes.
         self.successor: RunningAttempt | None = None
-        self.is_started_by_executor = False  # Started directly after another attempt, bypassing the loop.
-        self.read_lines: Callable[[], list[str]] | None = None  # Set if the attempt runs in another process.
-        self.child_steps: Sequence[tuple[str, int]] = ()  # The running steps, if the attempt is in another process.
-        self.sent_lines: list[str] | None = None  # The lines that ``LastLinesSender`` sent most recently.
+        # Whether a thread or loop began this attempt directly after another, without the worker's event loop.
+        self.is_started_by_executor = False
+        # Returns the last log lines, if the attempt runs in a child process.
+        self.read_lines: Callable[[], list[str]] | None = None
+        # `(name, start time)` of the running steps, if the attempt runs in a child process.
+        self.child_steps: Sequence[tuple[str, int]] = ()
+        self.sent_lines: list[str] | None = None  # The log lines that were last sent to the broker.
 
     def running_steps(self) -> Sequence[tuple[str, int]]:
         """Return the name and monotonic start time of the oldest running steps. Safe to call from any thread."""

@@ -30,10 +30,10 @@ _request_numbers: Final = itertools.count(1)
 
 
 class InterruptibleWait:
-    """A blocking wait for a result, which ``Stopped`` can interrupt once ``wake`` has been called."""
+    """A handler thread's blocking wait for the broker's response, which the worker can still interrupt."""
 
     def __init__(self) -> None:
-        self._event = threading.Event()
+        self._event = threading.Event()  # Set by a result, or by the attempt's cancellation.
         self.is_resolved = False
         self._error: TqError | None = None
 

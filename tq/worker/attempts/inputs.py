@@ -115,9 +115,12 @@ class GroupAssembler:
                 self._open_groups.append(item)
 
     def finish(self) -> list[Any]:
-        """Close the open groups, and return a list with the last top-level group, if one was open."""
-        last, self._open_groups = self._open_groups[:1], []
-        return last
+        """Complete the top-level member that is being filled, if that member is a nested group.
+
+        Return ``[its results]``, or ``[]`` if no group was open, so that the caller can yield from the list.
+        """
+        completed, self._open_groups = self._open_groups[:1], []
+        return completed
 
 
 def iter_pages(context: Context) -> Iterator[Rows]:

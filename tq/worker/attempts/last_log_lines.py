@@ -34,8 +34,9 @@ class LastLinesSender:
         lines = attempt.last_lines()
         if lines and lines != attempt.sent_lines:
             attempt.sent_lines = lines
-            # Attach the lines to an empty `[type, message, traceback]` error, and send only its traceback.
-            self._pending[attempt.fence] = [attempt.id, attempt.fence, attach_log(["", "", ""], lines)[2]]
+            # Log lines are stored as the tail of an error's traceback. Format them that way, using an empty error.
+            _type, _message, formatted_lines = attach_log(["", "", ""], lines)
+            self._pending[attempt.fence] = [attempt.id, attempt.fence, formatted_lines]
 
     def take_messages(self, next_rid: Callable[[], int], session: bytes) -> list[m.Message]:
         """Empty the queue of log lines, and return the PROGRESS requests that carry them to the broker."""

@@ -33,8 +33,8 @@ class LogCapture:
 
     def __init__(self) -> None:
         self._last_lines: deque[str] = deque(maxlen=LOG_LINES_MAX)
-        self.dropped = 0
-        self._count = 0
+        self.dropped = 0  # Lines that the rate limit has dropped since `take_dropped`.
+        self._count = 0  # Lines logged in the current rate limit window.
         self._window_start_ms = 0
 
     def admit(self, now_ms: int) -> bool:
@@ -54,7 +54,10 @@ class LogCapture:
         return line
 
     def add(self, now_ms: int, fields: Mapping[str, Any]) -> bool:
-        """Keep a line logged at the Unix time ``now_ms``, and return whether the rate limit allows writing it."""
+        """Store a line among the attempt's most recent ones, and return whether the rate limit allows writing it.
+
+        ``now_ms`` is the Unix time at which the line was logged.
+        """
         self.keep(now_ms, fields)
         return self.admit(now_ms)
 

@@ -128,10 +128,10 @@ def outcome_of_error(
 def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bool | str] | None) -> AttemptOutcome:
     """Turn a handler's exception into a snooze or a failure, with its retry delay and whether it is permanent.
 
-    Of an exception group, one member (``decisive``) determines the outcome. ``gives_up`` is the task's predicate for
-    permanent errors. A reason that it returns is appended to the traceback. The outcome is MISMATCHED if a worker with
-    another version of the app might be able to run the task.
+    ``gives_up`` is the task's predicate for permanent errors. A reason that it returns is appended to the traceback.
+    The outcome is MISMATCHED if a worker with another version of the app might be able to run the task.
     """
+    # Of an exception group, one member determines the outcome.
     decisive = deciding(error)
     message = error_message(decisive)
     after_ms: int | None = None
@@ -143,6 +143,7 @@ def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bo
             message = f"{message} ({INVALID_DELAY_MESSAGE})"
         elif isinstance(decisive, Snooze):
             return (SNOOZE, after_ms)
+    # A `Verdict`, such as `Fatal`, already states whether to retry.
     elif gives_up is not None and not isinstance(decisive, Verdict):
         try:
             give_up_reason = gives_up(error)
@@ -154,8 +155,10 @@ def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bo
                 f" (checking whether to retry also raised {type(nested_error).__name__}: {error_message(nested_error)})"
             )
     trace = _format_traceback(error)
+    # The traceback repeats the message, so shorten a long message there.
     if len(message) > REPEATED_CHARS_MAX:
         trace = trace.replace(message, message[:REPEATED_CHARS_MAX] + TRUNCATION_MARK)
+    # `NOT_AGAIN` is the prefix by which other code finds the reason in the traceback.
     if give_up_reason and isinstance(give_up_reason, str):
         trace = f"{trace.rstrip()}\n{NOT_AGAIN}{give_up_reason}\n"
     outcome = build_failure(
@@ -185,10 +188,10 @@ def _delay_ms(verdict: Snooze | RetryAfter) -> int | None:
 
 
 def is_futile(type_: str) -> bool:
-    """Return whether an error with this type name was raised by tq, because a retry would fail in the same way.
+    """Return whether an error type name is one with which tq itself, rather than the application, fails a task.
 
-    An example is a result that is too large to store. Such a failure is permanent, but the application did not choose
-    to give up. The task may therefore continue once its function is fixed.
+    An example is a result that is too large to store. A retry would fail in the same way, so the failure is permanent.
+    The application did not choose to give up, however, so the task may continue once its function is fixed.
     """
     return type_ in (OUTCOME_REFUSED, RESULT_TOO_LARGE) or type_.startswith(("tq.app.", "tq.worker."))
 

@@ -40,9 +40,12 @@ class PrefetchQueue:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._by_fence: dict[int, tuple[int, RunningAttempt]] = {}  # (time of arrival, attempt), oldest first.
-        self._heap: list[tuple[int, int, int]] = []  # (255 - priority, sequence, fence), including removed attempts.
-        self._sequence = 0
-        self._rate = 0  # Short tasks finished per window, measured over the previous window.
+        # `(255 - priority, arrival number, fence)`. Removed attempts stay here until they are popped.
+        self._heap: list[tuple[int, int, int]] = []
+        self._sequence = 0  # The last arrival number, which orders attempts of equal priority.
+        # Throughput is measured in windows of `RATE_WINDOW_MS`, counting only tasks that are shorter than a window.
+        # This is the count for the previous window.
+        self._rate = 0
         self._window_start_ms = 0
         self._finished_in_window = 0
 
@@ -96,10 +99,11 @@ class PrefetchQueue:
         heap = self._heap
         while heap:
             try:
-                attempt = self.remove(heapq.heappop(heap)[2])
+                _inverted_priority, _arrival_number, fence = heapq.heappop(heap)
             except IndexError:  # Another thread has just taken the last entry.
                 return None
-            if attempt is not None:
+            attempt = self.remove(fence)
+            if attempt is not None:  # Otherwise it was released or cancelled, which leaves its entry in the heap.
                 return attempt
         return None
 

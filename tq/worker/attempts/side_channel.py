@@ -78,19 +78,23 @@ class SideChannel:
 
     def __init__(self, clock: Clock) -> None:
         self.now_ms = clock.monotonic_ms
-        self.supports_steps = False
-        self.suspend_after_ms = SUSPEND_AFTER_MS
-        self.backlog: BacklogProbe | None = None
-        self.grant_index = 0  # The log index of the latest grants. Reads at this index see their step history.
+        self.supports_steps = False  # Whether all brokers can store step histories.
+        self.suspend_after_ms = SUSPEND_AFTER_MS  # How long a durable task may only wait before it is suspended.
+        self.backlog: BacklogProbe | None = None  # Tells whether other tasks are queued for this worker.
+        # The log index at which tasks were last assigned to this worker. A read at this index sees their step history.
+        self.grant_index = 0
         self.wake: Callable[[], object] = lambda: None
-        self._is_woken = False
+        self._is_woken = False  # Whether the event loop has been woken, and has not called `collect` yet.
         self._progress_pending: deque[Context] = deque()
         self._progress_sent_ms: int | None = None  # When progress was last sent.
+        # Handler threads append to the next three deques, and `collect` empties them on the event loop.
         self._new_checkpoints: deque[CheckpointWrite] = deque()
         self._new_page_requests: deque[PageRequest] = deque()
         self._new_step_writes: deque[StepWrite] = deque()
         self.suspended: deque[Context] = deque()  # Suspended attempts, for the core to pass to the attempt tracker.
-        self.page_requests: RetransmitQueue[PageRequest] = RetransmitQueue(lambda request: len(request.cursor), 1)
+        self.page_requests: RetransmitQueue[PageRequest] = RetransmitQueue(
+            lambda request: len(request.cursor), count_max=1
+        )
         self.checkpoints: RetransmitQueue[CheckpointWrite] = RetransmitQueue(
             lambda checkpoint: len(checkpoint.data or b""), limits.SESSION_TASKS_MAX
         )
@@ -117,7 +121,10 @@ class SideChannel:
     def fetch_page(
         self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
-        """Queue a page request. ``done`` is called on the loop's thread."""
+        """Queue a request for the next page of the task's step history (``is_step_log``) or of its dependency results.
+
+        ``done`` is called on the loop's thread. ``number`` is needed only by the channel of a child process.
+        """
         self._new_page_requests.append(PageRequest(context, cursor, done, is_step_log))
         self._wake()
 
@@ -132,7 +139,10 @@ class SideChannel:
         self._wake()
 
     def has_backlog(self) -> bool:
-        """Return whether tasks are known to be queued for this worker, and wake the loop if that needs rechecking."""
+        """Return whether other tasks are known to be queued for this worker.
+
+        If the answer is outdated, the event loop is woken to ask the broker again.
+        """
         if self.backlog is None:
             return False
         has_backlog = self.backlog.has_backlog()
@@ -141,6 +151,7 @@ class SideChannel:
         return has_backlog
 
     def _wake(self) -> None:
+        """Wake the worker's event loop to collect the queued requests, unless a wakeup is already pending."""
         if not self._is_woken:
             self._is_woken = True
             self.wake()
@@ -268,7 +279,10 @@ class SideChannel:
 
 
 def _wire_items(write: StepWrite) -> list[list[Any]]:
-    """Return the items of a REMEMBER request for these records."""
+    """Return one item for each step record, as the REMEMBER request that stores step records carries them.
+
+    The records are numbered consecutively, starting at ``write.number``.
+    """
     context = write.context
     return [[context.id_bytes, context.fence, number, *row] for number, row in enumerate(write.rows, write.number)]
 

@@ -39,16 +39,7 @@ For a single task, the key is a 1-tuple of the payload, from which the real key 
 
 
 class SideState(OldSideStateNames):
-    """The parts of an attempt's state that most attempts never need.
-
-    Attributes:
-        log_capture: The captured log lines, or None if nothing was logged.
-        progress: The latest progress report.
-        is_progress_queued: Whether the channel already has this context queued for a progress report.
-        observed_errors: The errors that observers have seen, as the middleware's position and the error's name.
-        blocked_waits: The waits of threads that are blocked on the broker, to be woken on cancellation.
-        has_duplicated_itself: Whether a submission was a duplicate of this very task, which is logged once.
-    """
+    """The parts of an attempt's state that most attempts never need."""
 
     __slots__ = (
         "blocked_waits",
@@ -60,11 +51,14 @@ class SideState(OldSideStateNames):
     )
 
     def __init__(self) -> None:
-        self.log_capture: LogCapture | None = None
-        self.progress: ProgressReport | None = None
-        self.is_progress_queued = False
+        self.log_capture: LogCapture | None = None  # The captured log lines, or None if nothing was logged.
+        self.progress: ProgressReport | None = None  # The latest progress report.
+        self.is_progress_queued = False  # Whether the channel already has this context queued for a progress report.
+        # Whether this task has submitted a task that was deduplicated against this task. That is logged once.
         self.has_duplicated_itself = False
+        # `(index of the middleware, error type)` for each error that error-reporting middleware has seen.
         self.observed_errors: list[tuple[int, str]] = []
+        # The waits of handler threads for a broker response. A cancellation wakes them.
         self.blocked_waits: list[checkpoints.InterruptibleWait] = []
 
 
@@ -117,21 +111,7 @@ class StreamPublisher(Protocol):
 
 
 class AttemptState(OldContextNames):
-    """The internal state of one attempt, shared by the worker, the executors and ``tq.app``.
-
-    Attributes:
-        channel: The route to the broker, or None outside a worker.
-        inputs: The results of the task's dependencies, or None if it receives none.
-        gives_up: The handler's predicate for permanent errors.
-        step_log: The step history, or None while the task has none.
-        codec: The task's codec, which also serializes its steps. None until the task's function is called.
-        early_submissions: The submissions made before the first step, or None.
-        stream_publisher: The app's publisher of partial results. Without one, they are discarded.
-        compensated_steps: In a compensation, a list with the step being compensated if that step returned. None until
-            it has been looked up.
-        task_waits: The number of calls that are currently waiting for other tasks.
-        timeout_ms: The attempt's timeout, or None. Not set in a child process, where waits suspend immediately.
-    """
+    """The internal state of one attempt, shared by the worker, the executors and ``tq.app``."""
 
     __slots__ = (
         "_cancel_event", "_side_state", "cancelled", "channel", "codec", "compensated_steps", "early_submissions",
@@ -139,20 +119,26 @@ class AttemptState(OldContextNames):
     )  # fmt: skip
 
     def __init__(self, channel: Channel | None, inputs: Inputs | None, gives_up: GivesUp | None) -> None:
-        self.channel = channel
-        self.inputs = inputs
-        self.gives_up = gives_up
-        self.cancelled = False
-        self.lost = False
-        self.step_log: StepLog | None = None
+        self.channel = channel  # The route to the broker, or None outside a worker.
+        self.inputs = inputs  # The results of the task's dependencies, or None if it receives none.
+        self.gives_up = gives_up  # Decides whether an exception fails the task permanently.
+        self.cancelled = False  # Whether the handler should stop.
+        self.lost = False  # Whether the attempt has lost its lease.
+        self.step_log: StepLog | None = None  # The step history, or None while the task has none.
+        # The task's codec, which also serializes its steps. None until the task's function is called.
         self.codec: Any = None
+        # The tasks that were submitted before the first step, which a step history must include later.
         self.early_submissions: list[EarlySubmission] | None = None
+        # The app's publisher of partial results. Without one, they are discarded.
         self.stream_publisher: StreamPublisher | None = None
+        # In a compensation, a list with the step being compensated if that step returned. None until it has been looked
+        # up.
         self.compensated_steps: list[Any] | None = None
-        self.task_waits = 0
+        self.task_waits = 0  # The number of calls that are currently waiting for other tasks.
+        # The attempt's timeout, or None. Not set in a child process, where waits suspend immediately.
         self.timeout_ms: int | None = None
-        self._cancel_event: threading.Event | None = None
-        self._side_state: SideState | None = None
+        self._cancel_event: threading.Event | None = None  # Created by the first `wait_cancelled`.
+        self._side_state: SideState | None = None  # Rarely needed state, which is created on first use.
 
     @property
     def side_state(self) -> SideState:
@@ -170,7 +156,7 @@ class AttemptState(OldContextNames):
         return None if self._side_state is None else self._side_state.log_capture
 
     def has_submitted(self, noted: EarlySubmission) -> None:
-        """Remember that the task submitted other tasks before its first step.
+        """Record that the task has submitted other tasks before its first step.
 
         If the task later runs a step, these submissions are added to its step history, so that a replay does not repeat
         them.
@@ -178,7 +164,8 @@ class AttemptState(OldContextNames):
         with LAZY_INIT_LOCK:
             if self.early_submissions is None:
                 self.early_submissions = []
-            # Keep one more than the limit, so that the first step fails.
+            # Stop collecting just beyond the size limit of a step history. Storing the list then fails, so a history is
+            # never silently incomplete.
             if len(self.early_submissions) <= limits.STEP_LOG_ROWS_MAX:
                 self.early_submissions.append(noted)
 

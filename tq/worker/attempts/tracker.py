@@ -116,10 +116,11 @@ class AttemptTracker:
     ) -> None:
         self.leased: dict[int, RunningAttempt] = {}  # By fence. The heartbeat thread also reads this, after copying it.
         self.running: dict[int, RunningAttempt] = {}  # The attempts that occupy a slot, by fence.
+        # The driver empties the next three lists, and passes their attempts to the executors.
         self.to_start: list[RunningAttempt] = []
-        self.to_stop: list[RunningAttempt] = []
-        self.to_kill: list[RunningAttempt] = []
-        self.last_lines = LastLinesSender()
+        self.to_stop: list[RunningAttempt] = []  # Handlers to interrupt with an exception.
+        self.to_kill: list[RunningAttempt] = []  # Handlers to terminate by force.
+        self.last_lines = LastLinesSender()  # Sends the last log lines of attempts that time out or crash.
         self.on_failure: FailureCallback | None = None
         self._handlers = handlers
         self._clock = clock
@@ -129,17 +130,17 @@ class AttemptTracker:
         self._slots = slots
         self.supports_prefetch = False  # Whether the broker supports prefetching and the UNSTARTED outcome.
         self.supports_durable = True  # Whether all brokers supported durable tasks when the worker last connected.
-        self.is_waiting_for_upgrade = False  # A durable task has been postponed since then.
+        # Whether a durable task has been postponed on this connection because the brokers are too old.
+        self.is_waiting_for_upgrade = False
         self._prefetch = prefetch
         self._channel = channel
         self._idle_since_ms = 0  # Only meaningful while nothing is running.
-        self._mismatched_since_ms: dict[
-            bytes, int
-        ] = {}  # When each task was first found not to match this version of the app.
+        # When each task was first found not to match this version of the app.
+        self._mismatched_since_ms: dict[bytes, int] = {}
         # A heap of (due time, fence, kind), including finished attempts.
         self._timers: list[tuple[int, int, int]] = []
-        self._log_offset_ms = 0  # Log time minus monotonic time.
-        self._wall_offset_ms = 0
+        self._log_offset_ms = 0  # The cluster's time minus monotonic time.
+        self._wall_offset_ms = 0  # Unix time minus monotonic time.
 
     # ---- time --------------------------------------------------------------------------------------
 
@@ -213,17 +214,18 @@ class AttemptTracker:
         if timeout_ms is not None:
             limits.append((now_ms + timeout_ms, attempt.fence, TIMEOUT_TIMER))
         if deadline_ms is not None:
-            limits.append((deadline_ms - self._log_offset_ms, attempt.fence, DEADLINE_TIMER))
+            monotonic_deadline_ms = deadline_ms - self._log_offset_ms  # The deadline is on the cluster's clock.
+            limits.append((monotonic_deadline_ms, attempt.fence, DEADLINE_TIMER))
         timers = self._timers
         if len(timers) > 4 * len(self.running) + 1_000:
-            timers[:] = [timer for timer in timers if timer[1] in self.running]
+            timers[:] = [(due_ms, fence, kind) for due_ms, fence, kind in timers if fence in self.running]
             heapq.heapify(timers)
         earliest = min(limits)
         heapq.heappush(timers, earliest)
         if self.last_lines.is_supported:
-            heapq.heappush(
-                timers, (earliest[0] - min(SEND_EARLY_MS, (earliest[0] - now_ms) // 4), attempt.fence, LAST_LINES_TIMER)
-            )
+            limit_ms, _fence, _kind = earliest
+            lead_ms = min(SEND_EARLY_MS, (limit_ms - now_ms) // 4)  # A short attempt still gets time to log.
+            heapq.heappush(timers, (limit_ms - lead_ms, attempt.fence, LAST_LINES_TIMER))
 
     # ---- grants ------------------------------------------------------------------------------------
 
@@ -300,16 +302,16 @@ class AttemptTracker:
             self._log_event("task of an unregistered type released", {"type": spec.type, "id": spec.id.hex()})
             self._reports.add([spec.id, fence, RELEASE, None])
             return None
-        # A durable task without a step history would start one, which the outdated brokers cannot store.
+        # If the grant is too short to include a step history, the task would start one, which outdated brokers cannot
+        # store. Postpone the task now, because its first step would run before that step's record is rejected.
         if handler.is_durable and not self.supports_durable and len(grant) <= GRANT_STEP_LOG:
-            # Without this, the first step would run before its record is rejected.
             fields = {"id": spec.id.hex(), "type": spec.type, "hint": "`tq cluster-status` shows the outdated nodes"}
             self._log_event("durable task postponed until all brokers are upgraded", fields)
             self._reports.add([spec.id, fence, SNOOZE, UPGRADE_SNOOZE_MS])
             self.is_waiting_for_upgrade = True
             return None
         deadline = None
-        if deadline_ms is not None:
+        if deadline_ms is not None:  # Convert it from the cluster's clock to Unix seconds on this machine's clock.
             deadline = (deadline_ms - self._log_offset_ms + self._wall_offset_ms) / 1000
         checkpoint = inputs = step_log = None
         if optional:
@@ -357,10 +359,11 @@ class AttemptTracker:
         elif not self.running:
             self._idle_since_ms = now_ms
         kind, body = outcome
-        if kind == MISMATCHED:
+        if kind == MISMATCHED:  # The arguments do not fit this version of the function.
             kind, body = self._postpone_mismatch(attempt, body)
         if attempt.stop_reason is not None:
             self._notify_if_overdue(attempt)
+        # No outcome will carry this attempt's last log lines, so they are sent separately.
         if kind == CRASHED or attempt.stop_reason in RECORDED_BY_BROKER:
             self.last_lines.enqueue(attempt)
         # The worker no longer holds the lease, so the broker would reject any outcome.
@@ -371,50 +374,71 @@ class AttemptTracker:
             self._statistics.completed += 1
         elif kind == STOPPED:
             self._statistics.stopped += 1
-            step_log = attempt.context.step_log
-            if attempt.stop_reason is StopReason.CANCEL:
-                # If the task was waiting for child tasks, a WAIT outcome lists them so that they are cancelled too.
-                children = body or (None if step_log is None else step_log.waits.children_to_cancel())
-                kind, body = (WAIT, children) if children else (CANCELLED, None)
-            elif attempt.stop_reason is StopReason.SUSPENDED and step_log is not None:
-                kind, body = stopping_outcome(step_log)
-            elif attempt.stop_reason is StopReason.QUIT:
-                kind, body = RELEASE, None
-            elif attempt.stop_reason is None:
-                kind, body = build_failure(
-                    "tq.verdicts.Stopped", "the handler raised Stopped, but the worker had not asked it to stop", ""
-                )
-                self.notify_failed(attempt, body)
-            else:  # The broker records timeouts, deadlines and lost leases itself.
+            reported = self._outcome_after_stop(attempt, body)
+            if reported is None:
                 self.leased.pop(fence, None)
                 return
+            kind, body = reported
         # A broker without prefetching does not know the UNSTARTED outcome.
         elif kind == UNSTARTED and not self.supports_prefetch:
             kind, body = RELEASE, None
         elif kind == CRASHED:
-            # Stop renewing the lease. When it expires, the broker counts a crash for this attempt only.
-            self._statistics.failed += 1
-            self.leased.pop(fence, None)
-            error_type, message, _trace = body
-            fields = {"id": attempt.context.id, "type": attempt.context.type, "error": message}
-            self._log_event("task process crashed", fields)
-            self._notify(attempt, error_type, message, will_retry=None)
+            self._on_crashed(attempt, body)
             return
         elif kind == PAUSE:
             fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": Divergence(*body).describe()}
             self._log_event("task paused", fields)
         elif kind == FAIL:
-            self._statistics.failed += 1
-            context, (error_type, message, trace) = attempt.context, body[FAIL_ERROR]
-            fields = {"id": context.id, "type": context.type, "attempt": context.attempt}
-            fields["error"] = f"{error_type}: {message[:200]}"
-            _lines, trace = split_log(trace)  # The captured lines are already in the worker's log.
-            if trace:
-                fields["exception"] = trace.rstrip()  # structlog's key for a traceback.
-            self._log_event("attempt failed", fields)
-            if attempt.stop_reason is None:
-                self.notify_failed(attempt, body)
+            self._on_failed(attempt, body)
         self._reports.add([attempt.id, fence, kind, body])
+
+    def _outcome_after_stop(self, attempt: RunningAttempt, reported_children: Any) -> AttemptOutcome | None:
+        """Return the outcome to report for a handler that ended with ``Stopped``, or None if nothing is reported.
+
+        ``reported_children`` lists the tasks that the handler was waiting for, if it ran in a child process.
+        """
+        step_log = attempt.context.step_log
+        if attempt.stop_reason is StopReason.CANCEL:
+            # If the task was waiting for child tasks, a WAIT outcome lists them so that they are cancelled too.
+            children = reported_children or (None if step_log is None else step_log.waits.children_to_cancel())
+            return (WAIT, children) if children else (CANCELLED, None)
+        if attempt.stop_reason is StopReason.SUSPENDED and step_log is not None:
+            return stopping_outcome(step_log)
+        if attempt.stop_reason is StopReason.QUIT:  # The worker is exiting, so another worker should run the task.
+            return RELEASE, None
+        if attempt.stop_reason is None:
+            failure = build_failure(
+                "tq.verdicts.Stopped", "the handler raised Stopped, but the worker had not asked it to stop", ""
+            )
+            _kind, body = failure
+            self.notify_failed(attempt, body)
+            return failure
+        return None  # The broker records timeouts, deadlines and lost leases itself.
+
+    def _on_crashed(self, attempt: RunningAttempt, error: list[str]) -> None:
+        """Log that an attempt's child process has died, and stop renewing its lease.
+
+        When the lease expires, the broker counts a crash for this attempt only.
+        """
+        self._statistics.failed += 1
+        self.leased.pop(attempt.fence, None)
+        error_type, message, _trace = error
+        fields = {"id": attempt.context.id, "type": attempt.context.type, "error": message}
+        self._log_event("task process crashed", fields)
+        self._notify(attempt, error_type, message, will_retry=None)
+
+    def _on_failed(self, attempt: RunningAttempt, body: Any) -> None:
+        """Count and log a FAIL outcome. Pass it to ``on_failure`` too, unless the worker had stopped the handler."""
+        self._statistics.failed += 1
+        context, (error_type, message, trace) = attempt.context, body[FAIL_ERROR]
+        fields = {"id": context.id, "type": context.type, "attempt": context.attempt}
+        fields["error"] = f"{error_type}: {message[:200]}"
+        _lines, trace = split_log(trace)  # The captured lines are already in the worker's log.
+        if trace:
+            fields["exception"] = trace.rstrip()  # structlog's key for a traceback.
+        self._log_event("attempt failed", fields)
+        if attempt.stop_reason is None:
+            self.notify_failed(attempt, body)
 
     def notify_failed(self, attempt: RunningAttempt, body: Any) -> None:
         """Pass the body of a FAIL outcome to ``on_failure``."""
@@ -483,9 +507,10 @@ class AttemptTracker:
             self._on_lease_lost(attempt)
 
     def stop_all(self) -> int:
-        """Stop and kill all running handlers, and return how many there are.
+        """Interrupt every running handler and queue it to be killed, because the worker is exiting. Return their
+        number.
 
-        Closing the session releases their tasks.
+        The caller then closes the session, which returns their tasks to the queues.
         """
         for attempt in self.running.values():
             if attempt.stop_reason is None:
@@ -514,9 +539,13 @@ class AttemptTracker:
             self._log_event("stopping handler", {"id": context.id, "type": context.type, "reason": reason.value})
 
     def _on_grace_expired(self, attempt: RunningAttempt) -> None:
-        """Kill a handler that did not stop in time. One that cannot be killed loses its lease but keeps its slot."""
+        """Kill a handler that did not stop in time.
+
+        A thread or coroutine cannot be killed. It loses its lease but keeps its slot. It may never finish, so a timeout
+        or missed deadline is passed to ``on_failure`` now.
+        """
         self.to_kill.append(attempt)
-        if attempt.handler.executor == "process":
+        if attempt.handler.executor == "process":  # The kill succeeds, and the attempt then finishes normally.
             return
         self.leased.pop(attempt.fence, None)
         attempt.is_abandoned = True

@@ -22,16 +22,12 @@ class TrackedCall:
 
 
 class AmbiguousCallDetector:
-    """Compares the results of equal, concurrent step calls within one run.
-
-    Attributes:
-        step_names: The steps whose results a replay could swap.
-    """
+    """Compares the results of equal, concurrent step calls within one run."""
 
     def __init__(self) -> None:
-        self.step_names: set[str] = set()
-        self._shared_methods: set[str] = set()
-        self._last_calls: dict[bytes, TrackedCall] = {}
+        self.step_names: set[str] = set()  # The steps whose results a replay could swap.
+        self._shared_methods: set[str] = set()  # The step methods that have been called on more than one object.
+        self._last_calls: dict[bytes, TrackedCall] = {}  # The latest call for each step key.
 
     def record_call(self, key: bytes, branch: Branch) -> TrackedCall:
         """Track a new step call. ``key`` identifies the step and its arguments, so equal calls share it.

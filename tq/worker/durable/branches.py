@@ -217,6 +217,7 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
         ),
         None,
     )
+    # A holder other than the origin must also have received the error, which its traceback shows.
     return existing_ancestor is holder and (holder is origin or _was_reraised_elsewhere(pending))
 
 
@@ -255,20 +256,21 @@ def _find_trio_holder(task: Any) -> Any:
     """
     while _has_finished(task):
         nursery = task.parent_nursery
+        # A nursery is listed in `child_nurseries` until it has exited and raised its tasks' errors.
         if nursery is None or nursery in nursery.parent_task.child_nurseries:
             return None
         task = nursery.parent_task
     return task
 
 
-def _is_at_or_below(branch: Branch, holder: Any) -> bool:
-    """Return whether the branch is ``holder`` or a descendant in trio's task tree.
+def _is_at_or_below(branch: Branch, ancestor_task: Any) -> bool:
+    """Return whether ``branch`` runs in the trio task ``ancestor_task``, or in a task that descends from it.
 
-    A thread counts as its parent task.
+    A branch that is a thread has no trio task, so the task that started the thread is used.
     """
     task = next((ancestor.task for ancestor in _ancestry(branch) if ancestor.task is not None), None)
     while task is not None:
-        if task is holder:
+        if task is ancestor_task:
             return True
         task = None if task.parent_nursery is None else task.parent_nursery.parent_task
     return False

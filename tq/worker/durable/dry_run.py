@@ -121,6 +121,7 @@ class _DryRunChannel:
     def fetch_page(
         self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
+        """Respond as if the attempt had ended, with no rows and no cursor, because a dry run has no broker."""
         done((None, None))
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
@@ -151,12 +152,13 @@ def replay_history(
     if handler is None:
         return ReplayReport(history.id, history.type, ReplayStatus.UNCHECKED, "the app does not define this task type")
     context = Context(
-        UUID(history.id).bytes, history.type, history.queue, max(1, history.attempt), 0, 0, None, history.headers,
-        channel=_DryRunChannel(), content_type=history.content_type, gives_up=handler.gives_up,
-        remembered=[RealClock().wall_ms(), history.rows, None],
+        UUID(history.id).bytes, history.type, history.queue, max(1, history.attempt), crashes=0, fence=0, deadline=None,
+        headers=history.headers, channel=_DryRunChannel(), content_type=history.content_type, gives_up=handler.gives_up,
+        remembered=[RealClock().wall_ms(), history.rows, None],  # The step history: cluster time, rows, no next page.
     )  # fmt: skip
     step_log = context.ensure_step_log()
-    step_log.is_dry_run, step_log.patience_ms = True, round(patience_s * 1000 / 2)
+    step_log.is_dry_run = True
+    step_log.patience_ms = round(patience_s * 1000 / 2)  # A blocked replay diverges after twice this timeout.
     outcome = _run_on_thread(loaded, handler, history.payload, step_log, timeout_s)
     return _build_report(history, step_log, outcome)
 
@@ -216,7 +218,10 @@ def _run_handler(loaded: LoadedApp, handler: Handler, payload: bytes, context: C
 
 
 def _prepare(loaded: LoadedApp, handler: Handler, resources: dict[str, Any]) -> Handler:
-    """Apply the resources and the middleware. Observers are left out, because they report errors and traces."""
+    """Return the handler with its resources and middleware applied, as in the process that would normally run it.
+
+    Middleware that reports errors or traces (``Observer``) is left out, because a dry run must not report anything.
+    """
     handlers = Handlers()
     handlers.add(handler)
     layers = [layer for layer in loaded.middleware if not isinstance(layer, Observer)]

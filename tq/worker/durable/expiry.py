@@ -43,18 +43,20 @@ def expired_timeout_depth() -> int | None:
     return max((depth for depth, scope in enumerate(scopes) if scope.deadline <= now), default=NOT_A_TIMEOUT)
 
 
-def expire_timeout(task: Any, run: object, cut: StepRecord, ended_s: Callable[[bytes], float]) -> Expiry:
+def expire_timeout(task: Any, context: object, cancellation: StepRecord, ended_s: Callable[[bytes], float]) -> Expiry:
     """Make the timeout around a waiting trio or asyncio task expire now, because it cancelled this call earlier.
 
-    ``cut`` is the record of that cancellation, and ``run`` is the attempt's context. ``ended_s`` returns the log time,
-    in seconds, at which the step with a given key ended. The result tells whether a timeout was expired, no longer
-    exists, or could not be identified.
+    ``cancellation`` is the earlier run's record of that event, and ``context`` is the current attempt's ``Context``.
+    ``ended_s`` returns the cluster time, in seconds, at which the step with a given key ended. The result tells whether
+    the timeout was expired, no longer exists, or could not be identified.
     """
-    if cut.timeout_depth == NOT_A_TIMEOUT:
+    # The earlier run found no expired timeout, so something else cancelled the call.
+    if cancellation.timeout_depth == NOT_A_TIMEOUT:
         return Expiry.UNKNOWN
+    # Only trio tasks have a `parent_nursery`.
     if hasattr(task, "parent_nursery"):
-        return _expire_on_trio(task, cut.timeout_depth)
-    return _expire_on_asyncio(task, run, cut, ended_s)
+        return _expire_on_trio(task, cancellation.timeout_depth)
+    return _expire_on_asyncio(task, context, cancellation, ended_s)
 
 
 def _trio_timeouts(task: Any) -> list[Any] | None:
@@ -77,35 +79,44 @@ def _expire_on_trio(task: Any, depth: int | None) -> Expiry:
     unknown or no longer exists, the scope with the earliest deadline is expired.
     """
     scopes = _trio_timeouts(task)
-    if not scopes:
-        return Expiry.UNKNOWN if scopes is None or depth is None else Expiry.REMOVED
+    if scopes is None:  # This version of trio cannot be inspected.
+        return Expiry.UNKNOWN
+    if not scopes:  # No timeout is left. Only a recorded depth proves that one caused the cancellation.
+        return Expiry.UNKNOWN if depth is None else Expiry.REMOVED
     is_known = depth is not None and depth < len(scopes)
     scope = scopes[depth or 0] if is_known else min(scopes, key=lambda scope: scope.deadline)
     scope.deadline = sys.modules["trio"].current_time()
     return Expiry.EXPIRED
 
 
-def _expire_on_asyncio(task: Any, run: object, cut: StepRecord, ended_s: Callable[[bytes], float]) -> Expiry:
+def _expire_on_asyncio(
+    task: Any, context: object, cancellation: StepRecord, ended_s: Callable[[bytes], float]
+) -> Expiry:
     """Fire the asyncio timeout that most likely cancelled this task's call in an earlier run.
 
     Asyncio does not list a task's timeouts, so the loop's timers are searched for those that would interrupt the task,
-    and the one that originally expired first is fired. ``cut.ms`` is how long the call ran before it was cancelled.
-    Nothing is fired if an ordinary sleep followed by ``cancel()`` explains that duration better.
+    and the one that originally expired first is fired. ``cancellation.ms`` is how long the call ran before it was
+    cancelled. Nothing is fired if an ordinary sleep followed by ``cancel()`` explains that duration better. ``ended_s``
+    returns when the step with a given key ended.
     """
     loop = task.get_loop()
     scheduled = getattr(loop, "_scheduled", None)
     if scheduled is None:
         return Expiry.UNKNOWN
     waiters, now = _futures_waiting_for(task), loop.time()
-    timers = [timer for timer in scheduled if not timer.cancelled() and run_of(timer._context) is run]
+    timers = [timer for timer in scheduled if not timer.cancelled() and run_of(timer._context) is context]
     timeouts = [timer for timer in timers if _target_of(timer) in waiters and not _is_sleep(timer)]
     # The code may cancel the call after an ordinary sleep.
-    may_cancel = any(_is_sleep(timer) and timer.when() - now <= cut.ms / 1000 + SLACK_S for timer in timers)
+    may_cancel_after_sleep = any(
+        _is_sleep(timer) and timer.when() - now <= cancellation.ms / 1000 + SLACK_S for timer in timers
+    )
     if not timeouts:
-        return Expiry.UNKNOWN if may_cancel else Expiry.REMOVED
-    # A replay takes no time, so a timer's remaining time is its duration. It was set after its branch's previous step.
+        return Expiry.UNKNOWN if may_cancel_after_sleep else Expiry.REMOVED
+    # Estimate when each timeout originally expired: it was set when its coroutine's previous step ended, and a replay
+    # takes no time, so a timer's remaining time is its whole duration.
     timer = min(timeouts, key=lambda timer: ended_s(timer._context.get(PREVIOUS_STEP_KEY, b"")) + timer.when())
-    if may_cancel and timer.when() - now > cut.ms / 1000 + SLACK_S:
+    # This timeout is longer than the call originally ran, so the sleep is the more likely cause.
+    if may_cancel_after_sleep and timer.when() - now > cancellation.ms / 1000 + SLACK_S:
         return Expiry.UNKNOWN
     owner = getattr(timer._callback, "__self__", None)
     if hasattr(owner, "_host_task"):  # An anyio cancel scope.
@@ -129,7 +140,7 @@ def _target_of(timer: Any) -> Any:
     owner = getattr(timer._callback, "__self__", None)
     if isinstance(owner, sys.modules["asyncio"].Timeout):
         return owner._task
-    return getattr(owner, "_host_task", None)
+    return getattr(owner, "_host_task", None)  # An anyio cancel scope stores its task there.
 
 
 def _futures_waiting_for(task: Any) -> set[Any]:
@@ -153,6 +164,7 @@ def _referents(callback: Any) -> Iterator[Any]:
             values.append(cell.cell_contents)
     for value in values:
         yield value
-        if type(value).__name__ == "TaskGroup":  # Of asyncio or anyio.
+        # A task group of asyncio or anyio wakes the task that entered it, which each library stores differently.
+        if type(value).__name__ == "TaskGroup":
             yield getattr(value, "_parent_task", None)
             yield getattr(getattr(value, "cancel_scope", None), "_host_task", None)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, WAIT
+from tq.model.positions import FAIL_IS_PERMANENT
 from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Stopped
 from tq.worker.attempts.checkpoints import InterruptibleWait, afetch_page, create_loop_event, fetch_page
@@ -116,10 +117,12 @@ def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
 def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
     """Prevent further steps after the task function has ended.
 
-    If it returned normally, a concurrent branch that still needs a step or wait is reported with a warning.
+    If the function returned normally, a coroutine or thread that it left running and that still needs a step or wait is
+    reported with a warning.
     """
     kind, _body = outcome
-    step_log.waits.reports_dropped_branch = kind in (COMPLETE, FOLLOW) and not step_log.is_stopping
+    has_returned = kind in (COMPLETE, FOLLOW)  # FOLLOW means that the function returned a workflow.
+    step_log.waits.reports_dropped_branch = has_returned and not step_log.is_stopping
     step_log.close()
 
 
@@ -127,18 +130,18 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
     """Append the final records of a run to the task's step history.
 
     These list the stored steps that the run did not replay and, if the attempt failed, the step errors that the
-    function did not handle. A worker also recommends ``@app.durable_task`` for a plain task that uses steps.
+    function did not handle. A worker also recommends ``@app.durable_task`` for an ordinary task that uses steps.
     """
     kind, body = outcome
     context = step_log.context
-    if context.codec is None:  # The function was not called.
+    if context.codec is None:  # The codec is set just before the function is called, so it was never called.
         return
     if not step_log.is_strict and is_worker():
         recommend_durable_task(context)
     step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
-    if kind not in (COMPLETE, CONTINUE, FOLLOW) and not step_log.is_stopping and not context.cancelled:
-        # `body[1]` is True if the failure is permanent.
-        step_log.record_failed_attempt(is_last=kind == FAIL and (body[1] or is_last_attempt(context)))
+    has_succeeded = kind in (COMPLETE, CONTINUE, FOLLOW)  # It returned a result or a workflow, or continues as new.
+    if not has_succeeded and not step_log.is_stopping and not context.cancelled:
+        step_log.record_failed_attempt(is_last=kind == FAIL and (body[FAIL_IS_PERMANENT] or is_last_attempt(context)))
 
 
 def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
@@ -156,8 +159,10 @@ def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome
     elif step_log.is_stopping:
         return stopping_outcome(step_log)
     kind, body = outcome
-    # `body[1]` means "do not retry", and `body[0][0]` is the error's type. If tq itself decided that retrying is
-    # futile, corrected code could still continue the task. The appended False marks the failure as not final.
-    if kind in (FAIL, MISMATCHED) and body[1] and len(body) == BASIC_FAILURE_FIELDS and is_futile(body[0][0]):
-        return (kind, [*body, False])
+    if kind in (FAIL, MISMATCHED) and len(body) == BASIC_FAILURE_FIELDS:  # Both kinds have the body of a failure.
+        (error_type, _message, _traceback), is_permanent, _retry_after_ms = body
+        # If tq, rather than the application, ruled out a retry, corrected code could still continue the task. A fourth
+        # item of False tells the broker so.
+        if is_permanent and is_futile(error_type):
+            return (kind, [*body, False])
     return outcome

@@ -2,9 +2,9 @@
 
 Several rows can describe one operation, such as the start of a wait and its result. They are folded into one ``Entry``.
 
-A ``Timeline`` lists the entries of one attempt. When an attempt of a durable task fails, a RETRY row names the errors
-that the next attempt retries. The next timeline keeps the entries before the first of those errors. Later entries
-become *spare*: the retry may take another path, so it reuses them if it calls them, but it does not have to.
+An ``AttemptHistory`` lists the entries of one attempt. When an attempt of a durable task fails, a RETRY row names the
+errors that the next attempt retries. That attempt must replay the entries before the first of those errors. Later
+entries become *reusable*: the retry may take another path, so it uses them only if it makes the same calls.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ class Entry(NamedTuple):
 
     @property
     def has_effect(self) -> bool:
-        """Whether the entry shows completed work, which must not be repeated."""
+        """Whether the entry shows completed work, such as a step's result or a submission, which must not be repeated.
+
+        An operation that failed may have completed work first, as when a task was submitted and the wait for it failed.
+        """
         if self.step.kind in FAILURE_KINDS:
             return self.previous is not None and self.previous.has_effect
         return self.step.kind in (Kind.RESULT, Kind.TASKS)
@@ -59,11 +62,11 @@ class Entry(NamedTuple):
 
 @attrs.define
 class Timeline:
-    """The entries of one attempt, by key.
+    """The history entries of one attempt of a task, by operation key.
 
     Attributes:
         required: The entries that a replay must match.
-        spare: The entries of earlier attempts that this attempt has not reused yet.
+        reusable: The entries of failed attempts that this attempt may reuse, but has not reused yet.
         retried: The keys of the failures that this attempt retries, each with the key of the step before it.
     """
 
@@ -73,46 +76,44 @@ class Timeline:
 
 
 class History:
-    """All records of one task.
-
-    Attributes:
-        is_durable: Whether the history was begun under the rules of ``@app.durable_task``.
-        timelines: One timeline for each failed attempt, followed by the current one.
-        passed: The keys that earlier runs of a plain task did not use.
-        repeated: The names of the steps that a plain task seems to have repeated.
-        patches: The names of the patches that the task has adopted.
-        skipped: The row numbers of the entries that an operator has exempted from matching.
-        bindings: The name of the call that an operator has bound to an entry, by the entry's row number.
-        releases: The unused "run as new" resolutions, by their own row number.
-        aliases: The record key that a call's key was matched to in this run, if the two differ.
-    """
+    """All step records of one task, merged into one entry for each step, sleep, wait or submission of each attempt."""
 
     def __init__(self) -> None:
-        self.is_durable = False
-        self.timelines = [Timeline()]
+        self.is_durable = False  # Whether the history was begun under the rules of `@app.durable_task`.
+        self.timelines = [Timeline()]  # The history of each failed attempt, followed by that of the current attempt.
+        # The keys of the records that an earlier replay of an ordinary `@app.task` did not use.
         self.passed: set[bytes] = set()
-        self.repeated: set[str] = set()
-        self.patches: set[str] = set()
+        self.repeated: set[str] = set()  # The names of the steps that an ordinary `@app.task` seems to have run twice.
+        self.patches: set[str] = set()  # The names for which `patched()` has returned True.
+        # An operator resolves a paused task in one of three ways. First, by exempting these rows from matching.
         self.skipped: set[int] = set()
+        # Second, by giving a row's outcome to a call: row number -> name of the call.
         self.bindings: dict[int, str] = {}
+        # Third, by allowing an unmatched call to run. These are the unused permissions, by their own row number.
         self.releases: dict[int, StepRecord] = {}
+        # Call key -> key of the record that the call matched in this run, if they differ.
         self.aliases: dict[bytes, bytes] = {}
-        self._used_releases: dict[int, StepRecord] = {}
-        self._events = 0
-        self._failure_orders: dict[bytes, int] = {}  # A plain task records a failure later than it is raised.
+        self._used_releases: dict[int, StepRecord] = {}  # The permissions that a call has used.
+        self._events = 0  # The number of operation starts and ends so far, which gives each its order.
+        # When each failure occurred, by key. An ordinary `@app.task` stores the failure's row only later.
+        self._failure_orders: dict[bytes, int] = {}
 
     def add(self, number: int, time_ms: int, step: StepRecord) -> None:
-        """Add the row with this number. Rows must be added oldest first."""
+        """Add one stored step record, which has row number ``number``. Rows must be added oldest first."""
+        # A row also lists the operations that ended before it without a row of their own, such as sleeps.
         for key, has_failed in step.ended:
             self._add_end(key, has_failed=has_failed)
         match step.kind:
+            # The first row of an `@app.durable_task`.
             case Kind.START:
                 self.is_durable = True
+            # Notes of an ordinary `@app.task`: unused records, repeated steps, or a `patched()` that returned True.
             case Kind.PASSED:
                 self.passed.update(step.keys)
                 self.repeated.update(step.repeated)
                 if step.patch:
                     self.patches.add(step.patch)
+            # An operator's decision about how the paused task continues.
             case Kind.RESOLUTION:
                 self._add_resolution(number, step)
             case Kind.RETRY:
@@ -121,19 +122,21 @@ class History:
                 self._add_operation(number, time_ms, step)
 
     def attempts_to_check(self) -> list[Timeline]:
-        """Return the histories of the failed attempts that have results which the current attempt has not reused yet.
+        """Return the failed attempts with completed work that the current attempt has not reused yet.
 
-        Before a retry, the task function is replayed against each of them to check that its code has not changed.
-        Results that an operator has skipped do not count.
+        Before a retry, the task function is replayed against each of them to verify that its code has not changed. Work
+        that an operator has chosen to skip does not count.
         """
         spare = self.timelines[-1].spare.values()
         attempts = {entry.attempt for entry in spare if entry.has_effect and entry.number not in self.skipped}
         return [timeline for index, timeline in enumerate(self.timelines) if index in attempts]
 
     def use_release(self, number: int) -> StepRecord | None:
-        """Consume an operator's permission to run a call as new, and return its record, or None if there is none.
+        """Mark an operator's permission to run an unmatched call as used, and return its record, or None if none
+        exists.
 
-        ``number`` is the row in which that permission is stored.
+        ``number`` is the row that stores the permission. A used permission is still returned, because several rows of
+        the same call can refer to it.
         """
         if number in self.releases:
             self._used_releases[number] = self.releases.pop(number)
@@ -145,10 +148,10 @@ class History:
         return self._events
 
     def _add_end(self, key: bytes, *, has_failed: bool) -> None:
-        """Record where an operation's end falls in the order of events, when that end has no row of its own.
+        """Record when an operation ended relative to the others, if that end has no row of its own.
 
-        This applies to the end of a sleep, to an outcome that was reused from a failed attempt, and to a failure whose
-        row is written later. A reused outcome becomes one that replays must match.
+        For a failure, whose row is written later, only the order is remembered. For a sleep or an outcome reused from a
+        failed attempt, the entry becomes a required one of the current attempt, which every replay must match.
         """
         timeline = self.timelines[-1]
         if has_failed:
@@ -159,53 +162,63 @@ class History:
     def _add_operation(self, number: int, time_ms: int, step: StepRecord) -> None:
         """Merge a row about a step, sleep, wait or submission into that operation's entry in the current attempt.
 
-        If the operation already has an entry, it keeps its first row's number and start position. A failure remembers
-        the entry before it, which applies again if the failure is retried.
+        An operation can have several rows, such as the start of a wait and its result. The entry keeps the first row's
+        number, record and start order. If the operation had an entry from a failed attempt, that entry moves to this
+        one.
         """
-        timeline, key, event = self.timelines[-1], step.key, self._next_event()
-        old = timeline.spare.pop(key, None) or timeline.required.get(key)
-        entry = Entry(step, time_ms, number, event, event if step.is_end else None, step)
-        if old is not None:
-            entry = entry._replace(number=old.number, began=old.began, first=old.first)
+        timeline, key, order = self.timelines[-1], step.key, self._next_event()
+        existing = timeline.spare.pop(key, None) or timeline.required.get(key)
+        entry = Entry(step, time_ms, number, order, order if step.is_end else None, step)
+        if existing is not None:
+            entry = entry._replace(number=existing.number, began=existing.began, first=existing.first)
         if step.is_signal:
-            if old is None:
+            if existing is None:
                 return  # The signal was discarded, so no call returned it.
-            entry = entry._replace(order=old.order or event)  # The wait ended before its signal was recorded.
+            entry = entry._replace(order=existing.order or order)  # The wait ended before its signal was recorded.
         # The operation raised or was cancelled. Keep its last entry that was not a failure, for use by a retry.
         if step.kind in FAILURE_KINDS:
-            previous = old.previous if old is not None and old.step.kind in FAILURE_KINDS else old
-            entry = entry._replace(previous=previous, order=self._failure_orders.pop(key, event))
-        elif step.has_failed and self.is_durable and old is not None and old.step.kind is Kind.ERROR:
-            entry = old._replace(previous=entry)  # The error stays in place until a RETRY row retries it.
+            previous = existing.previous if existing is not None and existing.step.kind in FAILURE_KINDS else existing
+            entry = entry._replace(previous=previous, order=self._failure_orders.pop(key, order))
+        elif step.has_failed and self.is_durable and existing is not None and existing.step.kind is Kind.ERROR:
+            # The row reports that awaited tasks failed, after the error of the wait was stored. The error stays until
+            # it is retried.
+            entry = existing._replace(previous=entry)
         elif step.kind is Kind.PATCH:
             self.patches.add(step.name)
+        # The operation is in use again, so replays must match it.
         self.passed.discard(key)
         # A call that an operator allowed to run as new is inserted where the task had paused, instead of at the end.
         if step.resolution is None or not self._insert_released(entry, step.resolution):
             timeline.required[key] = entry
 
     def _insert_released(self, entry: Entry, resolution: int) -> bool:
-        """Insert a call that an operator allowed to run as new, just before the entry at which the task had paused.
+        """Insert a call that an operator allowed to run, just before the history entry at which the task had paused.
 
-        ``resolution`` is the row number of the operator's decision. A fractional position keeps the other entries in
-        place. Return whether the call was inserted into the current attempt's timeline.
+        ``resolution`` is the row number of the operator's permission. The call is inserted into every attempt that has
+        that entry. It gets a fractional order, so that other entries keep theirs. Return whether the current attempt
+        received it.
         """
-        release = self.use_release(resolution)
-        if release is None:
+        permission = self.use_release(resolution)
+        if permission is None:
             return False
         is_placed = False
         for timeline in self.timelines:
             for entries in (timeline.required, timeline.spare):
-                anchor = next((other for other in entries.values() if other.number == release.position), None)
-                if anchor is not None:
-                    position = anchor.position - 1 / (2 + resolution)  # Later resolutions are closer to the anchor.
+                paused_at = next((other for other in entries.values() if other.number == permission.position), None)
+                if paused_at is not None:
+                    # Calls that were allowed later get a smaller offset, so they come after those allowed earlier.
+                    position = paused_at.position - 1 / (2 + resolution)
                     order = None if entry.order is None else position
-                    entries[entry.step.key] = entry._replace(began=position, order=order, attempt=anchor.attempt)
+                    entries[entry.step.key] = entry._replace(began=position, order=order, attempt=paused_at.attempt)
                     is_placed = timeline is self.timelines[-1]
         return is_placed
 
     def _add_resolution(self, number: int, step: StepRecord) -> None:
-        """Store an operator's decision about a paused task: skip an entry, bind a call to it, or run a call as new."""
+        """Store an operator's decision about a paused task, from row ``number``.
+
+        ``step.position`` is the row at which the task paused. The operator either skips that row, gives its outcome to
+        the call named ``step.name``, or allows that call to run.
+        """
         if step.action == Action.SKIP:
             self.skipped.add(step.position)
         elif step.action == Action.USE_RECORDED:
@@ -214,25 +227,26 @@ class History:
             self.releases[number] = step
 
     def _begin_retry(self, step: StepRecord) -> None:
-        """Start the timeline of a new attempt, which retries the failed operations listed in ``step.keys``.
+        """Start the history of a new attempt, which retries the failed operations listed in ``step.keys``.
 
-        Entries from before the first of those failures must still be replayed. Later entries become *spare*: the retry
-        reuses them if it makes the same calls, but it may take another path. Failures that are not retried become
-        final.
+        Entries from before the first of those failures must still be replayed. Later entries are only reusable, because
+        the retry may take another path. Failures that are not retried become final.
         """
         failed, attempt = self.timelines[-1], len(self.timelines) - 1
         retried = {key: failed.required[key] for key in step.keys if key in failed.required}
         if not retried:
             return
         first_failure = min(entry.position for entry in retried.values())
-        timeline = Timeline({}, dict(failed.spare), failed.retried | {k: e.first.after for k, e in retried.items()})
+        # For each retried failure, remember the key of the step that preceded it.
+        preceding_keys = {key: entry.first.after for key, entry in retried.items()}
+        timeline = Timeline(required={}, spare=dict(failed.spare), retried=failed.retried | preceding_keys)
         for key, entry in failed.required.items():
             if key in retried:
                 # The retried operation returns to the state that it had before it failed.
                 if entry.previous is not None:
                     timeline.spare[key] = entry.previous._replace(attempt=attempt)
                 elif entry.step.resolution in self._used_releases:
-                    # An operator had allowed this call to run as new. Restore that permission for the retry.
+                    # The call ran only because an operator had allowed it. Restore that permission for the retry.
                     self.releases[entry.step.resolution] = self._used_releases[entry.step.resolution]
                 continue
             if entry.step.kind in FAILURE_KINDS:

@@ -33,7 +33,11 @@ def has_scope_deadline() -> bool:
 
 
 def has_asyncio_timeout(context: Context) -> bool:
-    """Return whether this run has set an asyncio timeout outside its steps. True if the loop cannot be searched."""
+    """Return whether this attempt's function has an active asyncio timeout outside its steps.
+
+    Each timeout is attributed to an attempt by its context variables. If the loop's timers cannot be listed, the result
+    is True, which is the safe answer.
+    """
     if current_loop_library() != "asyncio":
         return False
     loop = sys.modules["asyncio"].get_running_loop()
@@ -45,6 +49,7 @@ def has_asyncio_timeout(context: Context) -> bool:
             if not timer.cancelled() and _is_timeout(getattr(timer, "_callback", None))
         )
     elif hasattr(loop, _TRACKED):
+        # `track_timeouts` has wrapped this loop, and `prune` returns the timeouts that are still active.
         timeouts = getattr(loop, _TRACKED).prune()
     else:
         return True
@@ -52,11 +57,15 @@ def has_asyncio_timeout(context: Context) -> bool:
 
 
 def track_timeouts(loop: Any) -> None:
-    """Make the timeouts of an asyncio loop searchable if the loop hides its timers."""
+    """Record the timeouts of an asyncio loop whose timers cannot be listed, such as uvloop.
+
+    The standard loop needs nothing, because it keeps its timers in ``_scheduled``.
+    """
     if hasattr(loop, "_scheduled"):
         return
     tracked = _TrackedTimeouts(loop.time)
-    with suppress(AttributeError):  # The loop does not accept attributes, so its tasks are never suspended.
+    # If the loop cannot be patched, `has_asyncio_timeout` always assumes a timeout, so its tasks are never suspended.
+    with suppress(AttributeError):
         loop.call_at = tracked.wrap(loop.call_at, is_relative=False)
         loop.call_later = tracked.wrap(loop.call_later, is_relative=True)
         setattr(loop, _TRACKED, tracked)
@@ -67,8 +76,8 @@ class _TrackedTimeouts:
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
-        self._timeouts: list[tuple[Any, float, Variables]] = []
-        self._prune_at = _PRUNE_AT_MIN
+        self._timeouts: list[tuple[Any, float, Variables]] = []  # (timer, expiry, context variables)
+        self._prune_at = _PRUNE_AT_MIN  # The length at which finished timeouts are removed from the list.
 
     def wrap(self, schedule: Callable[..., Any], *, is_relative: bool) -> Callable[..., Any]:
         """Return a replacement for the loop's ``call_at`` or ``call_later`` that notes timeouts."""

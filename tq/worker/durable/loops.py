@@ -1,8 +1,8 @@
-"""Detects when a task function is blocked on its event loop, which means that none of its branches is ready to run.
+"""Detects when none of the coroutines of a durable task's function is ready to run on its event loop.
 
-A branch belongs to a run if its context variables contain the run's ``Context``. Step bodies do not count, because
-they do not run on replay. Trio reports ready tasks to an instrument. Asyncio has a private ready queue. A loop that
-hides that queue is given a fixed number of turns instead.
+A coroutine, or *branch*, belongs to an attempt if its context variables contain the attempt's ``Context``. Step bodies
+do not count, because they do not run on replay. Trio reports ready tasks to an instrument. Asyncio has a private ready
+queue. A loop that hides that queue is given a fixed number of iterations instead.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def open_loop(context: Context) -> Loop:
 
 
 def run_of(variables: Variables) -> object:
-    """Return the context of the run whose function these context variables belong to. Step bodies have none."""
+    """Return the ``Context`` of the attempt that these context variables belong to, or None inside a step's body."""
     return variables.get(_current_variable()) if variables.get(CURRENT_STEP) is None else None
 
 
@@ -68,12 +68,13 @@ def _current_variable() -> Any:
 
 
 async def shielded(event: Event) -> None:
-    """Wait for an event although the calling branch has been cancelled."""
+    """Wait for an event although the calling coroutine has already been cancelled."""
     if current_loop_library() == "trio":
         with sys.modules["trio"].CancelScope(shield=True):
             await event.wait()
         return
     anyio: Any = sys.modules.get("anyio")
+    # Asyncio delivers a cancellation only once, so a further wait needs no shield.
     if anyio is None:
         await event.wait()
         return
@@ -82,27 +83,29 @@ async def shielded(event: Event) -> None:
 
 
 class _AsyncioLoop:
-    """Detects on asyncio when none of a task function's concurrent branches is ready to run."""
+    """Detects on asyncio when none of a task function's coroutines is ready to run."""
 
     def __init__(self, context: Context) -> None:
         self._asyncio: Any = sys.modules["asyncio"]
         self._loop = self._asyncio.get_running_loop()
         self._context = context
-        self._current = _current_variable()
-        self._variables = Variables()  # Empty, so that these callbacks do not count as part of the run.
-        self._timer: Any = None
+        self._current = _current_variable()  # The context variable that holds the running attempt's `Context`.
+        # This object's callbacks run with empty context variables, so they are not mistaken for the task's own.
+        self._variables = Variables()
+        self._timer: Any = None  # The handle of the timer that `set_timer` set.
 
     def is_current(self) -> bool:
         return self._asyncio._get_running_loop() is self._loop
 
     def is_alone(self) -> bool:
-        """Return whether no other branch of this task function is ready to run. False if the loop hides its queue."""
+        """Return whether no other coroutine of this task function is ready to run, or False if that is unknown."""
         ready = getattr(self._loop, "_ready", None)
         if ready is None:
             return False
-        current, context = self._current, self._context
-        for handle in list(ready):  # Other threads append to the queue. This is `run_of`, inlined for speed.
-            if handle._context.get(current) is context and handle._context.get(CURRENT_STEP) is None:
+        current_variable, context = self._current, self._context
+        for handle in list(ready):  # Copied, because other threads append to the queue.
+            # Only this attempt's callbacks count, and not those inside a step, whose body does not run on replay.
+            if handle._context.get(current_variable) is context and handle._context.get(CURRENT_STEP) is None:
                 return False
         return True
 
@@ -111,16 +114,17 @@ class _AsyncioLoop:
         return event
 
     def when_blocked(self, callback: Callback) -> None:
-        """Call ``callback`` once no branch of the task function is ready to run, or after a limited number of turns."""
-        turns = BUSY_TURNS_MAX if hasattr(self._loop, "_ready") else OPAQUE_TURNS
-        self._loop.call_soon(self._check, callback, turns, context=self._variables)
+        """Call ``callback`` once no coroutine of the function is ready, or after a limited number of iterations."""
+        # Without `_ready`, asyncio's queue of ready callbacks, the only option is to wait a few iterations.
+        iterations = BUSY_TURNS_MAX if hasattr(self._loop, "_ready") else OPAQUE_TURNS
+        self._loop.call_soon(self._check, callback, iterations, context=self._variables)
 
-    def _check(self, callback: Callback, turns_left: int) -> None:
-        """Call ``callback`` if the function is blocked or no turns are left, and otherwise check again next turn."""
-        if turns_left <= 1 or self.is_alone():
+    def _check(self, callback: Callback, iterations_left: int) -> None:
+        """Call ``callback`` if no coroutine is ready or the limit is reached, or else check in the next iteration."""
+        if iterations_left <= 1 or self.is_alone():
             callback()
         else:
-            self._loop.call_soon(self._check, callback, turns_left - 1, context=self._variables)
+            self._loop.call_soon(self._check, callback, iterations_left - 1, context=self._variables)
 
     def set_timer(self, seconds: float, callback: Callback) -> None:
         self.close()
@@ -135,20 +139,22 @@ class _AsyncioLoop:
 
 
 class _ReadyTasks:
-    """A trio instrument that tracks the ready tasks of the runs that have several branches.
+    """A trio instrument that tracks which trio tasks are ready to run, for the attempts that have several.
 
-    An instrument slows down every task on its loop, so it is installed only while there are such runs.
+    An instrument slows down every task on its loop, so it is installed only while there are such attempts.
     """
 
     def __init__(self) -> None:
-        self.by_run: dict[object, set[Any]] = {}
+        self.by_run: dict[object, set[Any]] = {}  # The ready trio tasks of each tracked attempt, by its `Context`.
 
     def task_scheduled(self, task: Any) -> None:
+        """Add a trio task that has become ready to its attempt's set, if that attempt is tracked. Trio calls this."""
         tasks = self.by_run.get(run_of(task.context))
         if tasks is not None:
             tasks.add(task)
 
     def before_task_step(self, task: Any) -> None:
+        """Remove a trio task from its attempt's ready set, because it is about to run. Trio calls this."""
         tasks = self.by_run.get(run_of(task.context))
         if tasks is not None:
             tasks.discard(task)
@@ -158,15 +164,15 @@ _trio_threads: Final = threading.local()  # Its `ready` is the instrument of the
 
 
 class _TrioLoop:
-    """Detects on trio when none of a task function's concurrent branches is ready to run."""
+    """Detects on trio when none of a task function's coroutines is ready to run."""
 
     def __init__(self, context: Context) -> None:
         self._trio: Any = sys.modules["trio"]
         self._token = self._trio.lowlevel.current_trio_token()
         self._context = context
-        self._current = _current_variable()
-        self._instrument: _ReadyTasks | None = None
-        self._timer: Any = None
+        self._current = _current_variable()  # The context variable that holds the running attempt's `Context`.
+        self._instrument: _ReadyTasks | None = None  # Tracks which trio tasks are ready. It is installed on first use.
+        self._timer: Any = None  # The cancel scope of the timer that `set_timer` set.
 
     def is_current(self) -> bool:
         try:
@@ -175,9 +181,10 @@ class _TrioLoop:
             return False
 
     def is_alone(self) -> bool:
-        """Return whether the caller is the function's only branch, with no nursery around it or inside it."""
+        """Return whether the caller is the task function's only trio task, with no nursery around it or inside it."""
         task = self._trio.lowlevel.current_task()
         parent = task.parent_nursery.parent_task
+        # If the parent task belongs to the same attempt, the function opened the nursery in which the caller runs.
         return not task.child_nurseries and parent.context.get(self._current) is not self._context
 
     def create_event(self) -> Event:
@@ -194,6 +201,7 @@ class _TrioLoop:
         """
         if self._instrument is not None:
             return False
+        # The thread's instrument belongs to one trio loop, which the token identifies. A new loop gets a new one.
         if getattr(_trio_threads, "token", None) is not self._token:
             _trio_threads.token, _trio_threads.ready = self._token, _ReadyTasks()
         instrument = self._instrument = _trio_threads.ready
@@ -202,7 +210,11 @@ class _TrioLoop:
         return True
 
     async def _wait_until_blocked(self, callback: Callback, is_newly_watched: bool) -> None:
-        """Yield until none of the function's tasks is ready to run, up to a limit, and then call ``callback``."""
+        """Yield until none of the function's trio tasks is ready to run, and then call ``callback``.
+
+        The wait also ends after ``close`` has removed the instrument, or after a limited number of loop iterations,
+        because a task may never block.
+        """
         if is_newly_watched:  # Tasks that were ready before the instrument was installed run first.
             await self._trio.lowlevel.checkpoint()
         for _ in range(BUSY_TURNS_MAX):

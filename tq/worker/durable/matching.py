@@ -1,7 +1,8 @@
-"""Matches the calls of a task function to the entries of its history.
+"""Matches the steps, sleeps and waits that a task function calls to the entries of its step history.
 
-Each entry is matched at most once. A call is looked up by its key, and then by its second key. The looser rules apply
-only to calls that are still held when the function is blocked, so that an exact match always takes precedence.
+Each entry is matched at most once. A call is looked up by its key, and then by its fallback key (``second_key``). The
+looser rules apply only to calls that are still unmatched when the function is blocked, so that an exact match always
+takes precedence.
 """
 
 from __future__ import annotations
@@ -50,22 +51,21 @@ class Call:
 
 
 class Matcher:
-    """The matches of one pass of the task function over one timeline.
-
-    Attributes:
-        unmatched: The entries that still need a match, oldest first.
-        unused_spare: The spare entries that have not been matched.
-    """
+    """Pairs the steps, sleeps and waits of one replay with the history entries of one attempt."""
 
     def __init__(self, history: History, timeline: Timeline) -> None:
         self._history = history
         self._timeline = timeline
-        self._entries = timeline.spare | timeline.required
-        self._matched: set[bytes] = set()
+        self._entries = timeline.spare | timeline.required  # Every entry that a call can match, by key.
+        self._matched: set[bytes] = set()  # The keys of the entries that calls have matched.
+        # A record's fallback key, which survives some changes to the call, mapped to its main key.
         self._second_keys = {entry.first.second_key: key for key, entry in self._entries.items()}
         required = sorted(timeline.required.items(), key=lambda item: item[1].began)
+        # The entries whose calls the replay must still make, oldest first.
         self.unmatched = {key: entry for key, entry in required if self._needs_match(entry)}
+        # The entries of failed attempts that a call may still reuse.
         self.unused_spare = {key: entry for key, entry in timeline.spare.items() if self._needs_match(entry)}
+        # `(end order, key)` of the unmatched entries that have ended, with the earliest last.
         self._orders = sorted(
             ((entry.order, key) for key, entry in self.unmatched.items() if entry.order is not None), reverse=True
         )
@@ -73,12 +73,12 @@ class Matcher:
     def _needs_match(self, entry: Entry) -> bool:
         """Return whether a replay is expected to make the call that this history entry records.
 
-        An operator can exempt an entry of a durable task. For a plain task, cancelled calls and entries that an earlier
-        run has already skipped are exempt.
+        In an ``@app.durable_task``, it is unless an operator has skipped the entry. In an ordinary ``@app.task``, it is
+        unless the call was cancelled or an earlier replay has already left it out.
         """
         if self._history.is_durable:
             return entry.number not in self._history.skipped
-        # A plain task does not record every error, so its replay may never reach a cancelled step.
+        # An ordinary task does not store every error, so its replay may never reach a cancelled step.
         return entry.step.kind is not Kind.CUT and entry.step.key not in self._history.passed
 
     # ---- Exact matches -------------------------------------------------------------------------------
@@ -96,16 +96,16 @@ class Matcher:
         return key in self._matched
 
     def match(self, call: Call) -> None:
-        """Assign an unused entry of the step history to the call, if one has the same identity. This sets
-        ``call.entry``.
+        """Set ``call.entry`` to an unused history entry with the same identity, if there is one.
 
-        The call's own key is tried first. Next comes the entry that the same call matched earlier in this run. The
-        fallback keys (``second_key``) of the entries and of the call come last. They still identify a call after its
-        main key has changed, for example because an argument's class has gained a field with a default.
+        The call's own key is tried first, and then the key that the same call matched earlier in this run. The fallback
+        keys (``second_key``) of the entries and of the call come last. They still identify a call after its main key
+        has changed, for example because an argument's class has gained a field with a default.
         """
         if not self._entries:
             return
-        keys = [call.key, self._history.aliases.get(call.key), self._second_keys.get(call.key)]
+        previously_matched_key = self._history.aliases.get(call.key)
+        keys = [call.key, previously_matched_key, self._second_keys.get(call.key)]
         if call.second_key:
             keys += [self._second_keys.get(call.second_key), call.second_key]
         for key in keys:
@@ -114,7 +114,10 @@ class Matcher:
                 return
 
     def _bind(self, call: Call, key: bytes) -> None:
-        """Assign the history entry with this key to the call, which adopts that key. A differing key is remembered."""
+        """Match the call to the history entry with this key, which becomes the call's key.
+
+        If the call had another key, the pair is remembered, so that a further replay in this run finds the same entry.
+        """
         if key != call.key:
             self._history.aliases[call.key] = key
         call.key, call.entry = key, self.take(key)
@@ -122,9 +125,10 @@ class Matcher:
     # ---- Looser matches ------------------------------------------------------------------------------
 
     def match_same_place(self, call: Call) -> bool:
-        """Bind the call to an unused entry that was recorded at the same place in the code with other arguments.
+        """Match the call to an unused entry that was recorded at the same place in the code with other arguments.
 
-        An example is a sleep whose duration has changed. Return whether there was such an entry.
+        An example is a sleep whose duration has changed. ``call.same_place`` is a predicate that recognizes such a
+        record, or None if this kind of call must match exactly. Return whether an entry was found.
         """
         if call.same_place is None or call.entry is not None:
             return False
@@ -152,8 +156,8 @@ class Matcher:
         """Apply an operator's decision about a task that paused because its code no longer matched its step history.
 
         ``held`` lists the calls that are waiting because they match no history entry. The operator may have allowed one
-        of them to run as a new call (``history.releases``). Alternatively, the operator may have assigned a recorded
-        outcome to one of them (``history.bindings``). Return the call to which a decision was applied, or None.
+        of them to run, or may have given it the outcome of the entry at which the task paused. Return that call, or
+        None if no decision applies.
         """
         history = self._history
         if not history.bindings and not history.releases:
@@ -162,14 +166,17 @@ class Matcher:
         entries = [next(iter(self.unmatched.values()))] if self.unmatched else list(self.unused_spare.values())
         new_calls = [call for call in held if call.entry is None]
         for entry in entries:
-            for number, release in history.releases.items() if self.unmatched else ():
-                call = next((call for call in new_calls if call.name == release.name), None)
-                if release.position == entry.number and call is not None:
+            permissions = history.releases if self.unmatched else {}
+            for number, permission in permissions.items():
+                call = next((call for call in new_calls if call.name == permission.name), None)
+                if permission.position == entry.number and call is not None:
                     call.resolution = number
                     history.use_release(number)
                     return call
             calls = [call for call in new_calls if call.name == history.bindings.get(entry.number)]
-            if calls:  # Concurrent calls may have finished in another order than they were made.
+            # Concurrent calls can share a name. Prefer one with the record's preceding step, and then with its position
+            # among the calls.
+            if calls:
                 call = min(
                     calls, key=lambda call: (call.after != entry.first.after, call.ordinal != entry.first.ordinal)
                 )
@@ -182,7 +189,7 @@ class Matcher:
     def is_spare(self, entry: Entry) -> bool:
         """Return whether a replay may use the entry at any point, or not at all.
 
-        That applies to entries left over from a failed attempt, and to those that an operator has skipped.
+        That applies to entries that are left over from a failed attempt, and to those that an operator has skipped.
         """
         return entry.attempt is not None or entry.number in self._history.skipped
 
@@ -190,12 +197,18 @@ class Matcher:
     def first_uncalled_order(self) -> float:
         """The position of the earliest recorded outcome whose call the replay has not made yet, or infinity."""
         orders = self._orders
-        while orders and orders[-1][1] not in self.unmatched:
-            orders.pop()
-        return orders[-1][0] if orders else math.inf
+        while orders:
+            earliest_order, key = orders[-1]
+            if key in self.unmatched:
+                return earliest_order
+            orders.pop()  # The call has been made since the list was built.
+        return math.inf
 
     def unused_records(self) -> list[StepRecord]:
-        """Return the records that this replay has not used, except cancellations and those an operator skipped."""
+        """Return the records that this replay should have used but has not.
+
+        Records of cancelled calls, and records that an operator has skipped, are not expected to be used.
+        """
         return [
             entry.step
             for key, entry in self._timeline.required.items()
@@ -220,18 +233,29 @@ class Matcher:
         candidates = [self._only_successors.get(call.after), *(self._bare_results if call.is_bare else ())]
         for entry in candidates:
             if entry is not None and entry.first.name == call.name and entry.step.key in self.unused_spare:
-                releases = self._history.releases.values()
-                if not any(step.position == entry.number and step.name == call.name for step in releases):
+                is_allowed = any(
+                    permission.position == entry.number and permission.name == call.name
+                    for permission in self._history.releases.values()
+                )
+                if not is_allowed:
                     return entry
         return None
 
     @cached_property
     def _only_successors(self) -> dict[bytes, Entry]:
-        """The failed attempts' results that were the only operation after some step, by that step's key."""
-        afters = self._timeline.retried | {key: entry.first.after for key, entry in self._entries.items()}
-        counts = Counter(afters.values())
-        spare = self._timeline.spare.values()
-        return {entry.first.after: entry for entry in spare if entry.has_effect and counts[entry.first.after] == 1}
+        """Map a step's key to the completed operation that followed that step in a failed attempt.
+
+        A step that was followed by several operations is left out, because a new call cannot be paired with one of
+        them.
+        """
+        preceding_keys = self._timeline.retried | {key: entry.first.after for key, entry in self._entries.items()}
+        successor_counts = Counter(preceding_keys.values())
+        reusable = self._timeline.spare.values()
+        return {
+            entry.first.after: entry
+            for entry in reusable
+            if entry.has_effect and successor_counts[entry.first.after] == 1
+        }
 
     @cached_property
     def _bare_results(self) -> list[Entry]:

@@ -19,7 +19,7 @@ def check_awaited(context: Context, name: str, caller: FrameType) -> None:
 
 
 def check_submitted(context: Context, name: str, caller: FrameType) -> None:
-    """Warn if ``caller`` discards a prepared call of the task or promise with this name."""
+    """Warn if the stack frame ``caller`` discards the result of ``name.task(...)``, which by itself submits nothing."""
     if is_result_discarded(caller):
         hint = (
             f"{caller.f_code.co_qualname} discards the result of `.task(...)`, which only prepares the call. Await it, "
@@ -29,7 +29,10 @@ def check_submitted(context: Context, name: str, caller: FrameType) -> None:
 
 
 def check_not_dropped(context: Context, name: str) -> None:
-    """Warn, once per run, if a branch needs this step or wait after the task function has returned."""
+    """Warn if a coroutine or thread needs the step or wait ``name`` after the task function has already returned.
+
+    That work will never be done. Only the first such call in a run is logged.
+    """
     waits = None if context.step_log is None else context.step_log.waits
     if waits is not None and waits.reports_dropped_branch:
         waits.reports_dropped_branch = False

@@ -31,6 +31,7 @@ def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> 
     """
 
     def run(sequencer: Sequencer) -> None:
+        # Mark the coroutines and threads of this replay, so that none can take part in the retry.
         CHECK.set(sequencer)
         try:
             with step_log.checking_end():
@@ -45,14 +46,17 @@ def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> 
 
 
 async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Awaitable[object]]) -> None:
-    """Before a retry, check that an ``async def`` function still matches each failed attempt with unused results.
+    """Before a retry, verify that an ``async def`` task function still makes the calls of its failed attempts.
 
-    Each check replays the function in its own trio or asyncio task, which is cancelled once every record is matched.
-    Raises ``Stopped`` if the code no longer matches, which pauses the task.
+    Otherwise, changed code could miss a result that such an attempt stored, and repeat the step. The function is
+    replayed once for each failed attempt with results that have not been reused. Each replay starts no new work, runs
+    in its own trio or asyncio task, and is cancelled once every record is matched. Raises ``Stopped`` if the code no
+    longer matches, which pauses the task.
     """
 
     async def run(sequencer: Sequencer) -> None:
         enter_function()
+        # Mark the coroutines and threads of this replay, so that none can take part in the retry.
         CHECK.set(sequencer)
         try:
             with step_log.checking_end():
@@ -77,7 +81,10 @@ async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Await
 
 
 def _begin_retry(step_log: StepLog) -> None:
-    """Reset the replay state after checking a failed attempt, or raise ``Stopped`` if the run must not continue."""
+    """Prepare for the real retry, after the function was replayed to verify its code against a failed attempt.
+
+    Raises ``Stopped`` if the task was paused, suspended or cancelled during that replay.
+    """
     if step_log.is_stopping or step_log.context.cancelled:
         raise Stopped
     step_log.begin_pass()

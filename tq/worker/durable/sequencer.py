@@ -1,21 +1,22 @@
-"""Decides when each durable call of a task function may continue.
+"""Decides when each step, sleep or wait of a durable task may continue, so that every replay has the same order of
+events.
 
-A call that cannot continue immediately takes a ``Ticket``. Whenever the function is blocked, the sequencer serves the
-first of these that has one:
+A call that cannot continue immediately gets a ``Waiter``. Whenever none of the function's coroutines can run, the
+sequencer resumes the first of these that it has:
 
-1. recorded outcomes, in recorded order;
-2. new outcomes, in the order in which they were recorded;
-3. spare outcomes of a failed attempt, earliest first;
-4. held calls, which start together;
-5. callers that only wait for the function to be blocked.
+1. calls with an outcome that an earlier run stored, in the stored order;
+2. calls with a new outcome, in the order in which the outcomes were stored;
+3. calls that reuse an outcome of a failed attempt, earliest first;
+4. new calls that were held back during the replay, which start together;
+5. callers that only wait until nothing else can run.
 
 Invariants:
 
 - On an event loop, one outcome is delivered at a time, and the function runs until it blocks before the next. The
   function therefore sees the same sequence of events on every run. Threads receive their outcomes immediately.
-- Under the durable rules, no held call starts while an entry is unmatched, unless an operator has released it.
-- While a ticket waits for an entry that has not been called, a timer is running. The order then yields, or the run
-  diverges, so changed code cannot hang.
+- In an ``@app.durable_task``, no new call starts while a history entry is unmatched, unless an operator has allowed it.
+- While a call waits for another that the function has not made yet, a timer is running. When it fires, the stored order
+  is given up or the task pauses, so changed code cannot hang.
 
 All state is guarded by the step log's lock.
 """
@@ -46,24 +47,18 @@ FROZEN_POLLS: Final = 5  # If the clock is virtual and stands still, this many p
 
 
 class Ticket:
-    """One call's wait for its turn.
-
-    Attributes:
-        event: Set when the ticket is served. It belongs to the sequencer's loop if ``task`` is set.
-        task: The waiting trio or asyncio task, or None if the caller is not on the sequencer's loop and polls.
-        is_open: Whether the ticket has been neither served nor withdrawn.
-        is_cancelled: Whether the branch was cancelled, and waits for its turn to raise the cancellation.
-        expiry: For a recorded cancellation, the result of expiring its timeout.
-    """
+    """A step, sleep or wait of a durable task that is blocked until the sequencer lets it continue."""
 
     __slots__ = ("call", "event", "expiry", "is_cancelled", "is_open", "task")
 
     def __init__(self, call: Call, event: Any, task: Any) -> None:
         self.call = call
-        self.event = event
+        self.event = event  # Set when the call may continue.
+        # The waiting trio or asyncio task. None if no event loop can wake the caller, which then polls.
         self.task = task
-        self.is_open = True
-        self.is_cancelled = False
+        self.is_open = True  # False once the call has been resumed or has given up waiting.
+        self.is_cancelled = False  # Whether the call was cancelled, and only waits for the right moment to raise that.
+        # If an earlier run cancelled the call, whether the responsible timeout could be made to fire again.
         self.expiry: Expiry | None = None
 
 
@@ -71,55 +66,50 @@ _Heap = list[tuple[float, int, Ticket]]
 
 
 class Sequencer:
-    """Makes a durable task's concurrent calls wait for their turn, so that every replay sees their outcomes in one
-    order.
+    """Resumes a durable task's concurrent calls one at a time, so that every replay sees their outcomes in one order.
 
-    A waiting call holds a ``Ticket``, and continues when that ticket is *served*. One sequencer lasts for one *pass*,
-    which is one call of the task function.
-
-    Attributes:
-        is_check: Whether this pass only checks that the code matches a failed attempt.
-        is_stopped: Whether the pass is over.
-        on_stop: Called when the sequencer itself ends a check.
-        released: The calls that an operator has let run as new, and that are in progress.
+    A sequencer lasts for one call of the task function.
     """
 
     def __init__(self, step_log: StepLog, matcher: Matcher, *, is_check: bool = False) -> None:
-        self.matcher = matcher
+        self.matcher = matcher  # Pairs the function's calls with the entries of its step history.
+        # Whether the function runs only to verify that its code still matches a failed attempt.
         self.is_check = is_check
-        self.is_stopped = False
-        self.on_stop: Any = None
+        self.is_stopped = False  # Whether this call of the task function is over, so that nothing more may start.
+        self.on_stop: Any = None  # Cancels the function once the verification of a failed attempt is complete.
+        # The running calls that match no history entry, but that an operator has allowed to run.
         self.released: set[Call] = set()
         self._log = step_log
         self._lock = step_log.writer.lock
-        self._loop: Loop | None = None
-        self._recorded: _Heap = []
-        self._new: deque[Ticket] = deque()
-        self._spare: _Heap = []
-        self._held: dict[Call, Ticket] = {}
-        self._idle: list[Ticket] = []
-        self._numbers = count()
-        self._loop_tickets = 0
-        self._is_armed = False
-        self._stalled_since_ms: int | None = None
-        self._has_yielded = False
+        self._loop: Loop | None = None  # The event loop on which the function's coroutines run, if any.
+        self._recorded: _Heap = []  # Calls whose outcome an earlier run stored, in the stored order.
+        self._new: deque[Ticket] = deque()  # Calls whose outcome this run has just stored, oldest first.
+        self._spare: _Heap = []  # Calls that reuse the outcome of a failed attempt, in the stored order.
+        self._held: dict[Call, Ticket] = {}  # Calls without a stored outcome, which may start only after the replay.
+        self._idle: list[Ticket] = []  # Calls that only wait until nothing else can run.
+        self._numbers = count()  # Breaks ties in the heaps.
+        self._loop_tickets = 0  # The number of waiters that the event loop wakes. The other waiters poll.
+        self._is_armed = False  # Whether the loop will call `_on_blocked` when no coroutine can run.
+        self._stalled_since_ms: int | None = None  # When the replay was first seen to make no progress.
+        self._has_yielded = False  # Whether a stall has made the sequencer give up the stored order.
 
     # ---- Taking tickets. Each method returns None if the call may continue immediately. ----------------
 
     def await_recorded(self, call: Call) -> Ticket | None:
-        """Return a ticket to wait on until the call's recorded outcome is due, or None if it can be delivered now.
+        """Queue a call whose outcome an earlier run stored, so that outcomes are replayed in their stored order.
 
-        Outcomes are replayed in their recorded order. No ticket is needed in a thread, or if the outcome is next in
-        that order and no other branch could run first. A recorded cancellation (``CUT``) on an event loop always waits.
-        *Spare* outcomes, which are left over from a failed attempt, queue behind the others.
+        Return the waiter to block on, or None if the outcome can be delivered now. That is the case in a thread, or if
+        the outcome is next in order and no other coroutine could run first. On an event loop, a stored cancellation
+        always waits, because its timeout has to fire again. Outcomes reused from a failed attempt queue behind the
+        others.
         """
         entry = call.entry
         assert entry is not None
         assert entry.order is not None
         with self._lock:
             is_spare = self.matcher.is_spare(entry)
-            # The outcome is due if every call with an earlier outcome has been made. A plain task does not enforce
-            # that.
+            # The outcome is due if every call with an earlier outcome has been made. Only an `@app.durable_task`
+            # enforces that.
             is_due = not self._log.is_strict or (not is_spare and entry.order < self.matcher.first_uncalled_order)
             loop = self._own_loop()
             if loop is None or (is_due and entry.step.kind is not Kind.CUT and self._is_unopposed(loop)):
@@ -131,9 +121,10 @@ class Sequencer:
             return ticket
 
     def await_new(self, call: Call) -> Ticket | None:
-        """Return a ticket to wait on before a newly recorded outcome is delivered, or None if no wait is needed.
+        """Queue a call whose outcome has just been stored. Return the waiter to block on, or None if no wait is needed.
 
-        Concurrent branches receive outcomes one at a time and in recorded order, as they will on a replay.
+        Concurrent coroutines receive outcomes one at a time and in the stored order, as they will on a replay. No wait
+        is needed in a thread, or if no other coroutine could run first.
         """
         with self._lock:
             self.released.discard(call)
@@ -145,16 +136,15 @@ class Sequencer:
             return ticket
 
     def hold(self, call: Call) -> Ticket | None:
-        """Return a ticket that delays a call without a recorded outcome, or None if the call may start now.
+        """Hold back a call without a stored outcome. Return the waiter to block on, or None if the call may start now.
 
-        A durable task starts no new work until it has replayed its history, so that changed code cannot repeat a step.
-        The wait also ends if the call is matched to an entry after all. A call that an operator has allowed to run as
-        new is not delayed.
+        An ``@app.durable_task`` starts no new work until it has replayed its history, so that changed code cannot
+        repeat a step. The wait also ends if the call is matched to a history entry after all.
         """
         if not self._log.is_strict:
             return None
         with self._lock:
-            # An earlier run started this call with an operator's permission, which still applies.
+            # The task paused at this call once, and an operator allowed the call to run. That permission still applies.
             if call.entry is not None and call.entry.first.resolution is not None and not self._log.is_dry_run:
                 call.resolution = call.entry.first.resolution
                 self.released.add(call)
@@ -165,9 +155,10 @@ class Sequencer:
             return ticket
 
     def await_blocked(self, call: Call) -> Ticket | None:
-        """Return a ticket that is served once no other branch can run and no outcome is left to deliver.
+        """Queue a call until no other coroutine of the task can run and no outcome is left to deliver.
 
-        Return None if that is already the case, or if the caller is not on the function's event loop.
+        Return the waiter to block on. Return None if no wait is needed, or if the caller is not on the function's event
+        loop.
         """
         with self._lock:
             loop = None if self.is_stopped else self._own_loop()
@@ -178,17 +169,17 @@ class Sequencer:
             return ticket
 
     def withdraw(self, ticket: Ticket) -> None:
-        """Give up a ticket, because its branch was cancelled."""
+        """Remove a waiting call that was cancelled, and let the next waiting call continue."""
         with self._lock:
             if ticket.is_open:
                 self._close(ticket)
                 self._arm()
 
     def abandon(self, call: Call) -> None:
-        """Stop waiting for a call that has ended without an outcome.
+        """Handle a call that has ended without an outcome.
 
-        While a call that an operator has allowed to run as new is in progress, the task's other calls wait for it. This
-        method lets them continue. For any other call, it does nothing.
+        An operator can let a paused task run a call that its history lacks. The task's other calls wait for that call,
+        so they are resumed here. Any other call needs no action.
         """
         with self._lock:
             if call in self.released:
@@ -226,38 +217,49 @@ class Sequencer:
 
     @property
     def is_holding(self) -> bool:
-        """Whether new work must wait, because the history has not been fully replayed or this is a dry run."""
+        """Whether a new step must wait instead of starting.
+
+        In a durable task, it waits while the history is being replayed, while it could still match a result of a failed
+        attempt, or while earlier new steps are waiting. In a dry run, it always waits.
+        """
         log = self._log
         return log.is_strict and bool(self.is_replaying or self.matcher.unused_spare or self._held or log.is_dry_run)
 
     def is_unopposed(self) -> bool:
-        """Return whether the caller can receive a new outcome immediately, because nothing else has to go first."""
+        """Return whether the caller can receive a new outcome immediately.
+
+        It cannot while another coroutine could run first, or while a call that an operator has allowed is running.
+        """
         with self._lock:
             loop = self._own_loop()
             return not self.released and (loop is None or self._is_unopposed(loop))
 
     @property
     def has_waiting_calls(self) -> bool:
-        """Whether a call is held, or an outcome has not been delivered."""
-        if self.released:  # The other calls wait for these, however long they take.
+        """Whether a call is waiting to start or to receive its outcome, which prevents suspension."""
+        # The replay waits for the calls that an operator has allowed, however long they take. Only new outcomes count
+        # then.
+        if self.released:
             return bool(self._new)
         return bool(self._held or self._new or _peek(self._recorded) or _peek(self._spare))
 
     @property
     def held_calls(self) -> list[Call]:
-        """The held calls that have no entry, in the order in which they were made."""
+        """The calls that are waiting to start and match no history entry, in the order in which they were made."""
         return [call for call in self._held if call.entry is None]
 
     def stop(self) -> None:
-        """End the pass, and wake all waiting calls."""
+        """Mark this call of the task function as over, and wake its waiting calls. Any thread may call this."""
         with self._lock:
             self.is_stopped = True
             loop = self._loop
-            if loop is None or loop.is_current() or not self._post(self._wake_all):
+            # Coroutines must be woken from their own loop, unless that loop has closed.
+            is_passed_to_loop = loop is not None and not loop.is_current() and self._post(self._wake_all)
+            if not is_passed_to_loop:
                 self._wake_all()
 
     def _wake_all(self) -> None:
-        """Wake every waiting call after the pass has stopped. Coroutines can only be woken from their own loop."""
+        """Wake every waiting call after ``stop``. Coroutines are woken only if the caller is on their event loop."""
         with self._lock:
             is_on_loop = self._loop is not None and self._loop.is_current()
             heaps = [ticket for _order, _number, ticket in (*self._recorded, *self._spare)]
@@ -271,7 +273,7 @@ class Sequencer:
     # ---- Waiting -------------------------------------------------------------------------------------
 
     def wait(self, ticket: Ticket) -> None:
-        """Block the calling thread until the ticket is served, the pass stops or the task is cancelled.
+        """Block the calling thread until the waiter is resumed, the sequencer stops or the task is cancelled.
 
         ``polls`` counts consecutive polls in which neither the clock nor the replay advanced. It stands in for elapsed
         time when a test's virtual clock is standing still.
@@ -283,24 +285,25 @@ class Sequencer:
             ticket.event.wait(POLL_S)
 
     async def await_ticket(self, ticket: Ticket) -> None:
-        """Wait on an event loop until the ticket is served."""
+        """Block the calling coroutine until the waiter is resumed. An already cancelled call is shielded meanwhile."""
         if ticket.task is not None:
             await (shielded(ticket.event) if ticket.is_cancelled else ticket.event.wait())
             return
-        while self._poll(ticket, 0):  # The function runs a second event loop.
+        # The caller is on another event loop than the sequencer, which cannot wake it, so it polls.
+        while self._poll(ticket, 0):
             await sys.modules[current_loop_library() or "asyncio"].sleep(POLL_S)
 
     def _poll(self, ticket: Ticket, frozen_polls: int) -> bool:
-        """Let waiting calls continue if it is their turn, and return whether the caller must keep waiting for
-        ``ticket``.
+        """Resume the calls that are due, and return whether the caller must keep waiting.
 
-        This is for callers that no event loop can wake, such as threads, which call it repeatedly. While coroutines are
-        waiting too, their event loop decides whose turn it is, and this method only checks the ticket. ``frozen_polls``
-        is the number of polls during which a test's virtual clock stood still. Those polls count as elapsed time.
+        Threads call this repeatedly, because no event loop wakes them. While coroutines are waiting too, their event
+        loop resumes all calls, and this method only checks ``waiter``. ``frozen_polls`` is the number of polls during
+        which a test's virtual clock stood still. Those polls count as elapsed time, so that a stall is still detected.
         """
         with self._lock:
             while ticket.is_open and not self._loop_tickets and not self.is_stopped:
-                if not self._advance(frozen_polls * self._log.patience_ms // FROZEN_POLLS):
+                assumed_wait_ms = frozen_polls * self._log.patience_ms // FROZEN_POLLS
+                if not self._advance(assumed_wait_ms):
                     break
             return ticket.is_open and not self.is_stopped and not self._log.context.cancelled
 
@@ -322,11 +325,11 @@ class Sequencer:
         return self._loop
 
     def _is_unopposed(self, loop: Loop) -> bool:
-        """Return whether no ticket is waiting on the loop and no other branch is ready, so that order cannot matter."""
+        """Return whether no other coroutine of the task is waiting here or is ready to run, so order cannot matter."""
         return not self._loop_tickets and loop.is_alone()
 
     def _issue(self, call: Call, loop: Loop | None) -> Ticket:
-        """Create a ticket for a call that waits on ``loop``, or that polls if ``loop`` is None."""
+        """Create the waiter for a call. The event loop ``loop`` wakes the caller, or the caller polls if it is None."""
         if loop is None:
             ticket = Ticket(call, threading.Event(), None)
         else:
@@ -336,9 +339,10 @@ class Sequencer:
         return ticket
 
     def _close(self, ticket: Ticket) -> None:
-        """Stop tracking a ticket that was served or withdrawn. This counts as progress, so the stall timer resets."""
+        """Stop tracking a call that was resumed or cancelled. This counts as progress, so the stall timer resets."""
         ticket.is_open = False
-        self._loop_tickets -= ticket.task is not None
+        if ticket.task is not None:
+            self._loop_tickets -= 1
         self._held.pop(ticket.call, None)
         self._stalled_since_ms = None
 
@@ -347,7 +351,11 @@ class Sequencer:
         ticket.event.set()
 
     def _arm(self) -> None:
-        """Arrange for the next ticket to be served as soon as none of the function's branches is ready to run."""
+        """Ask the event loop to resume the next waiting call as soon as none of the task's coroutines can run.
+
+        Nothing happens if that is already scheduled or no coroutine is waiting. Another thread forwards the request to
+        the loop.
+        """
         with self._lock:
             if self._is_armed or not self._loop_tickets or self._loop is None or self.is_stopped:
                 return
@@ -367,7 +375,7 @@ class Sequencer:
         return True
 
     def _on_blocked(self) -> None:
-        """Serve the next ticket now that no branch can run, and repeat this when the function blocks again."""
+        """Resume the next waiting call, now that no coroutine of the task can run, and schedule the one after it."""
         with self._lock:
             self._is_armed = False
             if not self.is_stopped and self._advance():
@@ -376,17 +384,18 @@ class Sequencer:
     # ---- Decisions -----------------------------------------------------------------------------------
 
     def _advance(self, waited_ms: int = 0) -> bool:
-        """Let the next waiting call continue, and return whether anything changed. No branch may be ready to run.
+        """Resume the next waiting call, and return whether anything changed. No coroutine may be ready to run.
 
-        Recorded outcomes go first, in recorded order, followed by new outcomes. While history entries are still
-        unmatched, a durable task then tries looser matches or waits for the missing call. After that come the outcomes
-        left over from a failed attempt (*spare*), the new calls that were held back during the replay, and the callers
-        that only waited for the function to be idle.
+        Stored outcomes go first, in their stored order, followed by new outcomes. If the function has not made all the
+        recorded calls, a durable task then tries looser matches or waits for the missing call. Otherwise, outcomes
+        reused from a failed attempt are delivered, and then the new calls that were held back start. Callers that only
+        wait until nothing else can run come last. ``waited_ms`` is time that the caller has already waited.
         """
         matcher, is_strict = self.matcher, self._log.is_strict
-        if self.is_check and not matcher.unmatched:
+        if self.is_check and not matcher.unmatched:  # The code has made all the calls of the failed attempt.
             self._end_check()
             return False
+        # A stored outcome is due once the function has made every call whose outcome came earlier.
         ticket = _peek(self._recorded)
         if ticket is not None and (not is_strict or self._recorded[0][0] < matcher.first_uncalled_order):
             return self._deliver_recorded(ticket)
@@ -395,12 +404,15 @@ class Sequencer:
             if new.is_open:
                 self._serve(new)
                 return True
-        if is_strict and matcher.unmatched and not self.released:
+        is_recorded_call_missing = is_strict and bool(matcher.unmatched)
+        # A call that an operator has allowed may take any time, so the replay is not stalled while one is running.
+        if is_recorded_call_missing and not self.released:
             return self._match_held() or self._handle_stall(ticket, waited_ms)
-        if not (is_strict and matcher.unmatched):
+        if not is_recorded_call_missing:
             if (ticket := _peek(self._spare)) is not None:
                 return self._deliver_recorded(ticket)
             if self._held:
+                # A held call may still turn out to reuse a failed attempt's result. Otherwise all of them start.
                 return (bool(matcher.unused_spare) and self._match_held()) or self._release_held()
         idle, self._idle = [ticket for ticket in self._idle if ticket.is_open], []
         for ticket in idle:
@@ -408,18 +420,17 @@ class Sequencer:
         return bool(idle)
 
     def _deliver_recorded(self, ticket: Ticket) -> bool:
-        """Let a call receive its recorded outcome, and return whether anything changed.
+        """Let a call receive the outcome that an earlier run stored, and return whether anything changed.
 
-        If an earlier run cancelled the call (``CUT``), the responsible timeout is made to expire now, so that the call
-        is cancelled again. If no cancellation arrives in time, or the timeout no longer exists, the call continues
-        without one.
+        If that outcome is a cancellation, the timeout that caused it is made to fire now, so that the call is cancelled
+        again. If the timeout no longer exists, or no cancellation arrives in time, the call continues without one.
         """
         entry = ticket.call.entry
         assert entry is not None
         if entry.step.kind is Kind.CUT and not ticket.is_cancelled:
             if ticket.expiry is None:
                 ticket.expiry = expire_timeout(ticket.task, self._log.context, entry.step, self._log.ended_s)
-                # Called only to start a timer, in case the expired timeout does not cancel the call.
+                # `_has_waited` starts a timer, which is needed if the expired timeout does not cancel the call.
                 if ticket.expiry is Expiry.EXPIRED:
                     self._has_waited(self._log.patience_ms)
                     return True
@@ -433,22 +444,26 @@ class Sequencer:
         return True
 
     def _list_reuse(self, call: Call) -> None:
-        """Note in the history when a result from a failed attempt is reused, so that replays keep that order."""
+        """Note in the history that a call reuses a failed attempt's result now, so that replays keep this order.
+
+        Nothing is noted while the function runs only to verify its code against that attempt.
+        """
         if not self.is_check and call.entry is not None and call.entry.attempt is not None:
             self._log.list_end(call.key)
 
     def _match_held(self) -> bool:
         """Try to resume one call that matched no history entry exactly, and return whether one was resumed.
 
-        An operator's decision applies first. Otherwise the call may match an entry that was recorded at the same place
-        in the code with other arguments.
+        An operator's decision about the paused task applies first. Otherwise the call may match an entry that was
+        recorded at the same place in the code with other arguments.
         """
         call = self.matcher.apply_resolution(self._held)
         call = call or next((call for call in self._held if self.matcher.match_same_place(call)), None)
         if call is None:
             return False
         if call.resolution is not None:
-            if self._log.is_dry_run:  # What follows depends on the result of that call.
+            # A dry run cannot execute the call that the operator has allowed, so it cannot check any further.
+            if self._log.is_dry_run:
                 self.stop()
                 return False
             self.released.add(call)
@@ -456,14 +471,14 @@ class Sequencer:
         return True
 
     def _handle_stall(self, ticket: Ticket | None, waited_ms: int) -> bool:
-        """Handle a replay that is blocked without having made the next recorded call. Return whether a call was
-        resumed.
+        """Handle a replay that is blocked before its next recorded call. Return whether a waiting call was resumed.
 
-        The function may only be slow, so nothing happens for ``patience_ms``. After that, the recorded order is no
-        longer enforced, and ``_has_yielded`` remembers this. A waiting call may then match an equal recorded call that
-        followed a different step. Failing that, a call receives its recorded outcome ahead of its turn: ``ticket``, or
-        else one that reuses a failed attempt's result. If neither is possible within twice ``patience_ms``, the code no
-        longer matches the history, and the task pauses.
+        The function may only be slow, so nothing happens until the stall timeout. After that, the stored order is no
+        longer enforced, and the first of these that is possible happens:
+
+        1. A new call is matched to an equal recorded call that followed a different step.
+        2. A call receives its stored outcome early: ``waiter``, or else a call that reuses a failed attempt's result.
+        3. After twice the timeout, the task pauses, because its code no longer matches its history.
         """
         spare = _peek(self._spare)
         if ticket is None and spare is None and not self._held:
@@ -493,19 +508,22 @@ class Sequencer:
             self._stalled_since_ms = now_ms
         left_ms = limit_ms - max(waited_ms, now_ms - self._stalled_since_ms)
         if left_ms > 0 and self._loop is not None and self._loop_tickets:
+            # The extra millisecond keeps the timer from firing just too early. Waiters that poll need no timer.
             self._loop.set_timer((left_ms + 1) / 1000, self._arm)
         return left_ms <= 0
 
     def _release_held(self) -> bool:
         """Start the new calls that were held back during the replay, and return whether they were started.
 
-        The task pauses instead if one of them may repeat a failed attempt's work. A dry run ends here.
+        If one of them resembles a failed attempt's unused result, it might repeat that work, so the task pauses
+        instead. A dry run starts nothing, and ends here.
         """
-        for call in self._held if self.matcher.unused_spare else ():
-            entry = self.matcher.find_resembled(call)
-            if entry is not None:
-                self._log.diverge(Cause.RESEMBLES, entry)
-                return False
+        if self.matcher.unused_spare:
+            for call in self._held:
+                entry = self.matcher.find_resembled(call)
+                if entry is not None:
+                    self._log.diverge(Cause.RESEMBLES, entry)
+                    return False
         if self._log.is_dry_run:
             self.stop()
             return False
@@ -514,14 +532,17 @@ class Sequencer:
         return True
 
     def _end_check(self) -> None:
-        """End a replay that only checked the code against a failed attempt, and cancel its coroutine if it has one."""
+        """Stop a function that ran only to verify its code against a failed attempt, and has made all its calls."""
         self.stop()
         if self.on_stop is not None and self._loop is not None and self._loop.is_current():
             self.on_stop()
 
 
 def _peek(heap: _Heap) -> Ticket | None:
-    """Return the first open ticket, and drop the closed ones before it."""
-    while heap and not heap[0][2].is_open:
+    """Return the first call in the heap that is still waiting, or None. Calls that no longer wait are removed."""
+    while heap:
+        _order, _tie_breaker, ticket = heap[0]
+        if ticket.is_open:
+            return ticket
         heapq.heappop(heap)
-    return heap[0][2] if heap else None
+    return None

@@ -1,4 +1,4 @@
-"""The errors and cancellations that durable operations have raised in one pass of a task function."""
+"""The errors and cancellations that steps and waits have raised during one call of a task function."""
 
 from __future__ import annotations
 
@@ -13,19 +13,17 @@ EXACT_SNAPSHOTS: Final = 32
 
 
 class StepErrors:
-    """Tracks which errors the function has handled. The step log's lock must be held for changes.
-
-    Attributes:
-        pending: The errors that have not been handled.
-        unhandled_keys: The keys of the failures that the next attempt retries if this one fails.
-    """
+    """Tracks which errors the function has handled. The step log's lock must be held for changes."""
 
     def __init__(self) -> None:
-        self.pending: list[PendingError] = []
+        self.pending: list[PendingError] = []  # The errors that have not been handled.
+        # The keys of the failures that the next attempt retries if this one fails.
         self.unhandled_keys: dict[bytes, None] = {}
+        # The errors that every later run will raise too, as `id(error) -> (error, operation name)`.
         self._final: dict[int, tuple[BaseException, str]] = {}
+        # The function receives a decoded copy of a step's error. This is `id(copy) -> (copy, original)`.
         self._originals: dict[int, tuple[BaseException, BaseException]] = {}
-        self._tasks: frozenset[Any] = frozenset()
+        self._tasks: frozenset[Any] = frozenset()  # The latest result of `snapshot_tasks`.
 
     def snapshot_tasks(self) -> frozenset[Any]:
         """Return the asyncio tasks that exist now, to tell later which of them started after a step's error.
@@ -77,9 +75,16 @@ class StepErrors:
         return original
 
     def final_step_of(self, error: BaseException) -> str | None:
-        """Return the name of the operation whose final error is, or directly caused, this error."""
+        """Return the name of the step or wait whose stored error will be raised again by every retry, or None.
+
+        That stored error may be ``error`` itself, a member of that exception group, or the direct cause of either.
+        """
         candidates = [cause for part in parts_of(error) for cause in (part, part.__cause__)]
-        return next((self._final[id(cause)][1] for cause in candidates if id(cause) in self._final), None)
+        for candidate in candidates:
+            if id(candidate) in self._final:
+                _error, operation_name = self._final[id(candidate)]
+                return operation_name
+        return None
 
 
 def unreadable_result_error(name: str, cause: InvalidRequest) -> InvalidRequest:
@@ -92,7 +97,11 @@ def unreadable_result_error(name: str, cause: InvalidRequest) -> InvalidRequest:
 
 
 def summarize(error: BaseException) -> str:
-    """Describe an error for a divergence report. Its message is left out, because it may contain secret values."""
+    """Describe an error that ended a replay early, for the report that explains why the task has paused.
+
+    The error's message is left out, because it may contain secret values.
+    """
+    # Of an exception group, describe the member that decides how the attempt ends.
     error = deciding(error)
     if isinstance(error, InvalidRequest) and (name := error.detail.get("unreadable_step")):
         return f"the stored result of `{name}` no longer fits its result type; deploy a type that also accepts it"

@@ -21,7 +21,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from tq.errors import InvalidRequest
@@ -52,22 +51,8 @@ class StepLog:
     """The step history of one run of a durable task.
 
     Attributes:
-        grant_fields: The history that arrived with the grant, until ``load_granted`` consumes it.
-        cursor: The position of the next page of history, or None if all of it has been loaded.
-        history: The records of earlier runs.
         sequencer: Orders the calls of the current pass of the function. A retry may check the code in earlier passes.
         errors: The errors that operations have raised in the current pass.
-        patches: The answers of ``patched`` in this run.
-        patience_ms: How long a replay waits for the call of the next record before the order yields.
-        is_dry_run: Whether the run only checks that the code matches the history. It starts and writes nothing.
-        divergence: Why the task must pause, or None.
-        held_calls: After a divergence, the name, arguments and keyword arguments of each held call.
-        running: The key, name and monotonic start time of each step that is running now.
-        is_closed: Whether the function has finished. Branches that it left running must not start more steps.
-        has_progressed: Whether this run got further than all earlier runs.
-        writer: Sends this run's new records to the broker.
-        stored_ms: The log time at which the latest records were stored.
-        waits: The waits of this run, which decide when the task is suspended.
         ambiguous_calls: Detects concurrent step calls whose results a replay could swap.
     """
 
@@ -78,28 +63,38 @@ class StepLog:
         history yet. If the task has been paused, a fourth item counts how often it has been tried again automatically.
         """
         self.context = context
-        self.grant_fields = fields
-        self.cursor: bytes | None
+        self.grant_fields = fields  # The history that arrived with the task, until `load_granted` consumes it.
+        self.cursor: bytes | None  # The position of the next page of history, or None if all of it has been loaded.
         log_ms, _rows, self.cursor, *tries = fields or (0, None, None)
-        self.history = History()
-        self.patches: dict[str, bool] = {}
+        self.history = History()  # The records of earlier runs.
+        self.patches: dict[str, bool] = {}  # What `patched(name)` has returned in this run, by name.
+        # How long a blocked replay waits for the next recorded call before it gives up the stored order.
         self.patience_ms = PATIENCE_MS << patience_doublings(tries[0] if tries else 0)
+        # Whether the run only checks that the code matches the history. It starts and writes nothing.
         self.is_dry_run = False
+        # Where the code stopped matching the history, which pauses the task, or None.
         self.divergence: Divergence | None = None
+        # After a divergence, the name, arguments and keyword arguments of each call that matched no record.
         self.held_calls: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = []
+        # The key, name and monotonic start time of each step that is running now.
         self.running: dict[Call, tuple[bytes, str, int]] = {}
+        # Whether the function has finished. Branches that it left running must not start more steps.
         self.is_closed = False
-        self.has_progressed = False
-        self.stored_ms = 0
-        self.writer = StepWriter(context, self._on_stored)
+        self.has_progressed = False  # Whether this run got further than all earlier runs.
+        self.stored_ms = 0  # The cluster time at which the latest records were stored.
+        self.writer = StepWriter(context, self._on_stored)  # Sends this run's new records to the broker.
         self._lock = self.writer.lock
-        self.waits = WaitTracker(self, self._lock)
+        self.waits = WaitTracker(self, self._lock)  # The waits of this run, which decide when the task is suspended.
+        # Whether the row that marks the history of an `@app.durable_task` must still be written.
         self._is_start_due = False
+        # The thread ID and the trio or asyncio task that called the task function.
         self._main_branch: tuple[int, object] | None = None
-        self._ended: list[list[Any]] = []  # The outcomes to list in the next row.
-        self._started_names: set[str] = set()
-        # A first attempt has no count to reset.
+        # `[key, has failed]` of the operations that ended without a row. The next row lists them.
+        self._ended: list[list[Any]] = []
+        self._started_names: set[str] = set()  # The names of the steps that this run has started.
+        # Progress resets the task's attempt count at most once per run. A first attempt has no count to reset.
         self._is_attempt_count_settled = context.attempt == 1 and not context.crashes
+        # The last known cluster time, and the local time at which it was received.
         self._log_ms, self._synced_at_ms = log_ms, self.now_ms
         self.begin_pass()
 
@@ -108,7 +103,8 @@ class StepLog:
     def load_granted(self) -> None:
         """Load the first page of history. Called in the process that will run the function."""
         if self.grant_fields is not None:
-            self._load_rows(self.grant_fields[1])
+            _cluster_ms, first_page, *_rest = self.grant_fields
+            self._load_rows(first_page)
             self.grant_fields = None
 
     def _load_rows(self, rows: list[list[Any]]) -> None:
@@ -120,11 +116,14 @@ class StepLog:
                 raise worker_too_old() from error
             self.history.add(self.writer.next_number, time_ms, step)
             self.writer.next_number += 1
-        if self.cursor is None:
+        if self.cursor is None:  # That was the last page, so the replay can be prepared.
             self.begin_pass()
 
     def load_page(self, rows: list[list[Any]] | None, cursor: bytes | None) -> None:
-        """Load the next page of history. ``rows`` is None if the attempt is over, which raises ``Stopped``."""
+        """Load the next page of the step history. ``cursor`` is the position of the following page, or None.
+
+        The broker returns no ``rows`` if this attempt has ended. ``Stopped`` is then raised to stop the handler.
+        """
         if rows is None:
             raise Stopped
         self.cursor = cursor
@@ -133,8 +132,9 @@ class StepLog:
     # ---- replay ---------------------------------------------------------------------------------------
 
     def enter_function(self, *, is_durable: bool) -> None:
-        """Prepare for the call of the task function. ``is_durable`` applies only if the history is still empty."""
+        """Note which thread or coroutine calls the task function, and whether the task is an ``@app.durable_task``."""
         self._main_branch = (threading.get_ident(), current_loop_task())
+        # Only a task without stored records can adopt the durable rules. Its first write then marks the history.
         if is_durable and not self.writer.next_number and not self.is_durable:
             self.history.is_durable = self._is_start_due = True
 
@@ -145,7 +145,7 @@ class StepLog:
 
     @property
     def is_strict(self) -> bool:
-        """Whether new calls are held until the history has been replayed."""
+        """Whether the function must replay its whole history before a new step may start."""
         return self.history.is_durable or self.is_dry_run
 
     def is_main_branch(self) -> bool:
@@ -153,10 +153,10 @@ class StepLog:
         return self._main_branch == (threading.get_ident(), current_loop_task())
 
     def begin_pass(self, failed_attempt: Timeline | None = None) -> Sequencer:
-        """Reset the replay state for a new call of the task function, and return the sequencer that orders its calls.
+        """Reset the replay state for a new call of the task function, and return the sequencer that orders its steps.
 
-        Calls are matched against the current attempt's history. With ``failed_attempt``, they are matched against that
-        attempt instead, only to check that the code still fits it.
+        Steps are matched against the current attempt's history. With ``failed_attempt``, they are matched against that
+        attempt instead, only to verify that the code still makes the same calls.
         """
         timeline = failed_attempt or self.history.timelines[-1]
         self.sequencer = Sequencer(self, Matcher(self.history, timeline), is_check=failed_attempt is not None)
@@ -164,9 +164,11 @@ class StepLog:
         self.ambiguous_calls = AmbiguousCallDetector()
         self._call_counts: dict[bytes, int] = {}  # The number of equal calls so far in this pass, by key.
         self._call_total = 0
+        # The function or bound object that first used each step key.
         self._owners: dict[bytes, object] = {}
         if self.is_durable:
-            # Recorded failures count as unhandled until this call of the function catches them and continues.
+            # A stored failure that no earlier attempt has caught counts as unhandled until this call of the function
+            # catches it and continues.
             for key, entry in timeline.required.items():
                 if entry.step.kind in FAILURE_KINDS and not entry.is_final:
                     self.errors.unhandled_keys[key] = None
@@ -186,7 +188,7 @@ class StepLog:
         """Pause a durable task whose function returned or raised without making all the calls in its step history.
 
         Missing calls show that the code has changed. They prove nothing if the function was interrupted or was never
-        called, so the task is not paused in those cases.
+        called, so the task is not paused in those cases. ``cause`` and ``detail`` go into the report of the pause.
         """
         with self._lock:
             sequencer, context = self.sequencer, self.context
@@ -195,19 +197,21 @@ class StepLog:
             was_called = context.codec is not None  # Invalid arguments prevent the call and leave no codec.
             if self.is_strict and unmatched and was_called and not is_interrupted:
                 self.diverge(cause, next(iter(unmatched.values())), detail)
-            if sequencer.is_check:
+            if sequencer.is_check:  # Coroutines that the verification left behind must not run during the retry.
                 sequencer.stop()
 
     def diverge(self, cause: Cause, entry: Entry, detail: str = "") -> None:
         """Stop the run because its code no longer matches this history entry, so that the task pauses there.
 
-        The calls that were waiting to start are kept for the report. The caller must hold the lock.
+        The report names the entry, and the calls that the code made instead and that are waiting to start. The caller
+        must hold the lock.
         """
         calls, matcher = self.sequencer.held_calls, self.sequencer.matcher
         self.held_calls = [(call.name, *call.arguments) for call in calls]
         name = f"patched({entry.first.name})" if entry.first.kind is Kind.PATCH else entry.first.name
         names = [call.name for call in calls]
-        self.divergence = Divergence(entry.number, name, names, cause, len(matcher.unmatched) or 1, detail)
+        unmatched_count = len(matcher.unmatched) or 1  # A failed attempt's result is not in `unmatched`, but counts.
+        self.divergence = Divergence(entry.number, name, names, cause, unmatched_count, detail)
         self.sequencer.stop()
         # Unless the function has already returned or raised, ask the worker to interrupt it.
         if self.context.channel is not None and cause not in (Cause.RETURNED, Cause.RAISED):
@@ -231,10 +235,10 @@ class StepLog:
         return self._owners.setdefault(key, owner) is not owner
 
     def match(self, call: Call) -> None:
-        """Number a call, and bind it to its entry if the history has one.
+        """Number a step, sleep or wait, and set ``call.entry`` to its history entry if it has one.
 
-        In a plain task's main branch, a call may also match an entry that was recorded at the same place with other
-        arguments.
+        An ordinary ``@app.task`` never waits for a better match. A call from its function's own thread or coroutine may
+        therefore immediately match an entry that was recorded at the same place in the code with other arguments.
         """
         with self._lock:
             call.ordinal = self._call_total
@@ -247,7 +251,10 @@ class StepLog:
                 self.sequencer.note_match()
 
     def look_up(self, key: bytes) -> Entry | None:
-        """Mark a record that has no call of its own as replayed, and return its entry, or None if it has none."""
+        """Mark the history entry with this key as replayed and return it, or return None if there is no such entry.
+
+        This is for records that ``match`` never sees, such as that of a ``patched()`` call.
+        """
         with self._lock:
             entry = self.sequencer.matcher.take(key)
             if entry is not None:
@@ -263,8 +270,12 @@ class StepLog:
         entries = self.history.timelines[-1].required
         entry = entries.get(key)
         if entry is None:
-            return min(((entry.time_ms - entry.step.ms) / 1000 for entry in islice(entries.values(), 1)), default=0)
-        return (entry.step.ends_ms(entry.time_ms) or 0 if entry.step.kind is Kind.SLEEP else entry.time_ms) / 1000
+            oldest = next(iter(entries.values()), None)
+            # A record is stored when its operation ends, and `ms` is how long the operation took.
+            return 0 if oldest is None else (oldest.time_ms - oldest.step.ms) / 1000
+        if entry.step.kind is Kind.SLEEP:
+            return (entry.step.ends_ms(entry.time_ms) or 0) / 1000
+        return entry.time_ms / 1000
 
     @property
     def is_rerun(self) -> bool:
@@ -298,10 +309,9 @@ class StepLog:
     def append(self, record: bytes, undo: bytes | None = None, *, continues: bool = True, **extras: Any) -> None:
         """Queue a step record, and optionally its compensation task, without waiting for it to be stored.
 
-        A durable task's first record is preceded by a START row. Ends of operations that have no row of their own are
-        attached to this one, as are ``extras``. The first record after a complete replay is flagged as progress, which
-        resets the task's attempt count. ``continues`` is False for records that do not count as progress, such as those
-        written as the run fails.
+        ``extras`` are added to the record, and so is the list of operations that have ended without a record of their
+        own. The first record after a complete replay is flagged as progress, which resets the task's attempt count.
+        Pass ``continues=False`` for a record that must not count as progress, such as one written as the run fails.
         """
         with self._lock:
             if self.is_dry_run:
@@ -314,7 +324,9 @@ class StepLog:
                 extras["ended"], self._ended = self._ended, []
             if extras:
                 record = step_record.with_extras(record, **extras)
-            if self.sequencer.is_check:  # An operator released this call. The next pass must find its record.
+            # While the code is verified against a failed attempt, only a call that an operator has allowed can run. The
+            # retry that follows in this run must find that call's record.
+            if self.sequencer.is_check:
                 self.history.add(self.writer.next_unsent_number, self.log_ms, step_record.decode(record))
             is_first_progress = continues and not self._is_attempt_count_settled and not self.is_rerun
             self._is_attempt_count_settled |= is_first_progress
@@ -323,9 +335,9 @@ class StepLog:
             self.writer.write(record, undo, has_progressed=is_first_progress)
 
     def list_end(self, key: bytes, *, has_failed: bool = False) -> None:
-        """Note that an operation has ended without a row of its own, such as a sleep.
+        """Note that an operation has ended without a record of its own, as a sleep does.
 
-        The next row lists it, which fixes its place in the order that replays follow.
+        The operation's key is attached to the next record, so that replays know in which order the operations ended.
         """
         with self._lock:
             self._ended.append([key, has_failed])
@@ -356,7 +368,7 @@ class StepLog:
 
     @property
     def can_suspend(self) -> bool:
-        """Whether no step is running, no call is held, and every outcome has been delivered."""
+        """Whether no step is running, waiting to start, or waiting to receive its outcome."""
         with self._lock:
             return not self.running and not self.sequencer.has_waiting_calls
 
@@ -372,28 +384,40 @@ class StepLog:
         if self.context.cancelled or self.is_stopping:
             raise Stopped
         if self.sequencer.is_stopped:
+            # After a verification, the attempt goes on, so only the leftover coroutine is cancelled.
             raise create_stop_error() if self.sequencer.is_check else Stopped
 
     def has_seen_errors(self, branch: Branch) -> bool:
-        """Return whether a branch that is starting a step or wait has caught step errors that are still unhandled.
+        """Return whether the coroutine or thread ``branch``, which is starting a step or wait, has caught step errors.
 
-        If so, the caller must call ``record_seen_errors``. Otherwise the branch is marked as having called a step.
+        If so, the caller must call ``record_seen_errors``, which also sets ``branch.has_called_step``. Otherwise that
+        flag is set here. Errors that are already marked as handled do not count.
         """
         has_seen = bool(self.errors.pending and errors_seen_by(branch, self.errors.pending))
         branch.has_called_step |= not has_seen
         return has_seen
 
     def record_seen_errors(self, branch: Branch) -> None:
-        """Mark the errors that the branch has seen as handled, so that replays and retries raise them too."""
+        """Make the step errors that the coroutine or thread ``branch`` has caught final, because it is continuing.
+
+        Its next steps may depend on those errors, so replays and retries must raise them instead of rerunning the
+        failed steps.
+        """
         with self._lock:
             seen = self.errors.take_seen(branch)
         for error in seen:
+            # An `@app.task` stores an error only now. The record is empty if nothing remains to be stored.
             if error.record:
                 self.append(error.record, **error.extras)
         branch.has_called_step = True
 
     def prepare_to_stop(self) -> bool:
-        """Record the skipped steps of a suspended run, and return whether stopping it now would lose nothing."""
+        """Prepare to interrupt a suspended task whose function keeps running, and return whether that would lose
+        nothing.
+
+        An interrupted run cannot write its final records, so the list of stored steps that it did not replay is queued
+        now.
+        """
         self.record_skipped_steps()
         return not self.running and self.writer.is_flushed()
 
@@ -406,10 +430,11 @@ class StepLog:
             self.sequencer.stop()
 
     def record_skipped_steps(self, *, is_complete: bool = False) -> None:
-        """Record which stored steps a plain task's run did not replay, so that later runs need not match them.
+        """Record which stored steps this run did not replay, so that later runs need not match them.
 
-        A step is also listed as repeated if its stored result went unused while a step of the same name ran again.
-        After a run that completes the task, only the repeats matter.
+        This applies only to an ordinary ``@app.task``, because an ``@app.durable_task`` pauses instead. A step is also
+        listed as repeated if its stored result went unused while a step of the same name ran again. If the run has
+        completed the task (``is_complete``), only the repeats are recorded.
         """
         with self._lock:
             unmatched = self.sequencer.matcher.unmatched
@@ -421,6 +446,7 @@ class StepLog:
             skipped = [] if is_complete else sorted(unmatched)
             if not is_complete:
                 unmatched.clear()
+            # A run that has left out steps has not made progress, so it must not reset the attempt count.
             self._is_attempt_count_settled = True
         if repeated:
             self.append(step_record.encode_passed(skipped), repeated=repeated)
@@ -428,10 +454,11 @@ class StepLog:
             self.append(step_record.encode_passed(skipped))
 
     def record_failed_attempt(self, *, is_last: bool) -> None:
-        """Record the step errors that the function did not handle. ``is_last`` is whether the task has now failed.
+        """Record the step errors that the function did not handle. ``is_last`` means that no attempt follows.
 
-        A durable task lists them, so that its next attempt retries those steps. A plain task has not stored them, and
-        writes notes about them only after its last attempt.
+        An ``@app.durable_task`` has already stored the errors, and records their keys so that the next attempt retries
+        those steps. An ordinary ``@app.task`` has not stored them. After its last attempt, it writes a note about each,
+        for display only. Neither kind of record counts as progress (``continues=False``).
         """
         with self._lock:
             keys, pending = list(self.errors.unhandled_keys), self.errors.pending
@@ -446,14 +473,15 @@ class StepLog:
 
 
 def patience_doublings(tries: int) -> int:
-    """Return how many times to double a replay's wait for the next recorded call, after ``tries`` runs have diverged.
+    """Return how many times to double a replay's stall timeout, for a paused task that is tried for the n-th time.
 
-    A replay may only have been slow, so each try waits longer. Once the longest wait has not helped, the code has
-    almost certainly changed. Only some of the later tries wait that long, so that many paused tasks do not occupy all
-    slots.
+    The task paused because its code did not make the next recorded call in time. It may only have been slow, so each
+    try waits longer. Once the longest wait has not helped, the code has almost certainly changed. Only some of the
+    later tries wait that long, so that many paused tasks do not occupy all slots.
     """
     if tries <= PATIENCE_DOUBLINGS_MAX:
         return tries
+    # Every `PATIENT_TRY_INTERVAL`-th try uses the longest wait, and the others use the shortest.
     return 0 if tries % PATIENT_TRY_INTERVAL else PATIENCE_DOUBLINGS_MAX
 
 

@@ -70,37 +70,32 @@ class WaitFailure(NamedTuple):
 
 
 class WaitTracker:
-    """The waits of one run of a durable task.
-
-    Attributes:
-        suspension: The body of the WAIT outcome once the task is suspended, otherwise None.
-        claimed_signals: The numbers of the signals that this run has received or is about to receive.
-        children: The tasks that the function submitted and is waiting for, or is about to wait for.
-        watchers: The objects that order the waits of each event loop, by the ID of the loop's thread.
-        failures: The errors that waits have raised.
-        undelivered: For each wait that is active or was interrupted, a function that returns its failure record if the
-            awaited task is known to have failed.
-        last_active_ms: The monotonic time at which the function last did anything other than wait.
-        reports_dropped_branch: Whether the function has returned, and no branch has been reported as dropped yet.
-    """
+    """The waits of one run of a durable task."""
 
     def __init__(self, step_log: StepLog, lock: threading.RLock) -> None:
+        # The body of the WAIT outcome once the task is suspended, otherwise None.
         self.suspension: list[Any] | None = None
+        # The tasks that the function submitted and is waiting for, or is about to wait for.
         self.children: set[bytes] = set()
+        # The numbers of the signals that this run has received or is about to receive.
         self.claimed_signals: set[int] = set()
+        # The objects that order the waits of each event loop, by the ID of the loop's thread.
         self.watchers: dict[int, object] = {}
-        self.failures: list[WaitFailure] = []
+        self.failures: list[WaitFailure] = []  # The errors that waits have raised.
+        # For each wait that is active or was interrupted, a function that returns its failure record if the awaited
+        # task is known to have failed.
         self.undelivered: dict[bytes, Callable[[], bytes | None]] = {}
-        self.last_active_ms = 0
+        self.last_active_ms = 0  # The monotonic time at which the function last did anything other than wait.
+        # Whether to log the next step or wait as lost work, because the task function has already returned.
         self.reports_dropped_branch = False
         self._step_log = step_log
         self._lock = lock
         self._active: dict[ActiveWait, object] = {}  # With the loop task or thread that is in each wait.
         self._threads: set[threading.Thread] = set()  # The threads that have called a step or a wait.
-        self._working = 0
+        self._working = 0  # The number of open `working` blocks.
         self._waited_ms = 0  # The time during which a wait was active, up to `_waiting_since_ms`.
-        self._waiting_since_ms = 0
-        self._is_warned = False
+        self._waiting_since_ms = 0  # When the current period with at least one active wait began.
+        self._is_warned = False  # Whether the log has said that this task cannot be suspended.
 
     @contextmanager
     def owning(self, *children: bytes) -> Iterator[None]:
@@ -114,6 +109,7 @@ class WaitTracker:
             yield
         finally:
             with self._lock:
+                # After a cancellation, the children stay listed, because the worker has yet to report them.
                 if not self._step_log.context.cancelled:
                     self.children.difference_update(children)
 
@@ -135,7 +131,11 @@ class WaitTracker:
 
     @contextmanager
     def working(self) -> Iterator[None]:
-        """Prevent suspension while a wait is being started or finished, because nothing would wake the task for it."""
+        """Prevent suspension during the block, in which the task starts or finishes a wait.
+
+        A suspended task is woken only by its active waits, and this wait is not active yet or any more. The block
+        counts as activity of the function, and the calling thread is noted as one of the function's threads.
+        """
         with self._lock:
             self._working += 1
         try:
@@ -157,14 +157,19 @@ class WaitTracker:
         return self._step_log.now_ms - self.last_active_ms
 
     def next_check_ms(self, interval_ms: int) -> int:
-        """Return how soon to call ``suspend_if_idle``: after ``interval_ms``, or when a suspension becomes due."""
+        """Return how soon to call ``suspend_if_idle``: after ``interval_ms``, or when a suspension becomes due.
+
+        Outside a worker, there is no channel to a broker, and a task is never suspended.
+        """
         channel, idle_ms = self._step_log.context.channel, self.idle_ms
         if channel is None:
             return interval_ms
         due_in_ms = [channel.suspend_after_ms - idle_ms, self._timeout_left_ms()]
         if channel.suspend_after_ms and channel.has_backlog():
+            # Other tasks need the slot, so the task is suspended once it has waited as long as a replay takes.
             due_in_ms.append(self._replay_ms() - idle_ms)
-        return min([interval_ms, *[ms for ms in due_in_ms if ms > 0]])  # An overdue suspension was not possible.
+        # Ignore times that have passed. Something prevented the suspension then, and checking at once would spin.
+        return min([interval_ms, *[ms for ms in due_in_ms if ms > 0]])
 
     def suspend_if_idle(self) -> None:
         """Suspend the task, which frees its slot, if it is only waiting and the wait is long or costly enough.
@@ -187,12 +192,12 @@ class WaitTracker:
     def _should_suspend(self, channel: Channel) -> bool:
         """Return whether to suspend a task that is only waiting, and log what makes that harmful or impossible.
 
-        A task inside an event loop timeout is never suspended. Otherwise a task that has been idle for
-        ``suspend_after_ms`` always is, even if that interrupts a branch. It is suspended earlier only if that is useful
-        and no other branch or thread is still working.
+        A task that has been idle for ``suspend_after_ms`` is suspended, even if that interrupts one of its coroutines
+        (branches). It is suspended earlier only if that is useful and none of its coroutines or threads is still
+        working. A task inside an event loop timeout is never suspended.
         """
-        context, is_overdue = self._step_log.context, self.idle_ms >= channel.suspend_after_ms
-        if not is_overdue and not self._gains_from_early_suspension(channel):
+        context, is_idle_long_enough = self._step_log.context, self.idle_ms >= channel.suspend_after_ms
+        if not is_idle_long_enough and not self._gains_from_early_suspension(channel):
             return False
         # An event loop timeout would restart on every replay.
         if any(wait.has_loop_timeout for wait in self._active) or has_asyncio_timeout(context):
@@ -204,7 +209,7 @@ class WaitTracker:
             return False
         waiting = set(self._active.values())
         busy_branch = find_busy_branch(context, waiting)
-        if is_overdue:
+        if is_idle_long_enough:
             if busy_branch is not None:
                 warn_interrupted_branch(context, busy_branch)
             return True
@@ -250,16 +255,15 @@ class WaitTracker:
         )
 
     def _build_suspension(self) -> list[Any]:
-        """Return the body of a WAIT outcome that covers all active waits."""
-        ids = {id: is_own for wait in self._active for id, is_own in wait.ids.items()}
+        """Return the body of the WAIT outcome, which tells the broker which tasks, signals and time wake this task."""
+        ids = {id: is_child for wait in self._active for id, is_child in wait.ids.items()}
         wake_times_ms = [wait.until_ms for wait in self._active if wait.until_ms is not None]
         signals = sorted({name for wait in self._active for name in wait.signals})
         # Tasks and signals beyond the limit cannot wake the task, so it wakes on a timer to check them itself.
         if max(len(ids), len(signals)) > limits.AWAITED_MAX:
             wake_times_ms.append(self._step_log.log_ms + OVERFLOW_RECHECK_MS)
-        return _suspension_body(
-            ids, min(wake_times_ms, default=None), signals, has_progressed=not self._step_log.is_rerun
-        )
+        has_replayed_history = not self._step_log.is_rerun
+        return _suspension_body(ids, min(wake_times_ms, default=None), signals, has_progressed=has_replayed_history)
 
     def children_to_cancel(self) -> list[Any] | None:
         """List the child tasks that must be cancelled along with this task, or return None if there are none.
@@ -267,11 +271,10 @@ class WaitTracker:
         The list has the format of a WAIT outcome's body, in which the worker reports a task's children to the broker.
         """
         with self._lock:
-            return (
-                _suspension_body(dict.fromkeys(self.children, True), None, [], has_progressed=False)
-                if self.children
-                else None
-            )
+            if not self.children:
+                return None
+            is_child_by_id = dict.fromkeys(self.children, True)
+            return _suspension_body(is_child_by_id, until_ms=None, signals=[], has_progressed=False)
 
     def undelivered_failures(self) -> list[bytes]:
         """Return the records of awaited tasks that have failed, but whose errors the function did not receive."""

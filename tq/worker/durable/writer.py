@@ -45,37 +45,36 @@ class NeedsUpgrade(Snooze):
 
 
 def cluster_too_old() -> NeedsUpgrade:
+    """Return the exception that postpones a task until the brokers can store its step history."""
     return NeedsUpgrade(
         "this task uses steps, but some broker nodes run a version of tq that cannot store them. Upgrade every node. "
         "`tq cluster-status` shows which nodes are outdated.",
-        60,
+        seconds=60,
     )
 
 
 def worker_too_old() -> NeedsUpgrade:
+    """Return the exception that postpones a task briefly, so that a newer worker can take it."""
     return NeedsUpgrade(
         "this task's step history was written by a newer version of tq. Upgrade this worker to run the task.",
-        10,
+        seconds=10,
     )
 
 
 class StepWriter:
-    """Batches and sends the step records of one run.
-
-    Attributes:
-        next_number: The number of the next record, counted across all runs of the task.
-        failure: The exception to raise in the function because records could not be stored, or None.
-    """
+    """Batches and sends the step records of one run."""
 
     def __init__(self, context: Context, on_stored: Callable[[int], None]) -> None:
-        """``on_stored`` is called with the log time of each stored batch."""
-        self.next_number = 0
+        """Create a writer that calls ``on_stored`` with the cluster time at which each batch was stored."""
+        self.next_number = 0  # The number of the next record, counted across all runs of the task.
+        # The exception to raise in the function because records could not be stored, or None.
         self.failure: BaseException | None = None
         self.lock = threading.RLock()
         self._context = context
         self._on_stored = on_stored
         self._unsent: list[Row] = []
-        self._is_sending = False
+        self._is_sending = False  # Whether a batch is in flight.
+        # `(predicate, callback)` pairs. Each callback is called once its predicate is true.
         self._waiters: list[tuple[Condition, Callable[[], None]]] = []
 
     def write(self, record: bytes, undo: bytes | None, *, has_progressed: bool) -> None:
@@ -156,10 +155,12 @@ class StepWriter:
         with self.lock:
             if isinstance(result, TqError):
                 self._fail(_translate_rejection(result))
-            elif (failure := _find_row_failure(result[1])) is not None:
-                self._fail(failure)
             else:
-                self._on_stored(result[0])
+                stored_ms, statuses = result
+                if (failure := _find_row_failure(statuses)) is not None:
+                    self._fail(failure)
+                else:
+                    self._on_stored(stored_ms)
             self._is_sending = False
             if self.failure is not None:
                 self._unsent.clear()
@@ -172,7 +173,11 @@ class StepWriter:
 
 
 def _translate_rejection(error: TqError) -> BaseException:
-    """Return the exception to raise in the function after the broker rejected a whole batch."""
+    """Return the exception to raise in the task function after the broker rejected a whole batch of step records.
+
+    A lost lease stops the attempt, and outdated brokers postpone the task. If the request itself was at fault, a retry
+    would be rejected too, so ``MemoryLost`` fails the task permanently.
+    """
     if isinstance(error, StaleFence):
         return Stopped()
     if isinstance(error, Unsupported):
@@ -183,7 +188,10 @@ def _translate_rejection(error: TqError) -> BaseException:
 
 
 def _find_row_failure(statuses: list[Any]) -> BaseException | None:
-    """Return the exception for the first record that the broker did not store, or None if it stored all of them."""
+    """Return the exception for the first record that the broker did not store, or None if it stored all of them.
+
+    A full history fails the task permanently (``MemoryLost``). Any other rejection stops this attempt.
+    """
     for status in statuses:
         # The status of a rejected record is a list that starts with the reason.
         if status.__class__ is list:

@@ -58,18 +58,19 @@ class AsyncioExecutor:
         on_crash: Callable[[BaseException], None],
         take_successor: TakeSuccessor = no_successor,
     ) -> None:
-        """``on_crash`` is called on the worker's thread if the loop exits unexpectedly."""
-        self.completions = CompletionQueue(done, wake)
+        """Create the executor. ``on_crash`` is called on the worker's thread if the loop exits unexpectedly."""
+        self.completions = CompletionQueue(done, wake)  # Calls `done` on the worker's thread for finished attempts.
         self._wake = wake
         self._on_crash = on_crash
-        self._take_successor = take_successor
+        self._take_successor = take_successor  # Returns the prefetched attempt that gets a finished attempt's slot.
         self._thread = threading.Thread(target=self._run, name="tq-asyncio", daemon=True)
-        self._opened = threading.Event()
+        self._opened = threading.Event()  # Set once the resources exist, or their creation has failed.
         self._handlers_stopped = threading.Event()
         self._loop: asyncio.AbstractEventLoop | None = None  # Set once the loop accepts commands.
         self._stopping: asyncio.Event | None = None
+        # `(start or stop, attempt)`, from the worker's thread.
         self._commands: deque[tuple[int, RunningAttempt]] = deque()
-        self._is_woken = False
+        self._is_woken = False  # Whether the loop has already been asked to process `_commands`.
         self._factories: Mapping[str, Factory] = {}
         self._resources: dict[str, Any] = {}
         self._resource_error: ResourceFailed | None = None
@@ -236,12 +237,17 @@ class AsyncioExecutor:
 
 
 async def _run_attempt(attempt: RunningAttempt) -> AttemptOutcome:
-    """Run the handler. A cancellation that the worker did not request becomes a failure."""
+    """Run the handler, and return its outcome.
+
+    A cancellation that the worker did not request counts as the handler's error. As for any error, the handler's
+    ``gives_up`` predicate decides whether it is permanent.
+    """
     try:
         return await ainvoke(attempt.handler, attempt.payload, attempt.context, asyncio.CancelledError)
     except asyncio.CancelledError as error:
         if attempt.context.cancelled:
             raise
         return outcome_of_error(error, attempt.handler.gives_up)
-    except BaseExceptionGroup as group:  # The group contains only CancelledError.
+    # `ainvoke` lets a group escape only if it contains nothing but cancellations.
+    except BaseExceptionGroup as group:
         return STOPPED_OUTCOME if attempt.context.cancelled else outcome_of_error(group, attempt.handler.gives_up)

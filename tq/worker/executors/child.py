@@ -74,7 +74,7 @@ def main(
                 configure_logging(log_level, log_format)
                 with suppress(OSError):  # Without shared memory, only failed attempts keep their last lines.
                     mirror_to(shared_log_buffer.RingWriter(spare_path).write)
-                stack.enter_context(pinned_logger())
+                stack.enter_context(pinned_logger())  # The app must not be able to reconfigure tq's own logger.
             loaded = load(target)
             names = plan_resources(loaded.handlers, loaded.resources).child
             resources = create_resources(names, loaded.resources, stack)
@@ -82,7 +82,8 @@ def main(
             pipe.send([pipe_protocol.READY, build_error(type(error).__name__, error.message, "")])
             return
         except BaseException as error:  # noqa: BLE001  # User code failed on import. The worker logs the error.
-            pipe.send([pipe_protocol.READY, outcome_of_error(error)[1][0]])
+            _kind, (error_fields, *_retry_fields) = outcome_of_error(error)
+            pipe.send([pipe_protocol.READY, error_fields])
             return
         handlers = prepare_handlers(loaded.handlers, loaded.middleware, resources, child=True)
         pipe.send([pipe_protocol.READY, None])
@@ -103,12 +104,14 @@ class WorkerPipe:
     """The child's end of the pipe. A handler may have closed it, and its descriptor may since have been reused."""
 
     def __init__(self, fd: int, spare_path: str) -> None:
+        # Move the pipe to the highest descriptor, where handlers are least likely to close it.
         self._socket = socket.socket(fileno=os.dup2(fd, high_fd(0), inheritable=False))
         os.close(fd)
         self._socket.setblocking(True)  # Override the default socket timeout of either process.
         forks.close_on_fork(self._socket)
+        # Identifies the pipe, in case its descriptor is closed and reused.
         self._inode = os.fstat(self._socket.fileno()).st_ino
-        self._spare_path = spare_path
+        self._spare_path = spare_path  # The shared memory file, for an outcome that cannot be sent.
         self._lock = threading.Lock()  # Keeps frames from interleaving.
 
     @property
@@ -128,10 +131,10 @@ class WorkerPipe:
             self._socket.sendall(data)
 
     def write_to_spare(self, fields: list[Any]) -> None:
-        """Write the process's last frame to shared memory, because the pipe is closed."""
+        """Write the process's last frame to the memory that it shares with the worker, because the pipe is closed."""
         try:
             with os.fdopen(os.open(self._spare_path, os.O_WRONLY), "wb") as file:
-                file.seek(shared_log_buffer.RING_BYTES)
+                file.seek(shared_log_buffer.RING_BYTES)  # The file starts with the buffer of log lines.
                 file.write(pipe_protocol.pack(fields))
         except OSError:  # The worker has exited or there is no shared memory, so this counts as a crash.
             return
@@ -191,7 +194,8 @@ class ChildRunner:
                     outcome = invoke(handler, payload, context)
                 self._leave_handler()
             except Stopped:
-                # The interrupt arrived after the handler returned. There is never a second one.
+                # The interrupt arrived after the handler returned. An attempt is interrupted only once, so this call is
+                # safe.
                 self._leave_handler()
             if outcome == STOPPED_OUTCOME and context.step_log is not None:
                 # The worker cannot see this process's step log, so tell it which child tasks to cancel.
@@ -204,7 +208,7 @@ class ChildRunner:
                 outcome[OUTCOME_KIND],
                 outcome[OUTCOME_BODY],
                 is_tainted,
-                *context.side_state.observed_errors,
+                *context.side_state.observed_errors,  # Middleware has seen these, so they are not reported twice.
             ]
             try:
                 self._pipe.send(frame)
@@ -242,8 +246,9 @@ class ChildRunner:
                     self._pipe.write_to_spare(frame)
                 os._exit(1)
 
-    def _on_checkpoint_reply(self, number: int, error: list[Any] | None) -> None:
-        done = self._checkpoint_callbacks.pop(number, None)
+    def _on_checkpoint_reply(self, request_number: int, error: list[Any] | None) -> None:
+        """Tell the handler that saved a checkpoint whether it was stored."""
+        done = self._checkpoint_callbacks.pop(request_number, None)
         if done is not None:
             done(None if error is None else from_wire(error))
 
@@ -274,18 +279,21 @@ class ChildRunner:
         return self._clock.monotonic_ms()
 
     def fetch_page(
-        self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
+        self, context: Context, request_number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
         """Ask the worker for more dependency results or step history. ``done`` receives the page or the error."""
-        self._page_callbacks[number] = done
+        self._page_callbacks[request_number] = done
         try:
-            self._pipe.send([pipe_protocol.PAGE, context.fence, number, cursor, is_step_log])
+            self._pipe.send([pipe_protocol.PAGE, context.fence, request_number, cursor, is_step_log])
         except OSError as error:
-            self._page_callbacks.pop(number, None)
+            self._page_callbacks.pop(request_number, None)
             done(BrokerUnavailable(f"cannot request more results from the worker's main process: {error}"))
 
-    def _on_page_reply(self, number: int, rows: Rows | None, cursor: bytes | None, error: list[Any] | None) -> None:
-        done = self._page_callbacks.pop(number, None)
+    def _on_page_reply(
+        self, request_number: int, rows: Rows | None, cursor: bytes | None, error: list[Any] | None
+    ) -> None:
+        """Pass a page of dependency results or step history, or the error, to the handler that requested it."""
+        done = self._page_callbacks.pop(request_number, None)
         if done is not None:
             done((rows, cursor) if error is None else from_wire(error))
 
@@ -302,20 +310,21 @@ class ChildRunner:
         unpacker = pipe_protocol.Unpacker()
         while True:
             data = self._pipe.receive()
-            # A handler closed this end of the pipe. Empty data, in contrast, means that the worker closed its end.
-            if data is None:
+            if data is None:  # A handler closed the pipe in this process.
                 return
-            if not data:
+            if not data:  # The worker closed the pipe.
                 self._on_pipe_closed()
                 return
             for frame in unpacker.feed(data):
-                if frame[0] == pipe_protocol.STOP:
-                    self._stop_handler(lost=frame[1])
-                elif frame[0] == pipe_protocol.CHECKPOINT_REPLY:
-                    self._on_checkpoint_reply(frame[1], frame[2])
-                elif frame[0] == pipe_protocol.PAGE:
+                kind = frame[0]
+                if kind == pipe_protocol.STOP:
+                    _kind, is_lease_lost = frame
+                    self._stop_handler(lost=is_lease_lost)
+                elif kind == pipe_protocol.CHECKPOINT_REPLY:
+                    self._on_checkpoint_reply(*frame[1:])
+                elif kind == pipe_protocol.PAGE:
                     self._on_page_reply(*frame[1:])
-                elif frame[0] == pipe_protocol.APPEND_STEPS:
+                elif kind == pipe_protocol.APPEND_STEPS:
                     self._on_steps_stored(*frame[1:])
                 else:
                     self._on_run_frame(frame)
@@ -373,8 +382,8 @@ class ProgressSender(threading.Thread):
         super().__init__(name="tq-worker-progress", daemon=True)
         self._send = send
         self._interval_s = interval_s
-        self._context: Context | None = None
-        self._watched: Context | None = None
+        self._context: Context | None = None  # The attempt that last reported progress.
+        self._watched: Context | None = None  # The current attempt, whose running steps are sent.
         self._sent_steps: list[tuple[str, int]] = []
         self._has_progress = threading.Event()
         self._stopped = threading.Event()

@@ -57,8 +57,8 @@ class TrioExecutor:
         self._initial_variables = copy_context()  # The context variables that each runner starts with.
         self._initial_variables.run(enter_function)
         self._idle_runners: list[trio.lowlevel.Task] = []
-        self._leak_checks: dict[str, int] = {}
-        self._trusted_types: set[str] = set()
+        self._leak_checks: dict[str, int] = {}  # By task type, how often its handler was found to leave no scope open.
+        self._trusted_types: set[str] = set()  # The task types that have passed that check often enough to skip it.
         self._is_waking = False  # A runner has been woken and will check the queue.
 
     def start(self, attempt: RunningAttempt) -> None:
@@ -67,8 +67,10 @@ class TrioExecutor:
             self._wake_runner()
 
     def stop(self, attempt: RunningAttempt) -> None:
-        """Cancel the attempt's scope if its handler is running. Clearing the handle tells the runner that it was
-        stopped.
+        """Cancel the attempt's scope if its handler is running.
+
+        ``executor_handle`` holds that scope, and is reset to None. The runner checks this to learn that its scope is
+        cancelled, even if the handler returns normally.
         """
         scope, attempt.executor_handle = attempt.executor_handle, None
         if scope is not None:
@@ -82,20 +84,24 @@ class TrioExecutor:
 
     def _wake_runner(self) -> None:
         """Wake an idle runner, or start a new one."""
-        self._is_waking = True
+        self._is_waking = True  # Cleared when the runner starts to read the queue.
         if self._idle_runners:
             trio.lowlevel.reschedule(self._idle_runners.pop())
         else:
+            # A trio task copies the current context variables, which must not be those of a handler.
             self._initial_variables.run(self._nursery.start_soon, self._supervise_runner)
 
     async def _supervise_runner(self) -> None:
-        """Run one runner in its own nursery, so that a leaked scope, nursery or task crashes only that runner."""
+        """Run one runner in its own nursery, and log its crash instead of propagating it.
+
+        Trio raises in a runner if a handler has left a cancel scope, nursery or task open.
+        """
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._run)
         except* (Exception, SystemExit, KeyboardInterrupt) as group:  # noqa: BLE001  # User code.
             get_log().error(LEAK_EVENT, hint=LEAK_HINT, exc_info=group.exceptions[0])
-        if self._queue and not self._is_waking:
+        if self._queue and not self._is_waking:  # This runner has exited, so another must take the queued attempts.
             self._wake_runner()
 
     async def _run(self) -> None:
@@ -109,9 +115,10 @@ class TrioExecutor:
             return trio.lowlevel.Abort.SUCCEEDED
 
         while True:
-            self._is_waking = False
+            self._is_waking = False  # This runner is awake, so the next attempt may wake another.
             while queue:
-                if not await self._run_batch(now_s):
+                can_continue = await self._run_batch(now_s)
+                if not can_continue:  # Exit, and leave the queue to a runner with fresh context variables.
                     if queue and not self._is_waking:
                         self._wake_runner()
                     return
@@ -125,12 +132,14 @@ class TrioExecutor:
         because the next attempt would see them. If trio raises, the running attempt is finished before the error
         propagates.
         """
-        current: list[RunningAttempt | None] = [None]  # The attempt that has started and not finished.
+        # `_run_in_scope` keeps the running attempt in this list, so that it is still known here after an exception.
+        current: list[RunningAttempt | None] = [None]
         try:
             return await self._run_in_scope(now_s, current)
         except (RuntimeError, trio.Cancelled) as error:
             attempt = current[0]
-            if attempt is not None:  # The handler leaked a scope, or something cancelled a scope that it does not own.
+            # The handler left a cancel scope open, or something cancelled a scope that it does not own.
+            if attempt is not None:
                 self._done(attempt, STOPPED_OUTCOME if attempt.context.cancelled else outcome_of_error(error))
             raise
 
@@ -138,8 +147,8 @@ class TrioExecutor:
         """Run queued attempts one after another in a shared cancel scope, and return whether this runner can be reused.
 
         A runner cannot be reused after a handler has set context variables, which would leak into the next attempt. The
-        loop also ends when a stop request uses up the scope, or when a handler leaves a scope open. ``current[0]``
-        holds the running attempt, so that the caller can fail it if trio raises.
+        loop also ends when the shared scope was cancelled to stop an attempt, or when a handler leaves a scope of its
+        own open. The running attempt is kept in ``current[0]``, so that the caller can fail it if trio raises.
         """
         queue, done = self._queue, self._done
         are_variables_unchanged = True
@@ -163,7 +172,7 @@ class TrioExecutor:
                 if context.step_log is not None:
                     # Reset the step variables, which would otherwise count as changed by the handler.
                     enter_function()
-                is_stopped = attempt.executor_handle is None
+                is_stopped = attempt.executor_handle is None  # `stop` clears the handle when it cancels the scope.
                 attempt.executor_handle = current[0] = None
                 done(attempt, outcome)
                 are_variables_unchanged = _is_same_context(variables_before, copy_context())

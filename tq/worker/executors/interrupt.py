@@ -41,18 +41,22 @@ class _DummyInterrupt(BaseException):
 
 
 def interrupt(thread_id: int) -> None:
-    """Raise ``Stopped`` in the thread. Nothing happens if the thread has exited."""
+    """Raise ``Stopped`` in the thread. Nothing happens if the thread has exited.
+
+    A thread that holds a logging or import lock, or is starting another thread, first gets a moment to finish that,
+    because an exception there could deadlock the process.
+    """
     for _ in range(POLLS_MAX):
         if not _is_in_critical_section(thread_id):
             break
-        _NEVER.wait(POLL_S)
+        _NEVER.wait(POLL_S)  # This event is never set, so this is a short sleep.
     _set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(Stopped))
 
 
 def cancel_interrupt(thread_id: int) -> None:
     """Cancel a pending ``interrupt``. The exception may already have been raised, but it will not be raised later."""
     _set_async_exc(ctypes.c_ulong(thread_id), None)
-    if sys.version_info < (3, 13):
+    if sys.version_info < (3, 13):  # These versions leave a flag set, which can hang a debugger or coverage.
         _clear_async_exception_flag()
 
 
@@ -76,10 +80,12 @@ def _is_in_critical_section(thread_id: int) -> bool:
     frame = sys._current_frames().get(thread_id)
     if frame is not None and frame.f_code.co_filename in LOCK_HOLDING_FILES:
         return True
-    for _ in range(THREAD_START_DEPTH):
+    for _ in range(THREAD_START_DEPTH):  # Look for `Thread.start` among the innermost frames.
         if frame is None:
             return False
         if frame.f_code is THREAD_START_CODE:
-            return frame.f_locals["self"].ident is None  # Until the new thread runs, both threads have the same ID.
+            # Until the new thread runs, the interpreter knows it by its creator's ID, so it could receive the
+            # exception.
+            return frame.f_locals["self"].ident is None
         frame = frame.f_back
     return False

@@ -30,10 +30,15 @@ from tq.worker.process_state import forks
 
 
 def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome:
-    """Run a ``def`` handler in this thread. Raises only ``Stopped``, if it arrives just before or after the handler."""
+    """Run a ``def`` handler in this thread, and return its outcome.
+
+    If the handler forks, the child also returns here. It exits, because only the original process may report the
+    outcome. Raises only ``Stopped``, if that arrives just before or after the handler.
+    """
     run = copy_context().run
     run(CURRENT.set, context)
     try:
+        # Fetch the dependencies' results first, unless the handler fetches them itself, page by page.
         if context.inputs is not None and not handler.reads_pages:
             fetch_all_inputs(context)
         if context.step_log is not None:
@@ -55,13 +60,18 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
 
 
 async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled: type[BaseException]) -> AttemptOutcome:
-    """Run an ``async def`` handler in the current context.
+    """Run an ``async def`` handler in the current context, and return its outcome.
 
-    Raises only ``cancelled``, the event loop's cancellation type, either alone or in a group with nothing else.
+    If the handler forks, the child also returns here. It exits, because only the original process may report the
+    outcome. Raises only ``cancelled``, the event loop's cancellation type, either alone or in a group with nothing
+    else.
     """
-    if CURRENT.get(None) is not context:  # A trio runner sets it beforehand, to detect the handler's own changes.
+    # The trio executor has already set it. Setting it again would look as if the handler had changed a context
+    # variable.
+    if CURRENT.get(None) is not context:
         CURRENT.set(context)
     try:
+        # Fetch the dependencies' results first, unless the handler fetches them itself, page by page.
         if context.inputs is not None and not handler.reads_pages:
             await afetch_all_inputs(context)
         if context.step_log is not None:
@@ -102,18 +112,18 @@ def _abandon(context: Context) -> None:
 def _failure_outcome(error: BaseException, context: Context, handler: Handler) -> AttemptOutcome:
     """Convert an exception that a handler raised into the outcome to report to the broker.
 
-    A handler that only unwinds because the worker stopped it has not failed. A durable task that fails only because
-    awaited tasks have failed is not retried automatically, since a retry would raise the same errors.
-
-    A FAIL body is ``[error, is permanent, retry delay]``. A fourth item, True, marks a failure that came from awaited
-    tasks which could still be retried. It is omitted if one of them failed deliberately, as with ``Fatal``.
+    A durable task that fails only because awaited tasks have failed is not retried automatically, since a retry would
+    raise the same errors. A FAIL body is ``[error, is permanent, retry delay]``. Such a failure gets a fourth item,
+    unless one of the awaited tasks failed deliberately, as with ``Fatal``.
     """
-    # A suspension or a pause replaces this outcome, so formatting the traceback would only delay the slot's release.
+    # A handler that only unwinds because it was cancelled, suspended or paused has not failed. Skip formatting its
+    # traceback, which would only delay the slot's release.
     is_stopping = context.cancelled or (context.step_log is not None and context.step_log.is_stopping)
     if is_stopping and all(isinstance(part, Stopped) for part in parts_of(error)):
         return STOPPED_OUTCOME
     if isinstance(error, NeedsUpgrade):
         warn_needs_upgrade(context, error)
+    # If the error is a step's stored error, explain why retrying the task will not help.
     if context.step_log is not None and (name := context.step_log.errors.final_step_of(error)) is not None:
         error.add_note(
             f"{REPLAYED_ERROR}`{name}`, because the task continued after it. Retries replay the error and do not call "
@@ -125,11 +135,14 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
         failures = context.step_log.waits.failures_causing(error)
         if context.step_log.waits.is_from_waits(error):
             is_final = any(failure.is_final for failure in failures)
-            # A retry would raise the same errors.
-            body = [body[FAIL_ERROR], True, None] if is_final else [body[FAIL_ERROR], True, None, True]
+            # A retry would raise the same errors, so the failure is permanent and has no retry delay.
+            body = [body[FAIL_ERROR], True, None]
+            if not is_final:
+                body.append(True)  # The awaited tasks could still be retried.
         # The task will not run again by itself. Record which awaited tasks failed, so that a manual retry retries them
         # first.
         if body[FAIL_IS_PERMANENT] or is_last_attempt(context):
+            # Include the awaited tasks that have failed, but whose errors the function never received.
             undelivered = context.step_log.waits.undelivered_failures() if failures else []
             for record in [*[failure.record for failure in failures], *undelivered]:
                 context.step_log.append(record, continues=False)

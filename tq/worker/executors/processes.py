@@ -52,7 +52,7 @@ from tq.worker.process_state.usage import rss_bytes
 
 LIVENESS_POLL_S: Final = 1.0  # A dead child's subprocesses can keep the pipe open, so its liveness is polled too.
 UNSTARTED_OUTCOME: Final[AttemptOutcome] = (UNSTARTED, None)
-IMPORT_WAIT_DIVISOR: Final = 4 * 1000  # Converts a timeout in ms to a quarter of it in seconds.
+IMPORT_WAIT_SHARE: Final = 0.25  # The part of an attempt's timeout that may be spent waiting for the import.
 IMPORT_TIMEOUT_S: Final = 300.0  # A child whose import takes longer, across attempts, is considered hung.
 CLOSE_TIMEOUT_S: Final = 10.0  # For a child to close its resources.
 EXIT_TIMEOUT_S: Final = 1.0  # For a child whose pipe has closed.
@@ -210,8 +210,13 @@ class ProcessExecutor:
                 self._done(attempt, build_failure("OSError", f"cannot start a child process: {error.strerror}", ""))
                 return
         attempt.executor_handle = child
-        attempt.read_lines = lambda: child.spare.read_lines(attempt.fence)[0]
-        child.import_scope = trio.CancelScope()
+
+        def read_log_lines() -> list[str]:
+            lines, _dropped_count = child.spare.read_lines(attempt.fence)
+            return lines
+
+        attempt.read_lines = read_log_lines
+        child.import_scope = trio.CancelScope()  # `stop` cancels it if the child is still importing the app.
         self._nursery.start_soon(self._run, attempt, child)
 
     def stop(self, attempt: RunningAttempt) -> None:
@@ -269,12 +274,13 @@ class ProcessExecutor:
             # A handler that closed the pipe may keep running until it is asked to stop.
             await _wait_or_kill(child.process, EXIT_TIMEOUT_S, lambda: attempt.stop_reason is None)
             outcome = _outcome_after_exit(child, attempt)
-            lines, dropped = child.spare.read_lines(attempt.fence)
+            lines, dropped = child.spare.read_lines(attempt.fence)  # Copy the log lines before the memory is closed.
             attempt.read_lines = lambda: lines
             report_dropped_lines(attempt.context, dropped)
             self._forget(child)
             self._finish(attempt, outcome)
             return
+        # Replace the child if it has reached its task or memory limit, or if handlers have left it in a bad state.
         retire_reason = child.budget.count_task()
         if retire_reason is None and child.budget.has_memory_limit:
             retire_reason = child.budget.check_memory(rss_bytes(child.process.pid))
@@ -301,12 +307,10 @@ class ProcessExecutor:
         seems hung.
         """
         frame: list[Any] | None = None
-        with (
-            child.import_scope,
-            trio.move_on_after(math.inf if attempt.timeout_ms is None else attempt.timeout_ms / IMPORT_WAIT_DIVISOR),
-        ):
+        wait_s = math.inf if attempt.timeout_ms is None else attempt.timeout_ms / 1000 * IMPORT_WAIT_SHARE
+        with child.import_scope, trio.move_on_after(wait_s):  # `stop` cancels `import_scope`.
             frame = await self._receive(child)
-        error = None if frame is None else frame[1]
+        error = None if frame is None else frame[1]  # The frame is `[READY, error or None]`.
         if error is not None:
             await self._reap(child, EXIT_TIMEOUT_S)
             error_type, message, trace = error
@@ -388,7 +392,7 @@ class ProcessExecutor:
             attempt.context.channel.fetch_page(attempt.context, number, cursor, on_page, is_step_log)
 
     def _relay_step_write(
-        self, attempt: RunningAttempt, child: ChildProcess, fence: int, number: int, rows: list[Row]
+        self, attempt: RunningAttempt, child: ChildProcess, fence: int, first_record_number: int, rows: list[Row]
     ) -> None:
         """Forward a child's step records to the broker, and send the response back to the child.
 
@@ -396,15 +400,16 @@ class ProcessExecutor:
         """
 
         def done(result: WriteResult) -> None:
+            # The fields are the time of the write, each record's status, and the error.
             fields = [0, [], to_wire(result)] if isinstance(result, TqError) else [*result, None]
-            _send_short_frame(child, [pipe_protocol.APPEND_STEPS, fence, number, *fields])
+            _send_short_frame(child, [pipe_protocol.APPEND_STEPS, fence, first_record_number, *fields])
 
         if fence != attempt.fence:
             return  # That attempt has finished, so nothing waits for a reply.
         if attempt.context.channel is None:
-            done((0, [0] * len(rows)))
+            done((0, [0] * len(rows)))  # Time 0, and the status 0, which means "stored", for each record.
         else:
-            attempt.context.channel.append_steps(attempt.context, number, rows, done)
+            attempt.context.channel.append_steps(attempt.context, first_record_number, rows, done)
 
     async def _retire(self, child: ChildProcess, reason: str) -> None:
         """Close a child's pipe, which tells it to close its resources and exit, and wait until it has."""
@@ -463,8 +468,9 @@ class ProcessExecutor:
     def _popen_fresh(self, pipe_fd: int, spare_fd: int) -> subprocess.Popen[bytes]:
         """Spawn an interpreter with the worker's original directory, environment and umask.
 
-        ``-P`` keeps a user's module from shadowing a standard one while tq is imported. ``load`` adds the directory
-        afterwards.
+        ``-P`` leaves the working directory off ``sys.path``, so that a user's module cannot shadow a standard one while
+        tq is imported. The child adds the directory when it loads the app. It does not inherit the shared memory, but
+        opens the worker's descriptor through ``/proc``.
         """
         arguments = map(str, (pipe_fd, os.getpid(), spare_fd))
         initial = self._initial_state
@@ -511,15 +517,23 @@ class ProcessExecutor:
 
 
 def _unpack_outcome(attempt: RunningAttempt, fields: list[Any]) -> AttemptOutcome:
-    """Unpack an OUTCOME frame, and copy the errors that the child's middleware has seen to the attempt."""
-    kind, body, _is_tainted, *seen = fields
-    if seen:
-        attempt.context.side_state.observed_errors.extend(map(tuple, seen))
+    """Return the outcome in an OUTCOME frame's fields.
+
+    The frame also lists the errors that the child's error-reporting middleware has seen. They are copied to the
+    attempt, so that the worker does not report them again.
+    """
+    kind, body, _must_replace_child, *observed_errors = fields
+    if observed_errors:
+        attempt.context.side_state.observed_errors.extend(map(tuple, observed_errors))
     return kind, body
 
 
 def _outcome_after_exit(child: ChildProcess, attempt: RunningAttempt) -> AttemptOutcome:
-    """Return the outcome of an attempt whose child has exited: the one in shared memory, a stop, or a crash."""
+    """Return the outcome of an attempt whose child process has exited.
+
+    A child whose pipe was closed may have left this attempt's OUTCOME frame in shared memory. Otherwise the attempt was
+    stopped if the worker killed the child for that purpose, and has crashed in any other case.
+    """
     try:
         for frame in child.spare.read_frames():
             if frame[:2] == [pipe_protocol.OUTCOME, attempt.fence]:

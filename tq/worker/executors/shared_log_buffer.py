@@ -51,7 +51,11 @@ class RingWriter:
 
 
 def read(descriptor: int, fence: int) -> tuple[list[str], int]:
-    """Return an attempt's last lines, and the number of its dropped lines that the child has not reported."""
+    """Return an attempt's last log lines from a child's shared memory, and how many lines its rate limit dropped.
+
+    Each slot stores the count of dropped lines that the child had not logged yet, so the newest slot's count is
+    returned. Slots of other attempts, and partly written ones, are skipped.
+    """
     ring = os.pread(descriptor, RING_BYTES, 0)
     entries = []
     for start in range(0, len(ring) - _SLOT_BYTES + 1, _SLOT_BYTES):
@@ -60,5 +64,8 @@ def read(descriptor: int, fence: int) -> tuple[list[str], int]:
         body = ring[header_start : header_start + _HEADER.size + length]
         if slot_fence == fence and _CHECKSUM.unpack_from(ring, start)[0] == zlib.crc32(body):
             entries.append((number, body[_HEADER.size :].decode(), dropped))
+    if not entries:
+        return [], 0
     entries.sort()
-    return [line for _number, line, _dropped in entries], entries[-1][2] if entries else 0
+    _number, _line, latest_dropped = entries[-1]
+    return [line for _number, line, _dropped in entries], latest_dropped

@@ -79,8 +79,9 @@ class ThreadExecutor:
         self._idle.clear()
 
     def _on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
-        """Report an attempt's outcome, and return its thread to the pool unless the thread has already begun another
-        attempt.
+        """Report an attempt's outcome, and return its thread to the pool if the thread is idle.
+
+        The thread is not idle if it went straight on to a prefetched attempt (``successor``).
         """
         thread, attempt.executor_handle = attempt.executor_handle, None
         if attempt.successor is None or not attempt.successor.is_started_by_executor:
@@ -95,9 +96,9 @@ class HandlerThread(threading.Thread):
         super().__init__(name=name, daemon=True)
         self.inbox: SimpleQueue[RunningAttempt | None] = SimpleQueue()
         self._on_finished = on_finished
-        self._take_successor = take_successor
+        self._take_successor = take_successor  # Returns the prefetched attempt that gets a finished attempt's slot.
         self._lock = threading.Lock()  # Guards the next two attributes.
-        # Set while the thread is in the region around a handler.
+        # The attempt whose handler is running. The thread may be interrupted only while this is set.
         self._interruptible_attempt: RunningAttempt | None = None
         self._is_interrupted = False
 
@@ -115,7 +116,8 @@ class HandlerThread(threading.Thread):
                     outcome = invoke(attempt.handler, attempt.payload, attempt.context)
                 self._leave_handler()
             except Stopped:
-                # The interrupt arrived after the handler returned. There is never a second one.
+                # The interrupt arrived after the handler returned. An attempt is interrupted only once, so this call is
+                # safe.
                 self._leave_handler()
             successor = self._take_successor(attempt)
             if successor is not None and successor.handler.executor == THREAD:

@@ -54,7 +54,12 @@ def _numbered_timers() -> Iterator[None]:
 
 @contextmanager
 def fifo_scheduling() -> Iterator[None]:
-    """Schedule trio tasks first in, first out during the block. Does nothing if trio lacks the private settings."""
+    """Schedule trio tasks first in, first out during the block. Does nothing if trio lacks the private settings.
+
+    Trio runs each batch of ready tasks from its end, after reversing the batch at random. Replacing its random
+    generator (``_r``) so that it always reverses therefore gives FIFO order. Timers with equal deadlines also fire in
+    the order in which they were set.
+    """
     if not (hasattr(_run, "_r") and hasattr(_run, "_ALLOW_DETERMINISTIC_SCHEDULING")):
         yield
         return

@@ -86,12 +86,13 @@ class ChangeDetector:
         directories: Iterable[str] = (),
         now_ms: Callable[[], int] = _NOW_MS,
     ) -> None:
+        """Record the current state of the files. ``since_ms`` is the Unix time at which the code started loading."""
         self._since_ns = since_ms * 1_000_000
         self._now_ms = now_ms
-        self._files = files
-        self._directories = list(directories)
-        self._fingerprints: dict[str, Fingerprint] = {}
-        self._changed_path: str | None = None
+        self._files = files  # Returns the paths of the files to watch.
+        self._directories = list(directories)  # Watched for Python files that are added or removed.
+        self._fingerprints: dict[str, Fingerprint] = {}  # The state of each path when it was first seen.
+        self._changed_path: str | None = None  # The first change that was detected.
         self.poll()
 
     def poll(self) -> str | None:
@@ -184,10 +185,11 @@ def run_or_wait_for_change(
 
 
 def _all_python_files(directories: set[str]) -> set[str]:
+    """Return the paths of the Python files that are directly in these directories."""
     paths: set[str] = set()
     for directory in directories:
         names = _list_python_files(directory)
-        if isinstance(names, frozenset):
+        if isinstance(names, frozenset):  # Otherwise the directory cannot be read.
             paths.update(os.path.join(directory, name) for name in names)
     return paths
 

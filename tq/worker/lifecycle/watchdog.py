@@ -68,9 +68,11 @@ class Watchdog(threading.Thread):
         super().__init__(name="tq-watch", daemon=True)
         self.loops: list[WatchedLoop] = []
         self._clock = clock
-        self._is_busy = is_busy
-        self._on_drain = on_drain
+        self._is_busy = is_busy  # Returns whether coroutines are running.
+        self._on_drain = on_drain  # Called as soon as a graceful shutdown (drain) starts.
+        # Called if the worker's loop is blocked when the drain's time is up.
         self._on_blocked_after_drain = on_blocked_after_drain
+        # A drain's duration in ms starts it, and None stops the thread.
         self._commands: SimpleQueue[int | None] = SimpleQueue()
         self._drain_deadline_ms: int | None = None
         self._log = get_log()

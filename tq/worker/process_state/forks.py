@@ -133,9 +133,11 @@ def _after_fork_in_child() -> None:
 
 
 def _exit_after_pool_job() -> None:
-    """If this is a ``concurrent.futures`` pool thread, exit the fork when its current job finishes.
+    """Make a process that was forked from a ``concurrent.futures`` pool thread exit when that thread's job finishes.
 
-    This also covers ``asyncio.to_thread``. Trio's threads exit on their own when they are idle.
+    The thread would otherwise wait forever for another job. The pool's ``run`` method is found on the stack, and the
+    methods with which it completes the job's future are replaced with ones that exit. This also covers
+    ``asyncio.to_thread``. Trio's threads exit on their own when they are idle.
     """
     frame: FrameType | None = sys._getframe()
     while frame is not None:

@@ -58,7 +58,11 @@ class WorkerProcessState:
         self._identities = [_file_identity(number) for number in range(len(STREAMS))]
 
     def restore(self) -> list[str]:
-        """Restore lowered limits and reopen closed streams, and return their names."""
+        """Undo a handler's lowering of resource limits or closing of standard streams, and return what was restored.
+
+        A closed stream is reopened on its descriptor if that still refers to the original file. Otherwise it is pointed
+        at ``/dev/null``, because the descriptor may now belong to another file.
+        """
         restored = self._limits.restore()
         for fd, name in enumerate(STREAMS):
             if getattr(getattr(sys, name), "closed", False):
@@ -83,8 +87,10 @@ class ChildProcessState(ProcessState):
         self._fd_backups = [_back_up_fd(number) for number in range(len(STREAMS))]
 
     def restore(self) -> None:
-        """Undo the last task's changes, except to limits. Warning filters are reset only if an "error" filter was
-        added.
+        """Undo the last task's changes to this process. Resource limits are restored separately, and earlier.
+
+        ``SETTINGS`` has a getter and a setter for simple settings such as the locale. Warning filters are reset only if
+        the task added one that turns warnings into errors.
         """
         if self.directory is not None and _current_directory() != self.directory:
             _try_chdir(self.directory)
@@ -165,6 +171,10 @@ def high_fd(offset: int) -> int:
 
 
 def _back_up_fd(fd: int) -> FdBackup | None:
+    """Duplicate a standard descriptor under a high number, or return None if it is not open.
+
+    The highest number (offset 0) is left for the pipe to the worker.
+    """
     try:
         return FdBackup(fd, high_fd(1 + fd))
     except OSError:  # The process started without this descriptor.

@@ -19,14 +19,10 @@ RLIMITS: Final = {
 
 
 class SavedLimits:
-    """The process's limits at the time of construction.
-
-    Attributes:
-        is_unrestorable: Whether a hard limit was lowered, which this process cannot undo.
-    """
+    """The process's limits at the time of construction."""
 
     def __init__(self) -> None:
-        self.is_unrestorable = False
+        self.is_unrestorable = False  # Whether a hard limit was lowered, which this process cannot undo.
         self._recursion_limit = sys.getrecursionlimit()
         self._soft_limits = {name: resource.getrlimit(kind)[0] for name, kind in RLIMITS.items()}
 

@@ -50,8 +50,7 @@ class UsageReporter:
         is_draining: Callable[[], bool],
         clock: Clock,
     ) -> None:
-        """``is_draining`` reports a shutdown signal, which the core may not have processed yet."""
-        self._is_draining = is_draining
+        self._is_draining = is_draining  # Reports a shutdown signal, which the core may not have processed yet.
         self._leak_monitor = LeakMonitor(INTERNAL_THREADS_MAX + slots)
         self._core = core
         self._clock = clock
@@ -60,7 +59,7 @@ class UsageReporter:
         self._child_pids = get_child_pids
         self._processes = {os.getpid(): psutil.Process()}
         self._versions = versions()
-        self._revision = revision.begin()
+        self._revision = revision.begin()  # Returns tq's source revision, which a background thread determines.
         self._measure()  # psutil measures CPU usage between calls.
 
     def __call__(self) -> dict[str, Any]:

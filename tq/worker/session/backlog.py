@@ -20,12 +20,13 @@ class BacklogProbe:
     """Reports whether the worker's queues have tasks that are ready to start."""
 
     def __init__(self, clock: Clock, queues: Collection[str], is_full: Callable[[], bool]) -> None:
-        """``is_full`` returns whether all slots are in use. It is called from any thread."""
-        self.is_wanted = False
+        """Create the probe. ``is_full`` returns whether all slots are in use, and is called from any thread."""
+        self.is_wanted = False  # Whether the worker should send the broker a new query.
         self._clock = clock
         self._queues = queues
         self._is_full = is_full
-        self._rid: int | None = None
+        self._rid: int | None = None  # The request ID of the latest query.
+        # When the next query may be sent, and until when the last report of queued tasks is trusted.
         self._next_request_ms = self._valid_until_ms = clock.monotonic_ms()
 
     def has_backlog(self) -> bool:

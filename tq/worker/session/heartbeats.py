@@ -108,9 +108,11 @@ class HeartbeatThread(threading.Thread):
         self._is_stopping = False
         self._connection: BlockingConnection | None = None
         self._failures = 0  # Consecutive failures.
+        # Batches of reports that return prefetched tasks to their queues while the event loop is blocked.
         self._to_release: deque[list[OutcomeItem]] = deque()
         self._next_rid = map(to_request_id, count()).__next__
         self._resolver = CachingResolver()
+        # `(fence, step name, start time)` of the slow steps in the last heartbeat.
         self._reported_steps: list[tuple[int, str, int]] = []
 
     def wake(self) -> None:
@@ -206,6 +208,7 @@ class HeartbeatThread(threading.Thread):
         Reports that return prefetched tasks to their queues are sent first. Raises ``ConnectionLost`` if the connection
         fails or the broker responds with any error other than a lost session.
         """
+        # The pin names the cluster that the worker's main connection uses.
         if self._connection is not None and self._connection.cluster_id != self._access.pin.cluster_id:
             # The worker has switched clusters, and the old one would report the new session as lost.
             self._disconnect()
@@ -213,7 +216,7 @@ class HeartbeatThread(threading.Thread):
         timeout_s = request_timeout_s(snapshot, len(self._addresses))
         if connection is None:
             address = self._addresses.next_address()
-            if self._addresses.is_discovered(address):
+            if self._addresses.is_discovered(address):  # A broker announced this address, and it may be unreachable.
                 timeout_s = min(timeout_s, DISCOVERED_TIMEOUT_MS / 1000)
             try:
                 connection = self._connection = BlockingConnection(
@@ -225,7 +228,7 @@ class HeartbeatThread(threading.Thread):
         while self._to_release:
             connection.request(timeout_s, m.TaskResult(self._next_rid(), snapshot.session, self._to_release[0]))
             self._to_release.popleft()
-        steps = self._take_step_items(snapshot, connection)
+        steps = self._take_step_items(snapshot, connection)  # The steps that have been running for a long time.
         reply = connection.request(
             timeout_s, m.Heartbeat(self._next_rid(), snapshot.session, snapshot.tasks, self._get_stats(), steps)
         )
@@ -300,7 +303,8 @@ class BlockingConnection:
             raise ConnectionLost(error.message) from error
         try:
             reply = expect_hello_reply(self.request(timeout_s, build_hello(client_name, auth)))
-            access.pin.check(reply, address)  # only the worker's main connection can switch clusters
+            # Reject a broker of another cluster. Only the worker's main connection may switch clusters.
+            access.pin.check(reply, address)
         except (ConnectionLost, TqError) as error:
             self.close()
             raise ConnectionLost(str(error)) from error

@@ -17,15 +17,16 @@ UNKNOWN_QUEUE_EVENT: Final = "queue name may be misspelled"
 
 
 class QueueNameChecker:
-    """Compares the worker's queues with the cluster's. The core sends its request with each registration until one is
-    answered.
+    """Finds names in ``--queues`` that look misspelled, by comparing them with the app's and the cluster's queues.
+
+    The core sends the query with each registration until one is answered.
     """
 
     def __init__(self, explicit_queues: Sequence[str], app_queues: Iterable[str]) -> None:
-        """``explicit_queues`` come from ``--queues``, and ``app_queues`` are those that the app's tasks declare."""
+        """Prepare to check the names from ``--queues`` (``explicit_queues``) that no task of the app declares."""
         self._app_queues = {DEFAULT_QUEUE, *app_queues}
         self._unchecked = [name for name in explicit_queues if name not in self._app_queues]
-        self._rid = 0
+        self._rid = 0  # The request ID of the latest query, by which its reply is recognized.
 
     def __bool__(self) -> bool:
         """Return whether any names still need to be checked."""

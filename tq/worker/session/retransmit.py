@@ -43,8 +43,9 @@ class RetransmitQueue(Generic[T]):
         self._size_of = size_of
         self._count_max = count_max
         self._unsent: list[T] = []
-        self._linger_until_ms: int | None = None
-        self._isolated: list[IsolatedItem[T]] = []  # Sorted by due_ms.
+        self._linger_until_ms: int | None = None  # Until when unsent items wait for more to join their batch.
+        # The items of rejected requests, sorted by `due_ms`. Each is sent again in a message of its own.
+        self._isolated: list[IsolatedItem[T]] = []
         self._in_flight: dict[int, tuple[list[T], int]] = {}  # (items, earlier rejections), by request ID.
 
     def __len__(self) -> int:
@@ -68,7 +69,10 @@ class RetransmitQueue(Generic[T]):
         return sum(self._size_of(isolated.item) for isolated in self._isolated)
 
     def wake_ms(self) -> int | None:
-        """Return when the next delayed item is due, or None if there is none or too many requests are in flight."""
+        """Return when the next delayed item is due, or None if there is none or too many requests are in flight.
+
+        New items are delayed so that more can join their batch, and rejected items by their backoff.
+        """
         if len(self._in_flight) >= IN_FLIGHT_MAX:
             return None
         if self._unsent and self._linger_until_ms is not None:
@@ -113,8 +117,8 @@ class RetransmitQueue(Generic[T]):
     def requeue(self, rid: int) -> None:
         """Put a request's items back at the front of the queue, without counting a rejection."""
         items, rejections = self._in_flight.pop(rid)
-        if rejections:
-            self._isolated.insert(0, IsolatedItem(items[0], 0, rejections))
+        if rejections:  # The request retried one rejected item, which keeps its count and is due immediately.
+            self._isolated.insert(0, IsolatedItem(items[0], due_ms=0, rejections=rejections))
         else:
             self._unsent[:0] = items
 
@@ -143,10 +147,10 @@ class RetransmitQueue(Generic[T]):
             self.requeue(rid)
 
     def drop_rejected(self, is_obsolete: Callable[[T], bool]) -> list[T]:
-        """Remove and return the obsolete items among those that are waiting for a retry."""
-        obsolete = [isolated.item for isolated in self._isolated if is_obsolete(isolated.item)]
+        """Remove and return the rejected items that no longer need to be sent again."""
+        obsolete = [rejected.item for rejected in self._isolated if is_obsolete(rejected.item)]
         if obsolete:
-            self._isolated = [isolated for isolated in self._isolated if not is_obsolete(isolated.item)]
+            self._isolated = [rejected for rejected in self._isolated if not is_obsolete(rejected.item)]
         return obsolete
 
     def drop(self, is_obsolete: Callable[[T], bool]) -> list[T]:
