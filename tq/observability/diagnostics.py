@@ -153,9 +153,10 @@ def scan_problems(
     failures: Iterable[Failures] | None,
     history: History | None = None,
 ) -> Iterator[Problem | None]:
-    """Yield all problems in no particular order.
+    """Yield all problems of nodes, queues, failing tasks and workers, in no particular order.
 
-    This also yields None after each queue, so that the broker can do other work while it scans thousands of queues.
+    None is yielded after each queue and for each harmless group of failures, so that the broker can do other work while
+    it scans thousands of queues. ``workers``, ``failures`` and ``history`` are None if that data is unavailable.
     """
     yield from node_diagnostics.find_node_problems(status)
     workers_by_queue = group_by_queue(workers or ())
@@ -166,7 +167,7 @@ def scan_problems(
                 unserved.append((queue, problem))
             else:
                 yield problem
-        if failures is None and queue.dead:
+        if failures is None and queue.dead:  # The errors are unknown, so report dead tasks by queue instead.
             text = f"{pluralize(queue.dead, 'dead task')} in queue {queue.name}"
             command = quote_command("tq list --state dead --queue {}", queue.name)
             yield Problem("dead", "today", text, queue.name, None, RETRY_ACTION, command, count=queue.dead)
@@ -176,27 +177,29 @@ def scan_problems(
     elif unserved:
         yield _merge_no_worker_problems([queue for queue, _problem in unserved])
     for group in failures or ():
-        yield _check_failure_group(group, None if history is None else history.lately.get(group.queue))
+        recent_rates = None if history is None else history.lately.get(group.queue)
+        yield _check_failure_group(group, recent_rates)
     yield from _check_workers(workers or ())
 
 
 def _check_failure_group(group: Failures, rates: tuple[float, float, float] | None) -> Problem | None:
     """Return the problem for a group of tasks that failed with the same error, or None if it needs no attention.
 
-    The group is a problem if it has dead tasks. It is an urgent one if it has many recent failures and a large share of
-    its queue's attempts fail. Tasks whose steps were compensated (undone) cannot be retried, so the advice differs for
-    them.
+    The group is a problem if it has dead tasks. The problem is urgent if the group has many recent failures and a large
+    share of its queue's attempts fail. Tasks whose steps were compensated (undone) cannot be retried, so the advice
+    differs for them.
 
     ``rates`` holds the queue's submitted, completed and failed tasks per second, or None if the queue is not busy.
     """
     _submitted, completed, failed = rates or (0.0, 0.0, 0.0)
     failure_share = failed / (completed + failed) if failed else None
-    is_failing = (
-        sum(group.lately[-RECENT_INTERVALS:]) >= FAILING_COUNT_MIN and (failure_share or 1.0) >= FAILING_SHARE_MIN
-    )
+    recent_failure_count = sum(group.lately[-RECENT_INTERVALS:])  # `lately` has one count per five-minute interval.
+    has_large_share = (failure_share or 1.0) >= FAILING_SHARE_MIN  # An unknown share is assumed to be large.
+    is_failing = recent_failure_count >= FAILING_COUNT_MIN and has_large_share
     if not group.dead and not is_failing:
         return None
-    cause = f"{group.error.rpartition('.')[2]} in {group.place or group.type}"
+    error_class, location = group.error.rpartition(".")[2], group.place or group.type
+    cause = f"{error_class} in {location}"
     share_note = (
         f". {failure_share:.0%} of the attempts in queue {group.queue} are failing"
         if is_failing and failure_share
@@ -206,7 +209,7 @@ def _check_failure_group(group: Failures, rates: tuple[float, float, float] | No
     if not group.dead:
         text = f"{pluralize(group.retrying, 'task')} failed and will be retried: {cause}{share_note}"
         return Problem(
-            "failing", urgency, text, group.queue, group.first_at, "find the cause", "tq failures", {}, group.retrying
+            "failing", urgency, text, group.queue, group.first_at, "find the cause", "tq failures", count=group.retrying
         )
     task_filter = build_group_filter(group)
     # Each option gets a `{}` placeholder, which `quote_command` fills with the quoted value.
@@ -216,9 +219,11 @@ def _check_failure_group(group: Failures, rates: tuple[float, float, float] | No
         text += f". {pluralize(group.compensated, 'task')} cannot be retried after compensation: use `tq run-again ID`"
     if group.compensated == group.dead:
         command = quote_command(f"tq list --state dead {options}", *task_filter.values())
-        return Problem("dead", urgency, text, group.queue, group.first_at, RUN_AGAIN_ACTION, command, {}, group.dead)
+        return Problem("dead", urgency, text, group.queue, group.first_at, RUN_AGAIN_ACTION, command, count=group.dead)
     command = quote_command(f"tq retry --state dead {options}", *task_filter.values())
-    return Problem("dead", urgency, text, group.queue, group.first_at, RETRY_ACTION, command, task_filter, group.dead)
+    return Problem(
+        "dead", urgency, text, group.queue, group.first_at, RETRY_ACTION, command, tasks=task_filter, count=group.dead
+    )
 
 
 def build_group_filter(group: Failures) -> dict[str, str]:

@@ -54,8 +54,8 @@ PRINTED_CHARS_MAX: Final = 65_536  # A longer printed line is split.
 LineFilter = Callable[[Mapping[str, Any]], bool]
 """Called with the values of a line that is about to be written. Returning False drops the line."""
 
-_STAMP: Final = structlog.processors.TimeStamper(fmt="iso", utc=True)
-_JSON: Final = JsonRenderer()
+_TIME_STAMPER: Final = structlog.processors.TimeStamper(fmt="iso", utc=True)
+_JSON_RENDERER: Final = JsonRenderer()
 
 
 def configure(
@@ -81,7 +81,7 @@ def configure(
         if value not in choices:
             raise ConfigError(f'log {name} = "{value}": must be one of {", ".join(choices)}')
     _Settings.level_and_format, _Settings.fields, _Settings.line_filter = (level, format_), fields, line_filter
-    _Settings.render = _JSON if format_ == "json" else TextRenderer(colours=has_colours())
+    _Settings.render = _JSON_RENDERER if format_ == "json" else TextRenderer(colours=has_colours())
     writer = _Settings.lines = LineWriter(raw or _raw_stderr(), format_)
     structlog.configure(
         processors=[structlog.contextvars.merge_contextvars, _add_level_and_time, _render],  # type: ignore[list-item]
@@ -97,13 +97,13 @@ def configure(
 
 
 class _Settings:
-    """The settings of this process."""
+    """The log settings of this process, as passed to ``configure``."""
 
     level_and_format: Sequence[str] = ()
     fields: Callable[[], Mapping[str, str]] = dict
     line_filter: LineFilter | None = None
     lines: LineWriter | None = None
-    render: Callable[[Mapping[str, Any]], str] = _JSON
+    render: Callable[[Mapping[str, Any]], str] = _JSON_RENDERER
 
 
 def current_settings() -> Sequence[str]:
@@ -125,15 +125,24 @@ def has_colours() -> bool:
 
 
 def render_line(values: Mapping[str, Any]) -> Line:
-    """Render a line that did not pass through tq's structlog processors, in the format of this process."""
+    """Render a log line that did not pass through tq's structlog processors, as text or JSON according to the settings.
+
+    The context variables, a timestamp and the process's own fields are added. The result is a string that also carries
+    the original ``values``.
+    """
     context = rename_clashing_keys(structlog.contextvars.get_contextvars(), ("event", "level", "timestamp"))
-    line = _STAMP(None, "", {**context, **values})
+    line = _with_timestamp({**context, **values})
     return Line.of(_Settings.render(with_fields(line, _Settings.fields())), dict(values))
+
+
+def _with_timestamp(values: Values) -> Mapping[str, Any]:
+    """Add the current time to a line's values. structlog's processor needs no logger or method name for that."""
+    return _TIME_STAMPER(None, "", values)
 
 
 def _add_level_and_time(logger: Any, method: str, values: Values) -> Any:
     """Add the level and the timestamp to a structlog event. An application's values with those names are renamed."""
-    return _STAMP(
+    return _TIME_STAMPER(
         logger,
         method,
         structlog.processors.add_log_level(logger, method, rename_clashing_keys(values, ("level", "timestamp"))),
@@ -259,7 +268,7 @@ def forward_child_line(process: str, line: str) -> None:
     if values is None:
         structlog.get_logger().info(line, process=process)
     else:
-        sys.stderr.write(_JSON(with_fields(values, {"process": process})) + "\n")
+        sys.stderr.write(_JSON_RENDERER(with_fields(values, {"process": process})) + "\n")
 
 
 # ---- Warnings, printed text and uncaught exceptions -------------------------------------------------
@@ -367,13 +376,16 @@ class JsonStream(io.TextIOBase):
             self._partial.context.run(self._log, text)
 
     def _log(self, text: str) -> None:
-        """Write printed text to the log: as it is if every line is already a JSON object, or else wrapped in one."""
+        """Write printed text to the JSON log: unchanged if every line is a JSON object, and otherwise as an entry's
+        message.
+        """
         if None not in map(parse_json_line, text.split("\n")):
             self._lines.write(f"{escape_json_controls(text)}\n")
         else:
             values = {"level": "info", "logger": self._name, "event": text}
             if _Settings.line_filter is None or _Settings.line_filter(values):
-                self._lines.write(f"{_JSON(with_fields(_STAMP(None, '', values), _Settings.fields()))}\n")
+                entry = with_fields(_with_timestamp(values), _Settings.fields())
+                self._lines.write(f"{_JSON_RENDERER(entry)}\n")
 
 
 def _is_inside_traceback(text: str) -> bool:

@@ -72,12 +72,13 @@ def render(
         may_fail: How many more node failures the cluster tolerates, or None until all nodes have reported.
     """
     parts: list[str] = []
-    for pages, families_of in ((events, _event_metrics), (queues, _queue_metrics)):
-        # Every family is listed, even if there are no queues.
-        lines_by_name = {family.name: family.lines for family in families_of(())}
+    for pages, build_families in ((events, _event_metrics), (queues, _queue_metrics)):
+        # Prometheus requires each metric family's lines to be contiguous. An empty page yields only the HELP and TYPE
+        # headers, so every family is listed even if there are no queues.
+        lines_by_name = {family.name: family.lines for family in build_families(())}
         for page in pages:
-            for family in families_of(page):
-                lines_by_name[family.name] += family.lines[1:]
+            for family in build_families(page):
+                lines_by_name[family.name] += family.lines[1:]  # The first line is the header.
             yield
         parts += [line for lines in lines_by_name.values() for line in lines]
     if stats is not None:
@@ -173,6 +174,10 @@ def _node_metrics(stats: NodeStats) -> Iterable[Gauge]:
 
 
 def _listener_metrics(stats: NodeStats) -> Iterable[Gauge]:
+    """Yield the security metrics of the node's listeners: missing TLS, the use of API keys, and certificate expiry.
+
+    The keys of ``stats`` are part of the protocol. The help text of each metric says what its key means.
+    """
     listeners = stats["doors"]
     yield Gauge(
         "tq_clients_overheard", "1 if other machines can reach the client listener and it has no TLS", int(listeners.get("is_overheard", 0))

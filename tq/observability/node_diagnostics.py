@@ -65,6 +65,10 @@ class Problem:
     count: int = 0
 
     def __str__(self) -> str:
+        """Return the description, prefixed with the affected node, queue or worker unless it already names that.
+
+        Failures get no prefix, because they are identified by their error rather than by their queue.
+        """
         return (
             self.text if self.code in ("dead", "failing") or self.about in self.text else f"{self.about}: {self.text}"
         )
@@ -196,9 +200,19 @@ def _has_status(node: NodeStatus, status: str) -> bool:
     return bool(node.get("standing") == status)
 
 
-def _is_learner(node: NodeStatus) -> bool:
-    """Return whether a node is a non-voting member."""
-    return _has_status(node, "joins") or _has_status(node, "spare")
+def _is_voter(node: NodeStatus) -> bool:
+    """Return whether a node is a voting member that is not being removed."""
+    return node.get("standing") == "votes"
+
+
+def _is_joining(node: NodeStatus) -> bool:
+    """Return whether a node is a new member that becomes a voter once it is up to date."""
+    return node.get("standing") == "joins"
+
+
+def _is_non_voter(node: NodeStatus) -> bool:
+    """Return whether a node is a non-voting member: one that is about to become a voter, or a standby."""
+    return _is_joining(node) or _has_status(node, "spare")
 
 
 # ---- problems ----------------------------------------------------------------------------------------
@@ -247,10 +261,12 @@ class _ClusterView:
 
     @classmethod
     def from_status(cls, status: ClusterStatus) -> _ClusterView:
+        """Derive the cluster-wide facts from a cluster status."""
         nodes = status.get("nodes", [])
         reachable_nodes = [node for node in nodes if node.get("reachable")]
-        learners = sorted(
-            (node for node in reachable_nodes if _is_learner(node)), key=lambda node: bool(node.get("copy"))
+        # Nodes that are still copying the leader's data sort last, because an up-to-date one is a better replacement.
+        reachable_non_voters = sorted(
+            (node for node in reachable_nodes if _is_non_voter(node)), key=lambda node: bool(node.get("copy"))
         )
         reachable, voters = _count_voters(status)
         responder = status["cluster"].get("answered_by")
@@ -258,11 +274,9 @@ class _ClusterView:
             nodes=nodes,
             connections=next((node.get("peers") or {} for node in nodes if node["id"] == responder), {}),
             is_reachable={node["id"]: node in reachable_nodes for node in nodes},
-            unreachable_voters=[
-                node["id"] for node in nodes if _has_status(node, "votes") and node not in reachable_nodes
-            ],
-            standbys=[node["id"] for node in learners],
-            can_remove_voter=sum(1 for node in nodes if _has_status(node, "votes")) > limits.RAFT_VOTERS_SAFE_MIN,
+            unreachable_voters=[node["id"] for node in nodes if _is_voter(node) and node not in reachable_nodes],
+            standbys=[node["id"] for node in reachable_non_voters],
+            can_remove_voter=sum(1 for node in nodes if _is_voter(node)) > limits.RAFT_VOTERS_SAFE_MIN,
             add_command=_format_add_command(status),
             is_single_node=len(nodes) == 1,
             has_quorum=reachable * 2 > voters,
@@ -299,7 +313,7 @@ def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:
     elif not cluster.get("leader"):
         text = "The cluster has no leader. Writes are not accepted until one is elected"
         yield Problem("no_leader", "now", text, action="wait a few seconds for the election", command=STATUS_COMMAND)
-    if voters % 2 == 0 and nodes and all(_has_status(node, "votes") for node in nodes):
+    if voters % 2 == 0 and nodes and all(_is_voter(node) for node in nodes):
         text = (
             f"The cluster has an even number of voters ({voters}), which tolerates no more failures than {voters - 1}"
         )
@@ -343,10 +357,10 @@ def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:
 
 
 def _check_peer_lists(nodes: Sequence[NodeStatus]) -> Iterator[Problem]:
-    """Yield problems for nodes whose ``cluster.peers`` setting differs from the cluster's actual members.
+    """Yield non-urgent problems for nodes whose ``cluster.peers`` setting differs from the cluster's actual members.
 
-    One problem covers members that are missing from the setting. Another covers listed nodes that are not members. A
-    listed node that is waiting to be added is not a problem.
+    Each node reports that setting as ``listed``. One problem covers members that are missing from the setting. Another
+    covers listed nodes that are not members, except the running nodes that are waiting to be added (``newcomers``).
     """
     ids = {node["id"] for node in nodes if not _has_status(node, "removed")}
     newcomer_ids = {newcomer["id"] for node in nodes for newcomer in node.get("newcomers") or ()}
@@ -411,28 +425,28 @@ def _format_add_command(status: ClusterStatus) -> str:
 def _advise_on_down_node(node: NodeStatus, cluster: _ClusterView) -> tuple[str, str]:
     """Return what an operator should do about an unreachable node, and the command for it.
 
-    Removing a node, replacing it and restoring the cluster all discard the node's data. The advice therefore suggests
-    them only for the case that the node or its disk is permanently lost.
+    The cases go from the most specific diagnosis to the most general. Removing a node, replacing it and restoring the
+    cluster all discard the node's data, so they are suggested only in case the node or its disk is permanently lost.
     """
-    name, kind = node["id"], cluster.get_rejection_kind(node)
+    name, rejection_kind = node["id"], cluster.get_rejection_kind(node)
     remove = quote_command("tq cluster remove {}", name)
     # Other nodes can still reach it, so it is running.
     if cluster.list_connected_to(name):
         return "check its load and the network", STATUS_COMMAND
-    if kind == RejectionKind.DUPLICATE:
+    if rejection_kind == RejectionKind.DUPLICATE:
         return "stop the duplicate broker and start the original one", STATUS_COMMAND
-    if _has_status(node, "votes") and not cluster.has_quorum:
+    if _is_voter(node) and not cluster.has_quorum:
         return "start it. Only if most disks are permanently lost, restore the cluster", RESTORE_COMMAND
     # The node is running with an empty data directory.
-    if kind == RejectionKind.EMPTY:
+    if rejection_kind == RejectionKind.EMPTY:
         return "mount its disk. Only if the disk is permanently lost, replace it", quote_command(
             "tq cluster add {}", name
         )
-    if _has_status(node, "votes") and cluster.standbys:
+    if _is_voter(node) and cluster.standbys:
         return f"start it. If it is permanently lost, remove it so that {cluster.standbys[0]} replaces it", remove
-    if _is_learner(node) or (_has_status(node, "votes") and cluster.can_remove_voter):
+    if _is_non_voter(node) or (_is_voter(node) and cluster.can_remove_voter):
         return "start it. If it is permanently lost, remove it", remove
-    if _has_status(node, "votes") and not cluster.is_single_node:
+    if _is_voter(node) and not cluster.is_single_node:
         return "start it. If it is permanently lost, add a replacement", cluster.add_command
     return "start its broker or its machine", STATUS_COMMAND
 
@@ -448,7 +462,7 @@ def _describe_vote_condition(node: NodeStatus, cluster: _ClusterView) -> str:
         return f"{join_names(cluster.unreachable_voters)} can be reached again or has been removed"
     if node.get("copy"):
         return f"it is up to date ({describe_copy_progress(node)})"
-    partners = [other for other in cluster.nodes if _has_status(other, "joins") and other["id"] != node["id"]]
+    partners = [other for other in cluster.nodes if _is_joining(other) and other["id"] != node["id"]]
     late = [other["id"] for other in partners if other.get("copy") or not other.get("reachable")]
     if late and len(late) == len(partners):
         verb = "is" if len(late) == 1 else "are"
@@ -457,33 +471,36 @@ def _describe_vote_condition(node: NodeStatus, cluster: _ClusterView) -> str:
 
 
 def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
-    """Return one node's problems: with catching up, voting, its disk, its clock and its connections to peers.
+    """Return one node's problems with catching up, voting, its disk, its clock and its connections to peers.
 
-    For a node that is down, only that is reported.
+    If the node is down, that is its only problem. The urgency is ``now``, or ``today`` for a problem that can wait.
     """
     problems: list[Problem] = []
 
     def report(code: str, urgency: Urgency, text: str, action: str = "", command: str = STATUS_COMMAND) -> None:
         problems.append(Problem(code, urgency, text, node["id"], action=action, command=command))
 
-    copy = node.get("copy")
+    catch_up = node.get("copy")  # The node's progress in copying the leader's data, or None if it is up to date.
+    is_installing_snapshot = node.get("snapshot") == "installs"
+    # If the status has no membership status (`standing`), only the flag `joining` marks a non-voter.
+    is_future_voter = _is_joining(node) or (node.get("joining") and node.get("standing") is None)
     if is_down(node):
         text = f"cannot be reached: {format_reason(node.get('reason'))}"
-        if witnesses := cluster.list_connected_to(node["id"]):
-            text += f", although it is still connected to {join_names(witnesses)}"
-        report("node_down", "today" if _is_learner(node) else "now", text, *_advise_on_down_node(node, cluster))
+        if connected_ids := cluster.list_connected_to(node["id"]):
+            text += f", although it is still connected to {join_names(connected_ids)}"
+        report("node_down", "today" if _is_non_voter(node) else "now", text, *_advise_on_down_node(node, cluster))
         return problems
-    if copy and copy.get("is_slow") and node.get("snapshot") != "installs":
+    if catch_up and catch_up.get("is_slow") and not is_installing_snapshot:
         text = (
-            f"cannot catch up: it receives {_format_speed(copy['bytes_per_s'] or 0)}, and the log grows by "
-            f"{_format_speed(copy['log_bytes_per_s'] or 0)}"
+            f"cannot catch up: it receives {_format_speed(catch_up['bytes_per_s'] or 0)}, and the log grows by "
+            f"{_format_speed(catch_up['log_bytes_per_s'] or 0)}"
         )
-        if _is_learner(node):
+        if _is_non_voter(node):
             remove = quote_command("tq cluster remove {}", node["id"])
             report("slow_copy", "today", text, "give it a faster disk or network link, or remove it", remove)
         else:
             report("slow_copy", "today", text, "give it a faster disk or network link")
-    elif _has_status(node, "joins") or (node.get("joining") and node.get("standing") is None):
+    elif is_future_voter:
         text = (
             "not a voter yet, so it adds no fault tolerance. It becomes a voter when "
             f"{_describe_vote_condition(node, cluster)}"

@@ -15,20 +15,23 @@ import logging
 
 from tq.observability import log_setup
 from tq.observability.log_bridge import stdlib_hooks, structlog_hooks
-from tq.observability.log_bridge.hook_base import Keep, Listener
+from tq.observability.log_bridge.hook_base import Keep, WorkerCallbacks
 
 
 def install(level: str, admit: log_setup.LineFilter, keep: Keep = lambda _values: None) -> None:
-    """Start observing. Call it after ``log_setup.configure`` and before the application is imported.
+    """Hook into ``logging`` and structlog, so that the application's log lines reach the worker's log.
+
+    Call this after ``log_setup.configure`` and before the application is imported.
 
     Args:
         level: The root logger's level, until the application sets its own.
         admit: Called before a line is written to the worker's log. Returning False drops the line.
-        keep: Called with each line that may be stored with an error, even if ``admit`` dropped it.
+        keep: Collects a task's last log lines, which the worker attaches to the task's error if the attempt fails. It
+            also receives the lines that ``admit`` dropped.
     """
     root = logging.getLogger()
     if not root.handlers and root.level == logging.WARNING:
         root.setLevel(log_setup.LEVELS[level])
-    Listener.admit, Listener.keep = admit, keep
+    WorkerCallbacks.passes_rate_limit, WorkerCallbacks.keep_for_error = admit, keep
     stdlib_hooks.install()
     structlog_hooks.install()

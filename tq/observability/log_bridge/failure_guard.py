@@ -28,7 +28,7 @@ class _Thread(threading.local):
 _thread: Final = _Thread()
 
 
-def guarded(call: Callable[..., Any]) -> Callable[..., Any]:
+def never_raising(call: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a log call so that it reports a failure and returns None instead of raising.
 
     Nesting is limited to ``DEPTH_MAX`` log calls, in case a handler or ``__repr__`` logs without end. An exception that

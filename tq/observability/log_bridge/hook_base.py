@@ -1,4 +1,4 @@
-"""What the hooks for ``logging`` and structlog share."""
+"""The worker's callbacks and the console check, which the hooks for ``logging`` and for structlog share."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tq.observability import log_setup
 Keep = Callable[[Mapping[str, Any]], None]
 
 
-class Listener:
-    """The callbacks that were passed to ``log_bridge.install``."""
+class WorkerCallbacks:
+    """The callbacks through which the worker rate-limits log lines and collects them for a failed task's error."""
 
-    admit: log_setup.LineFilter
-    keep: Keep
+    passes_rate_limit: log_setup.LineFilter
+    keep_for_error: Keep
 
 
 def is_standard_stream(stream: object) -> bool:

@@ -31,8 +31,8 @@ from weakref import WeakSet
 import attrs
 
 from tq.observability import log_setup
-from tq.observability.log_bridge.failure_guard import guarded
-from tq.observability.log_bridge.hook_base import Listener, is_standard_stream
+from tq.observability.log_bridge.failure_guard import never_raising
+from tq.observability.log_bridge.hook_base import WorkerCallbacks, is_standard_stream
 from tq.observability.log_format import (
     FORMATTED,
     RECORD_ATTRIBUTES,
@@ -54,33 +54,41 @@ from tq.util.shell_quote import COLOUR, escape_json_controls
 DEFAULT_FORMATS: Final = (logging.BASIC_FORMAT, "%(message)s")
 
 _queue_listeners: Final[WeakSet[logging.handlers.QueueListener]] = WeakSet()
-_silenced: Final[WeakSet[logging.Logger]] = WeakSet()
+_loggers_excluded_from_errors: Final[WeakSet[logging.Logger]] = WeakSet()
 """Loggers that the application explicitly asked to disable. Their records are written, but not kept."""
 
 
 @attrs.define
-class _Accepted:
-    """A record as one handler accepted it. ``text`` is the formatter's output, if that matters."""
+class _AcceptedRecord:
+    """A log record that has passed one handler's level and filters, with the text that the handler made of it."""
 
     handler: logging.Handler
     record: logging.LogRecord
     text: str | None = None
-    shown: Values | None = None  # If the worker's log shows the record in tq's format: the values of that line.
+    tq_format_values: Values | None = (
+        None  # If the worker's log shows the record in tq's format: the values of that line.
+    )
 
 
 @attrs.define
-class _Delivery:
-    """One record on its way through a logger's handlers."""
+class _LogCall:
+    """The state of one log call while ``logging`` passes the record to each of the logger's handlers.
+
+    Attributes:
+        console: The record as the first handler for standard output or error accepted it, if one did.
+        non_console: The record as each other handler, such as a file handler, accepted it.
+        emitting: The entry of the handler whose ``emit`` is running now.
+    """
 
     record: logging.LogRecord
     handlers: list[logging.Handler]
-    console: _Accepted | None = None
-    others: list[_Accepted] = attrs.field(factory=list)
-    emitting: _Accepted | None = None
+    console: _AcceptedRecord | None = None
+    non_console: list[_AcceptedRecord] = attrs.field(factory=list)
+    emitting: _AcceptedRecord | None = None
 
 
 class _Thread(threading.local):
-    delivery: _Delivery | None = None
+    log_call: _LogCall | None = None
 
 
 _thread: Final = _Thread()
@@ -91,17 +99,17 @@ def install() -> None:
     itself.
     """
     assert logging.lastResort is not None, "log_setup.configure must be called first"
-    logging.lastResort.addFilter(_is_not_being_delivered)
+    logging.lastResort.addFilter(_is_not_current_log_call)
     _patch()
 
 
-def _is_not_being_delivered(record: logging.LogRecord) -> bool:
+def _is_not_current_log_call(record: logging.LogRecord) -> bool:
     """Return False for the record that tq's logging hooks are currently handling in this thread.
 
     This is a filter for ``logging.lastResort``, which writes records that have no handler. tq writes those records
     itself, so they would otherwise appear twice.
     """
-    return _thread.delivery is None or _thread.delivery.record is not record
+    return _thread.log_call is None or _thread.log_call.record is not record
 
 
 @cache
@@ -109,7 +117,7 @@ def _patch() -> None:
     """Replace the functions of ``logging`` that tq hooks with their wrappers. The cache makes this happen only once."""
     for owner, name, hook in (
         (logging.Logger, "makeRecord", _wrap_make_record),
-        (logging.Logger, "handle", guarded),
+        (logging.Logger, "handle", never_raising),
         (logging.Logger, "callHandlers", _wrap_call_handlers),
         (logging.handlers.QueueListener, "start", _wrap_listener_start),
         (logging.config, "dictConfig", _wrap_configure),
@@ -138,43 +146,39 @@ def _wrap_make_record(make_record: Callable[..., logging.LogRecord]) -> Callable
 
 
 def _wrap_call_handlers(call_handlers: Callable[..., None]) -> Callable[..., Any]:
-    """Wrap ``Logger.callHandlers`` to observe how the application's handlers treat each record.
+    """Wrap ``Logger.callHandlers``, so that tq sees what the application's handlers do with each log record.
 
-    Afterwards, the record is written to the worker's log if no handler is responsible for that. It is also captured
-    (``Listener.keep``), to be stored with the task's error if the attempt fails. A logger that has only a NullHandler
-    and does not propagate stays silent.
+    If no handler writes a record to the console, tq writes it to the worker's log. tq also keeps the record, to attach
+    it to the task's error if the attempt fails.
     """
 
     def call(logger: logging.Logger, record: logging.LogRecord) -> None:
-        """Pass the record to the logger's handlers, write it to the worker's log if necessary, and capture it.
-
-        A copy of the record is taken first, to detect later whether a filter redacted it. Captured lines
-        (``Listener.keep``) are stored with the task's error if the attempt fails.
-        """
-        chain = list(_chain(logger))
-        attached = [handler for ancestor in chain for handler in ancestor.handlers]
-        handlers = [handler for handler in attached if not isinstance(handler, logging.NullHandler)]
-        is_cut_off = not handlers and chain[-1].parent is not None  # It does not propagate to the root logger.
+        """Pass the record to the logger's handlers, and then write it and keep it as necessary."""
+        loggers = list(_iter_with_ancestors(logger))
+        handlers_including_null = [handler for ancestor in loggers for handler in ancestor.handlers]
+        handlers = [handler for handler in handlers_including_null if not isinstance(handler, logging.NullHandler)]
+        # An isolated logger has no real handler, and does not propagate to the root logger.
+        is_isolated = not handlers and loggers[-1].parent is not None
         for handler in handlers:
             _wrap_handler(handler)
-        original = copy(record) if handlers else record
-        delivery, outer = _Delivery(record, handlers), _thread.delivery
-        _thread.delivery = delivery
+        original = copy(record) if handlers else record  # The copy reveals later whether a filter redacted the record.
+        log_call, enclosing_call = _LogCall(record, handlers), _thread.log_call
+        _thread.log_call = log_call
         try:
             call_handlers(logger, record)
         finally:
-            _thread.delivery = outer
+            _thread.log_call = enclosing_call
         # The logger has only NullHandlers and does not propagate, so the application wants it silent.
-        if is_cut_off and attached:
+        if is_isolated and handlers_including_null:
             return
-        values = _finish(delivery, record, original)
-        if values is not None and not is_cut_off and logger not in _silenced:
-            Listener.keep(values)
+        values = _finish_log_call(log_call, record, original)
+        if values is not None and not is_isolated and logger not in _loggers_excluded_from_errors:
+            WorkerCallbacks.keep_for_error(values)
 
     return call
 
 
-def _chain(logger: logging.Logger) -> Iterator[logging.Logger]:
+def _iter_with_ancestors(logger: logging.Logger) -> Iterator[logging.Logger]:
     """Yield the logger and the ancestors to which its records propagate."""
     current: logging.Logger | None = logger
     while current is not None:
@@ -182,48 +186,68 @@ def _chain(logger: logging.Logger) -> Iterator[logging.Logger]:
         current = current.parent if current.propagate else None
 
 
-def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.LogRecord) -> Values | None:
-    """Complete a log call after the application's handlers have run, and return the values to store with a task's
-    error.
+def _finish_log_call(log_call: _LogCall, record: logging.LogRecord, original: logging.LogRecord) -> Values | None:
+    """Complete a log call after the application's handlers have run, and return the values to keep for a task's error.
 
-    If no handler writes to the console, this function writes the record to the worker's log.
-
-    The returned values must not reveal anything that the application redacted. ``original`` is the record as it was
-    logged. If a handler wrote something different, that handler's version is used. Return None if the record was
-    filtered out, or if tq cannot see what was finally written.
+    If the logger has no console handler, the record is written to the worker's log here. The result is None if the
+    record must not be kept. ``original`` is a copy of the record from before any handler could redact it.
     """
-    redacted = None
-    if delivery.others and (logged := _try_values(original)) is not None:
-        versions = [_as_written(accepted) for accepted in delivery.others]
-        redacted = next((item for item in reversed(versions) if item is not None and _differs(item, logged)), None)
-
-    console = delivery.console
-    # A console handler accepted the record, so it only remains to choose the values to store.
-    if console is not None:
-        values = console.shown or _try_values(console.record)
-        if values is None or (console.shown is None and console.text is None) or _has_own_emit(console.handler):
-            return None
-        # The console showed the record unchanged, but another handler redacted it.
-        if redacted is not None and not _differs(_as_written(console) or values, _try_values(original) or values):
-            return redacted
-        return console.shown or {**values, FORMATTED: console.text}
+    redacted = _find_redacted_version(log_call, original)
+    if log_call.console is not None:
+        return _choose_console_values(log_call.console, original, redacted)
     # There is a console handler, but its level or filters rejected the record.
-    if any(map(_is_console, delivery.handlers)):
+    if any(map(_is_console, log_call.handlers)):
         return None
 
-    is_keepable = not delivery.handlers or any(_is_observable(item.handler, item.record) for item in delivery.others)
-    if any(_may_redact_later(item.handler) for item in delivery.others):
-        is_keepable = False
+    is_keepable = _is_keepable(log_call)
     values = redacted or _try_values(record)
     if values is not None:  # Attributes that a handler's filter added are meant for that handler's format.
         values = {name: value for name, value in values.items() if name in vars(original) or name not in vars(record)}
-    if not any(map(_may_reach_console, delivery.handlers)):
+    if not any(map(_may_forward_or_redact, log_call.handlers)):
         assert logging.lastResort is not None, "log_setup.configure must be called first"
         if values is None:
-            logging.lastResort.handle(record)  # `logging` reports the arguments that do not fit.
-        elif Listener.admit(values):
+            logging.lastResort.handle(record)  # The message does not fit its arguments, which `logging` reports.
+        elif WorkerCallbacks.passes_rate_limit(values):
             log_setup.write(values)
     return values if is_keepable else None
+
+
+def _find_redacted_version(log_call: _LogCall, original: logging.LogRecord) -> Values | None:
+    """Return the values that the last redacting non-console handler wrote, or None if none changed ``original``."""
+    if not log_call.non_console or (logged := _try_values(original)) is None:
+        return None
+    versions = [_as_written(accepted) for accepted in log_call.non_console]
+    return next((version for version in reversed(versions) if version is not None and _differs(version, logged)), None)
+
+
+def _choose_console_values(
+    console: _AcceptedRecord, original: logging.LogRecord, redacted: Values | None
+) -> Values | None:
+    """Return the values to keep for a task's error, for a record that a console handler has written.
+
+    They must not reveal anything that the application redacted, so the result is None if tq cannot see what the handler
+    finally wrote. ``original`` is the record as it was logged, and ``redacted`` is another handler's redacted version.
+    """
+    values = console.tq_format_values or _try_values(console.record)
+    was_formatted = console.tq_format_values is not None or console.text is not None
+    if values is None or not was_formatted or _has_own_emit(console.handler):
+        return None
+    # The console showed the record unchanged, but another handler redacted it.
+    if redacted is not None and not _differs(_as_written(console) or values, _try_values(original) or values):
+        return redacted
+    return console.tq_format_values or {**values, FORMATTED: console.text}
+
+
+def _is_keepable(log_call: _LogCall) -> bool:
+    """Return whether a record that has no console handler may be attached to a task's error.
+
+    If the logger has handlers, one of them must write the record, and none may forward it to be redacted later.
+    """
+    if any(_may_redact_later(accepted.handler) for accepted in log_call.non_console):
+        return False
+    return not log_call.handlers or any(
+        _will_be_written(accepted.handler, accepted.record) for accepted in log_call.non_console
+    )
 
 
 def _try_values(record: logging.LogRecord) -> Values | None:
@@ -234,22 +258,24 @@ def _try_values(record: logging.LogRecord) -> Values | None:
         return None
 
 
-def _as_written(accepted: _Accepted) -> Values | None:
-    """Return the message and fields of a record as one handler wrote them, or None if its message cannot be formatted.
+def _as_written(accepted: _AcceptedRecord) -> Values | None:
+    """Return the message and fields of a log record as one handler wrote them, or None if the message is malformed.
 
-    If a custom formatter's output lacks one of the values, the formatter has probably redacted it. Only the formatted
-    text, the level and the logger are returned then, so that the value does not leak.
+    If a custom formatter's output lacks one of the logged values, the formatter has probably redacted that value. Only
+    the formatted text, the level and the logger are returned then, so that the value does not leak.
     """
     values, text = _try_values(accepted.record), accepted.text
     if values is None or text is None or type(accepted.handler.formatter) in (type(None), logging.Formatter):
         return values
     error = error_of(values)
-    expected = [values.get("event", ""), values.get("exception", ""), "" if error is None else error]
+    expected_in_text = [values.get("event", ""), values.get("exception", ""), "" if error is None else error]
     is_structlog = isinstance(accepted.record.msg, dict)
-    expected += [
+    # A formatter may omit an extra field on purpose, so a field counts only if the text has its name. structlog's
+    # renderers show all fields.
+    expected_in_text += [
         value for name, value in values.items() if name not in RECORD_FIELDS and (is_structlog or name in text)
     ]
-    if all(safe_str(value) in text for value in expected):
+    if all(safe_str(value) in text for value in expected_in_text):
         return values
     return {"level": values["level"], "logger": values["logger"], "event": COLOUR.sub("", text)}
 
@@ -278,39 +304,41 @@ def _wrap_handler(handler: logging.Handler) -> None:
     if getattr(handler.format, "func", None) is not _format:
         handler.emit = partial(_emit, handler, handler.emit)  # type: ignore[method-assign]
         handler.format = partial(_format, handler, handler.format)  # type: ignore[method-assign]
-    for target in _targets(handler) or ():
+    for target in _forwarding_targets(handler) or ():
         if _is_console(target):
             _wrap_handler(target)
 
 
 def _emit(handler: logging.Handler, emit: Callable[[logging.LogRecord], None], record: logging.LogRecord) -> None:
-    """Call a handler's original ``emit``, and note that the handler accepted the record being delivered.
+    """Call a handler's original ``emit``, and note that the handler accepted the record of the current log call.
 
     Of the handlers that write to standard output or error, only the first writes the record, so that it appears in the
-    worker's log once. The worker's rate limit (``Listener.admit``) applies to that handler.
+    worker's log once. The worker's log rate limit applies to that handler.
     """
-    delivery = _thread.delivery
-    if delivery is None or delivery.emitting is not None or handler not in delivery.handlers:
+    log_call = _thread.log_call
+    # The record did not come straight from a logger. For example, another handler or a queue has forwarded it.
+    if log_call is None or log_call.emitting is not None or handler not in log_call.handlers:
         emit(record)
         return
     is_console = _is_console(handler)
-    if is_console and delivery.console is not None:
+    if is_console and log_call.console is not None:
         return
-    accepted = delivery.emitting = _Accepted(handler, record)
+    accepted = log_call.emitting = _AcceptedRecord(handler, record)
     try:
         if not is_console:
-            delivery.others.append(accepted)
+            log_call.non_console.append(accepted)
             emit(record)
             return
-        delivery.console = accepted
+        log_call.console = accepted
         values = _try_values(record)
-        if values is None or Listener.admit(values):
+        if values is None or WorkerCallbacks.passes_rate_limit(values):
             emit(record)
         else:
-            handler.format(record)  # The last lines are kept even beyond the rate limit.
+            # The line exceeds the rate limit. Only format it, because a task's error can still include its text.
+            handler.format(record)
     finally:
         accepted.record = copy(record)  # The next handler's filters may change it.
-        delivery.emitting = None
+        log_call.emitting = None
 
 
 def _format(handler: logging.Handler, format_: Callable[[logging.LogRecord], str], record: logging.LogRecord) -> str:
@@ -319,27 +347,33 @@ def _format(handler: logging.Handler, format_: Callable[[logging.LogRecord], str
     Output for standard output or error is escaped, and tq's secrets in it are masked. It is rendered in tq's own format
     if the handler has no format of its own, or if the log is JSON and the handler's output is not.
     """
-    accepted = None if _thread.delivery is None else _thread.delivery.emitting
+    accepted = None if _thread.log_call is None else _thread.log_call.emitting
     is_direct = accepted is not None and accepted.handler is handler
-    if accepted is None or not is_direct:
-        accepted = _Accepted(handler, record)
+    if accepted is None or not is_direct:  # The record was forwarded, so the text is noted in a throwaway entry.
+        accepted = _AcceptedRecord(handler, record)
     if not _is_console(handler):
         text = accepted.text = format_(record)
         return text
     # tq's format can replace only that of a stream handler which got the record directly, not through a queue.
-    may_use_ours = is_direct and isinstance(handler, logging.StreamHandler)
-    if not (may_use_ours and _has_default_format(handler)):
+    can_use_tq_format = is_direct and isinstance(handler, logging.StreamHandler)
+    replaces_default_format = can_use_tq_format and _has_default_format(handler)
+    if not replaces_default_format:
         text = accepted.text = format_(record)
         if parse_json_line(text) is not None:
             return mask_secrets(escape_json_controls(text))
-        if not (may_use_ours and log_setup.is_json()):
+        needs_conversion_to_json = can_use_tq_format and log_setup.is_json()
+        if not needs_conversion_to_json:
             return mask_secrets(escape_entry(text, keep_colours=_has_own_colours(record)))
-    accepted.shown = _as_written(accepted) or values_of(record)
-    return mask_secrets(log_setup.render_line(accepted.shown))
+    accepted.tq_format_values = _as_written(accepted) or values_of(record)
+    return mask_secrets(log_setup.render_line(accepted.tq_format_values))
 
 
 def _has_own_colours(record: logging.LogRecord) -> bool:
-    """Return whether all colours in the formatted record come from the application's formatter or renderer."""
+    """Return whether all colour codes in the formatted record come from the application's formatter or renderer.
+
+    Such colours are safe to print, unlike escape sequences inside logged values. A ``Coloured`` or ``Line`` message has
+    already been checked. Any other record qualifies if none of its values contains the escape character.
+    """
     values = _try_values(record)
     return isinstance(record.msg, (Coloured, Line)) or (values is not None and not has_escape(values))
 
@@ -375,21 +409,29 @@ def _has_own_emit(handler: logging.Handler) -> bool:
     return isinstance(handler, logging.StreamHandler) and type(handler).emit is not logging.StreamHandler.emit
 
 
-def _targets(handler: logging.Handler) -> list[logging.Handler] | None:
-    """Return the handlers to which ``handler`` forwards records later, or None if they are unknown."""
+def _forwarding_targets(handler: logging.Handler) -> list[logging.Handler] | None:
+    """Return the handlers to which ``handler`` forwards records later, or None if they are unknown.
+
+    The list is empty for an ordinary handler, which writes records itself.
+    """
     if isinstance(handler, logging.handlers.MemoryHandler):
         return [] if handler.target is None else [handler.target]
     if isinstance(handler, logging.handlers.QueueHandler):
         listeners = [listener for listener in list(_queue_listeners) if listener.queue is handler.queue]
         return [target for listener in listeners for target in listener.handlers] if listeners else None
-    # loguru's documentation gives its bridge this name. In a JSON log, rich's output is handled as printed text.
+    # Two more kinds of handler pass records on to code that tq cannot inspect. One is the bridge to loguru, which
+    # loguru's documentation names InterceptHandler. The other is a rich handler in a JSON log, whose output is
+    # converted later, like any printed text.
     is_loguru = any(kind.__name__ == "InterceptHandler" for kind in type(handler).__mro__)
     return None if is_loguru or (log_setup.is_json() and _is_rich(handler)) else []
 
 
 def _may_redact_later(handler: logging.Handler) -> bool:
-    """Return whether a record may be redacted or dropped after ``handler`` has forwarded it, out of our sight."""
-    targets = _targets(handler)
+    """Return whether ``handler`` forwards records to handlers that may redact or drop them without tq seeing it.
+
+    That is assumed if those handlers are unknown, or if one has filters, a custom formatter or a custom class.
+    """
+    targets = _forwarding_targets(handler)
     return targets is None or any(
         target.filters
         or type(target.formatter) not in (type(None), logging.Formatter)
@@ -398,21 +440,22 @@ def _may_redact_later(handler: logging.Handler) -> bool:
     )
 
 
-def _is_observable(handler: logging.Handler, record: logging.LogRecord) -> bool:
+def _will_be_written(handler: logging.Handler, record: logging.LogRecord) -> bool:
     """Return whether a record that ``handler`` accepted will actually be written.
 
     That is not so if ``handler`` only forwards records, and the levels of all its targets reject this one.
     """
-    targets = _targets(handler)
+    targets = _forwarding_targets(handler)
     return not targets or any(record.levelno >= target.level for target in targets)
 
 
-def _may_reach_console(handler: logging.Handler) -> bool:
-    """Return whether ``handler`` may forward a record to the console, or to a handler that may redact it.
+def _may_forward_or_redact(handler: logging.Handler) -> bool:
+    """Return whether tq must leave a record to ``handler`` instead of writing the record to the worker's log itself.
 
-    tq must then not write the record itself, which could duplicate it or reveal the redacted values.
+    This applies to a handler that forwards records, such as a ``QueueHandler``. If the record may be redacted later, tq
+    could reveal the redacted values. If it is forwarded to the console, it would appear twice.
     """
-    return _may_redact_later(handler) or any(map(_is_console, _targets(handler) or ()))
+    return _may_redact_later(handler) or any(map(_is_console, _forwarding_targets(handler) or ()))
 
 
 # ---- configuration ---------------------------------------------------------------------------------------
@@ -429,10 +472,11 @@ def _wrap_listener_start(start: Callable[..., None]) -> Callable[..., Any]:
 
 
 def _wrap_configure(configure: Callable[..., None]) -> Callable[..., Any]:
-    """Keep existing loggers enabled across ``dictConfig`` or ``fileConfig``.
+    """Wrap ``dictConfig`` or ``fileConfig``, so that existing loggers stay enabled.
 
-    Both disable existing loggers by default, which often silences an application by accident. If the application
-    explicitly asked for that, the loggers' records are still written, but are not stored with task errors.
+    Both functions disable existing loggers by default, which often silences an application by accident. The loggers
+    stay enabled even with an explicit ``disable_existing_loggers=True``, but their records are then no longer attached
+    to task errors.
     """
 
     def run(*args: Any, **kwargs: Any) -> None:
@@ -445,12 +489,14 @@ def _wrap_configure(configure: Callable[..., None]) -> Callable[..., Any]:
         enabled = [logger for logger in loggers if not logger.disabled]
         configure(*args, **kwargs)
         arguments = inspect.signature(configure).bind(*args, **kwargs).arguments
-        is_deliberate = arguments.get("config", arguments).get("disable_existing_loggers", False)
+        # dictConfig takes the option in its `config` dictionary, and fileConfig takes it as an argument.
+        options = arguments.get("config", arguments)
+        is_deliberate = options.get("disable_existing_loggers", False)
         for logger in enabled:
             if logger.disabled and is_deliberate:
-                _silenced.add(logger)
+                _loggers_excluded_from_errors.add(logger)
             elif not logger.disabled:
-                _silenced.discard(logger)
+                _loggers_excluded_from_errors.discard(logger)
             logger.disabled = False
 
     return run

@@ -15,8 +15,8 @@ from typing import Any, Final
 import structlog
 
 from tq.observability import log_setup
-from tq.observability.log_bridge.failure_guard import guarded, report_failure
-from tq.observability.log_bridge.hook_base import Listener, is_standard_stream
+from tq.observability.log_bridge.failure_guard import never_raising, report_failure
+from tq.observability.log_bridge.hook_base import WorkerCallbacks, is_standard_stream
 from tq.observability.log_format import FORMATTED, Coloured, Line, Values, escape_entry, has_escape, parse_json_line
 from tq.util.redact import mask_secrets
 from tq.util.shell_quote import escape_json_controls
@@ -31,22 +31,27 @@ def install() -> None:
     base = structlog.BoundLoggerBase
     setattr(base, _PROCESS_EVENT, _wrap_process_event(getattr(base, _PROCESS_EVENT)))
     for level in (logging.NOTSET, *log_setup.LEVELS.values(), logging.CRITICAL):
-        kind = structlog.make_filtering_bound_logger(level)
-        # These methods can fail outside the processors, for example if a message does not fit its arguments.
+        logger_class = structlog.make_filtering_bound_logger(level)
+        # The log methods can also fail outside the processors, for example if a message does not fit its arguments. The
+        # wrappers report such an exception instead of raising it.
         for name in _METHODS:
-            method = getattr(kind, name)
-            setattr(kind, name, _hide_frame(guarded(method), method))
-            if hasattr(kind, f"a{name}"):
-                setattr(kind, f"a{name}", _guarded_async(getattr(kind, f"a{name}")))
+            method = getattr(logger_class, name)
+            setattr(logger_class, name, _hide_from_call_site(never_raising(method), method))
+            if hasattr(logger_class, f"a{name}"):
+                setattr(logger_class, f"a{name}", _never_raising_async(getattr(logger_class, f"a{name}")))
 
 
-def _hide_frame(hook: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
-    """Keep ``hook`` out of call site information: structlog skips frames whose module name begins with its own."""
+def _hide_from_call_site(hook: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a copy of the wrapper ``hook`` that structlog does not mistake for the place where a line was logged.
+
+    structlog finds that place by skipping the frames whose module name begins with ``structlog``, so the copy gets such
+    a module name. It also gets the name and docstring of the wrapped function, ``original``.
+    """
     namespace = {**hook.__globals__, "__name__": f"structlog.{__name__}"}
     return update_wrapper(FunctionType(hook.__code__, namespace, closure=hook.__closure__), original)
 
 
-def _guarded_async(method: Callable[..., Any]) -> Callable[..., Any]:
+def _never_raising_async(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap an async log method so that it reports a failure and returns None instead of raising."""
 
     async def log(*args: Any, **kwargs: Any) -> Any:
@@ -56,21 +61,18 @@ def _guarded_async(method: Callable[..., Any]) -> Callable[..., Any]:
             report_failure(error)
             return None
 
-    return _hide_frame(log, method)
+    return _hide_from_call_site(log, method)
 
 
 def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap structlog's ``_process_event``, which runs the processors, to intercept the line that they render.
 
-    A line for standard output or error is rate-limited, captured and escaped. If a processor raises, the failure is
-    reported and the line is dropped.
+    A line for standard output or error is rate-limited and escaped, and is kept for the task's error. If a processor
+    raises, the failure is reported and the line is dropped.
     """
 
     def observe(bound: Any, method: str, event: Any, values: Values) -> Any:
-        """Run the processors, and pass the rendered line through ``_admit`` if it is going to standard output or error.
-
-        Terminal colours are preserved only if they come from the renderer and not from a logged value.
-        """
+        """Run the processors, and sanitize the rendered line if it is going to standard output or error."""
         args, kwargs = process(bound, method, event, values)
         if len(args) != 1 or not isinstance(args[0], (str, bytes)):
             return args, kwargs
@@ -78,43 +80,45 @@ def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
         is_console = isinstance(stream, log_setup.LineWriter) or is_standard_stream(stream)
         text = args[0]
         if isinstance(text, bytes):  # from a serializer such as orjson
-            return (_admit(text.decode(errors="replace"), method).encode() if is_console else text,), kwargs
+            return (_sanitize_and_keep(text.decode(errors="replace"), method).encode() if is_console else text,), kwargs
+        # The application's renderer may add colours. They are preserved, unless a logged value could be their source.
         if "\x1b" in text and not isinstance(text, Line):
             logged = {"exc_info": method == "exception", **structlog.get_context(bound), **values, "event": event}
             if not has_escape(structlog.contextvars.get_contextvars() | logged):
                 text = Coloured(text)
-        return (_admit(text, method) if is_console else text,), kwargs
+        return (_sanitize_and_keep(text, method) if is_console else text,), kwargs
 
-    observe_safely = _hide_frame(guarded(_hide_frame(observe, process)), process)
+    observe_safely = _hide_from_call_site(never_raising(_hide_from_call_site(observe, process)), process)
 
     def process_event(bound: Any, method: str, event: Any, values: Values) -> Any:
-        """Process one log event. The guarded call returns None after a failure, and the line is then dropped."""
+        """Process one log event. The never_raising call returns None after a failure, and the line is then dropped."""
         result = observe_safely(bound, method, event, values)
         if result is None:
             raise structlog.DropEvent
         return result
 
-    return _hide_frame(process_event, process)
+    return _hide_from_call_site(process_event, process)
 
 
-def _admit(text: str, method: str) -> str:
-    """Return a rendered line in the form that may be written to the worker's log: escaped, and with secrets masked.
+def _sanitize_and_keep(text: str, method: str) -> str:
+    """Return a rendered structlog line in the form that may be written to the worker's log.
 
-    The line is also captured, to be stored with the task's error if the attempt fails. Raises DropEvent if it exceeds
-    the worker's rate limit. A ``Line`` was rendered by tq and needs no escaping.
+    The line is escaped and its secrets are masked, unless it is a ``Line``, which tq has rendered itself. It is also
+    kept, to be attached to the task's error if the attempt fails. Raises DropEvent if the line exceeds the worker's log
+    rate limit.
     """
     if isinstance(text, Line):
         values = text.values
     else:
         values = {"level": "error" if method == "exception" else method, "event": text, FORMATTED: text}
-    is_admitted = Listener.admit(values)
-    Listener.keep(values)
+    is_admitted = WorkerCallbacks.passes_rate_limit(values)
+    WorkerCallbacks.keep_for_error(values)
     if not is_admitted:
         raise structlog.DropEvent
     if isinstance(text, Line):
         return text
-    if parse_json_line(text) is not None:
+    if parse_json_line(text) is not None:  # The application rendered JSON, which needs a single line in a JSON log.
         return mask_secrets(escape_json_controls(text.replace("\n", " ") if log_setup.is_json() else text))
-    if log_setup.is_json():
+    if log_setup.is_json():  # The application rendered text, which becomes the message of a JSON entry.
         return log_setup.render_line({"level": values["level"], "event": text})
     return mask_secrets(escape_entry(text, keep_colours=isinstance(text, Coloured)))
