@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from tq.model.enums import COMPLETE
 from tq.model.positions import GRANT_FENCE, GRANT_SPEC
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
@@ -27,6 +28,8 @@ SUBMIT_BATCH = 500
 CLAIM_BATCH = 100
 ROUNDS = 5
 SESSION = b"bench-session-01"
+ID_IN_SPEC = slice(2, 18)  # The position of the task ID in an encoded spec.
+JITTER_SEED = 1  # It affects only retries, which this benchmark does not have.
 START_MS = 1_700_000_000_000
 CHECKPOINT_ENTRIES = 40  # Checkpoint regularly, as a broker does. Checkpoints are not timed.
 
@@ -55,8 +58,10 @@ class ApplyBenchmark:
             self._apply("submit", c.Submit(specs[start : start + SUBMIT_BATCH]))
         while grants := self._apply("claim", c.Claim(SESSION, self._index, [], CLAIM_BATCH)):
             assert isinstance(grants, list)
-            items = [[grant[GRANT_SPEC][2:18], grant[GRANT_FENCE], 0, ["text/plain", b"ok"]] for grant in grants]
-            self._apply("report", c.Report(SESSION, items, 1))
+            items = [
+                [grant[GRANT_SPEC][ID_IN_SPEC], grant[GRANT_FENCE], COMPLETE, ["text/plain", b"ok"]] for grant in grants
+            ]
+            self._apply("report", c.Report(SESSION, items, JITTER_SEED))
         return {kind: spent_s * 1e6 / tasks for kind, spent_s in self.spent_s.items()}
 
     def _apply(self, kind: str, command: c.Command) -> object:

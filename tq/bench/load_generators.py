@@ -92,9 +92,9 @@ def main() -> None:
 
 
 def submit_singly(plan: LoadPlan) -> tuple[int, list[float]]:
-    """Submit one task per request from one blocking client."""
+    """Submit one task per request from one blocking client, and return the number of requests and their durations."""
     with Client(plan.address) as client:
-        client.stats()
+        client.stats()  # Connect before the measurement starts.
         return _time_calls(plan, lambda: client.submit(plan.type, plan.payload, priority=plan.priority))
 
 
@@ -108,8 +108,9 @@ def read_singly(plan: LoadPlan) -> tuple[int, list[float]]:
 def _time_calls(plan: LoadPlan, call: Callable[[], object]) -> tuple[int, list[float]]:
     """Repeat ``call`` for the planned duration, and return the number of calls and their durations."""
     times = []
-    end = plan.wait_for_start()
-    while (started := time.perf_counter()) and time.monotonic() < end:
+    stop_at = plan.wait_for_start()
+    while time.monotonic() < stop_at:
+        started = time.perf_counter()
         call()
         times.append(time.perf_counter() - started)
     return len(times), times
@@ -119,7 +120,7 @@ def submit_batches(plan: LoadPlan) -> tuple[int, list[float]]:
     """Submit batches from one blocking client as fast as the broker responds."""
     times = []
     with Client(plan.address) as client:
-        client.stats()
+        client.stats()  # Connect before the measurement starts.
         end = plan.wait_for_start()
         while time.monotonic() < end:
             started = time.perf_counter()
@@ -141,7 +142,7 @@ def _feed(plan: LoadPlan, client: Client, submit: Callable[[], object]) -> tuple
     can catch up. Return the number of tasks submitted and the duration of each call.
     """
     times = []
-    client.stats()
+    client.stats()  # Connect before the measurement starts.
     end = plan.wait_for_start()
     initial_backlog = count_pending(client)
     while time.monotonic() < end:
@@ -163,7 +164,7 @@ def submit_singly_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
     text = plan.payload.decode()
     app.brokers = plan.address
     with app:
-        app.client.stats()
+        app.client.stats()  # Connect before the measurement starts.
         return _time_calls(plan, lambda: call.submit(text, number=7))
 
 

@@ -137,6 +137,10 @@ class Process:
             pass  # The process group has already exited.
         self._process.wait(EXIT_SECONDS_MAX)
 
+    def last_line(self) -> str:
+        """Return the last line of the log, without the process name that ``tail`` adds."""
+        return self.tail(1).partition("| ")[2]
+
     def tail(self, lines: int = 40) -> str:
         """Return the last lines of the log, each prefixed with the process name."""
         if not self.log.exists():
@@ -221,9 +225,10 @@ class Sandbox:
     """A temporary directory and the processes that run in it."""
 
     def __init__(self, prefix: str = "tq-") -> None:
+        """Create the temporary directory, whose name starts with ``prefix``."""
         self.folder = Path(tempfile.mkdtemp(prefix=prefix))
         self.processes: list[Process] = []
-        self._keep = False
+        self._should_keep_folder = False
 
     def broker(self, settings: Settings | None = None, name: str = "broker") -> Broker:
         """Create a single broker without starting it. ``settings`` overrides the defaults, by section and key."""
@@ -286,13 +291,13 @@ class Sandbox:
 
     def keep(self) -> Path:
         """Keep the directory with its logs and data when the sandbox is closed, and return its path."""
-        self._keep = True
+        self._should_keep_folder = True
         return self.folder
 
     def close(self) -> None:
         for process in reversed(self.processes):
             process.kill_group()
-        if not self._keep:
+        if not self._should_keep_folder:
             shutil.rmtree(self.folder, ignore_errors=True)
 
     def __enter__(self) -> Self:

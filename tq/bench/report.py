@@ -28,9 +28,12 @@ def format_row(measurement: Measurement) -> tuple[str, ...]:
         "" if measurement.budget is None else f"{sign} {format_figure(measurement.budget)} {measurement.unit}".rstrip()
     )
     value = "–" if measurement.value is None else f"{format_figure(measurement.value)} {measurement.unit}".rstrip()
-    if measurement.without is not None:
-        value += f" (baseline {format_figure(measurement.without)})"
-    background_load = "" if measurement.others is None or measurement.value is None else f"{measurement.others:.0f} %"
+    baseline, other_processes_percent = measurement.without, measurement.others
+    if baseline is not None:
+        value += f" (baseline {format_figure(baseline)})"
+    background_load = (
+        "" if other_processes_percent is None or measurement.value is None else f"{other_processes_percent:.0f} %"
+    )
     return (measurement.scenario, measurement.what, value, budget, verdict, background_load, measurement.note)
 
 
@@ -50,11 +53,12 @@ def format_markdown(host: HostInfo, measurements: Sequence[Measurement]) -> str:
     """Format the headline results for the documentation, without targets and background load."""
     head = ["| Measurement | Result |", "|---|---|"]
     body = [
-        f"| {measurement.what} | {format_row(measurement)[2]} |"
+        f"| {measurement.what} | {format_row(measurement)[HEADER.index('result')]} |"
         for measurement in measurements
         if measurement.is_headline and measurement.value is not None
     ]
-    return "\n".join([*head, *body, "", *host.format_lines()[::2]])
+    hardware, _background_load, software, _disk_latency = host.format_lines()
+    return "\n".join([*head, *body, "", hardware, software])
 
 
 def format_json(host: HostInfo, measurements: Sequence[Measurement]) -> str:

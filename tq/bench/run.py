@@ -39,7 +39,7 @@ def main(arguments: list[str]) -> int:
     if unknown:
         print(f"tq bench: unknown scenario {', '.join(unknown)}. Choose from {', '.join(SCENARIOS)}", file=sys.stderr)
         return 2
-    tables = {name if name in SEPARATE_TABLES else "" for name in names}
+    tables = {_get_results_table(name) for name in names}
     if options.output is not None and not all(
         report.has_markers(options.output, options.nodes, table) for table in tables
     ):
@@ -66,11 +66,14 @@ def main(arguments: list[str]) -> int:
     print(report.format_json(host, measurements) if options.json else report.format_text(host, measurements))
     if options.output is not None:
         for table in tables:
-            rows = [
-                line for line in measurements if table == (line.scenario if line.scenario in SEPARATE_TABLES else "")
-            ]
+            rows = [measurement for measurement in measurements if _get_results_table(measurement.scenario) == table]
             report.write(options.output, report.format_markdown(host, rows), options.nodes, table)
     return 0
+
+
+def _get_results_table(scenario: str) -> str:
+    """Return the name of the Markdown table for a scenario's results. The main table's name is empty."""
+    return scenario if scenario in SEPARATE_TABLES else ""
 
 
 def measure(
@@ -85,10 +88,13 @@ def measure(
     for name in names:
         results: list[list[Measurement]] = []
         for _ in range(rounds):
-            results.append([])
+            round_results = []
             for measurement in SCENARIOS[name](scale):
-                results[-1].append(attrs.evolve(measurement, others=background.sample_percent()))
-                report_progress("  ".join(cell for cell in report.format_row(results[-1][-1]) if cell))
+                # The field `others` is the CPU use of other processes during the measurement.
+                result = attrs.evolve(measurement, others=background.sample_percent())
+                round_results.append(result)
+                report_progress("  ".join(cell for cell in report.format_row(result) if cell))
+            results.append(round_results)
         measurements += pick_best_round(results)
     return measurements
 

@@ -42,6 +42,7 @@ FLOOD_EXIT_SECONDS_MAX = 60.0
 FLOOD_STARTUP_SECONDS = 2.0  # Time for the flood generator to start.
 ALTERNATIONS = 3
 BROWSERS = 10
+BROWSERS_LOSS_PERCENT_MAX = 3  # The target for the throughput that the web UI's users cost.
 BROWSED_QUEUES = 1_000
 BROWSERS_SECONDS_MAX = 10.0
 ONE_NODE_ONLY = ("apply", "features", "strangers")
@@ -218,14 +219,14 @@ def run_end_to_end(
 ) -> EndToEndResult:
     """Submit batches while workers process them, and measure an interval in the middle of the load.
 
-    ``feeders`` is the number of submitting processes, and ``kind`` selects their load. The result has the completed
-    tasks per second, and the CPU time per task of the broker, the workers and the submitters.
+    ``feeders`` is the number of submitting processes, and ``kind`` names the load generator that they run. The result
+    has the completed tasks per second, and the CPU time per task of the broker, the workers and the submitters.
     """
     seconds = scale.work_seconds
     generators = cluster.prepare_load(kind, seconds + SETTLE_SECONDS, feeders, batch=FEED_BATCH, type=type)
     cluster.start_load(generators)
     time.sleep(min(SETTLE_SECONDS, seconds / 4))  # Wait for a steady state.
-    workers = len(cluster.workers)
+    worker_count = len(cluster.workers)
     pids = [cluster.broker.pid, *(worker.pid for worker in cluster.workers), *(process.pid for process in generators)]
     completed_before, cpu_before, started = (
         cluster.count_tasks()["completed"],
@@ -238,13 +239,14 @@ def run_end_to_end(
         [after - before for before, after in zip(cpu_before, sample_cpu_seconds(pids), strict=True)],
     )
     elapsed_s = time.monotonic() - started
-    memory = max(host_info.read_memory_mb(worker.pid)[0] for worker in cluster.workers)
+    worker_memory_mb = [host_info.read_memory_mb(worker.pid) for worker in cluster.workers]
+    anonymous_mb = max(anonymous for anonymous, _resident in worker_memory_mb)
     loads = cluster.finish_load(generators, seconds)
     slowest = max(loads, key=lambda load: load.p99_ms)
-    broker_us, *rest_us = [seconds * 1e6 / completed for seconds in cpu_spent]
-    return EndToEndResult(
-        completed / elapsed_s, slowest, broker_us, sum(rest_us[:workers]), sum(rest_us[workers:]), memory
-    )
+    # The CPU times are in the order of `pids`: the broker, the workers, and then the submitters.
+    broker_us, *others_us = [cpu_s * 1e6 / completed for cpu_s in cpu_spent]
+    workers_us, submitters_us = sum(others_us[:worker_count]), sum(others_us[worker_count:])
+    return EndToEndResult(completed / elapsed_s, slowest, broker_us, workers_us, submitters_us, anonymous_mb)
 
 
 def sample_cpu_seconds(pids: Sequence[int]) -> list[float]:
@@ -252,10 +254,14 @@ def sample_cpu_seconds(pids: Sequence[int]) -> list[float]:
 
 
 def measure_throughput(scale: Scale) -> Iterator[Measurement]:
-    """S5: measure end-to-end throughput with real workers, for several handler types."""
+    """Measure end-to-end throughput with real workers (scenario S5), for several types of handler.
+
+    The number after each measurement's unit is its performance target. ``pick_budget`` takes one target for a single
+    node and one for three nodes.
+    """
     with BenchCluster(scale.nodes) as cluster:
         cluster.start_workers(WORKERS, SLOTS)
-        at_rest_mb = host_info.read_memory_mb(cluster.workers[0].pid)
+        idle_anonymous_mb, idle_resident_mb = host_info.read_memory_mb(cluster.workers[0].pid)
         run = run_end_to_end(cluster, scale, NOOP)
         syncs = cluster.describe_syncs()
     yield Measurement(
@@ -275,7 +281,13 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
     note = f"in S5; submitting costs {run.submit_us:.0f} µs per task"
     yield Measurement("worker", "Worker CPU time per task, async handler", run.worker_us, "µs", 60, "lower", note)
     yield Measurement(
-        "worker", "Idle worker memory (resident)", at_rest_mb[1], "MB", 60, "lower", f"anonymous {at_rest_mb[0]:.0f} MB"
+        "worker",
+        "Idle worker memory (resident)",
+        idle_resident_mb,
+        "MB",
+        60,
+        "lower",
+        f"anonymous {idle_anonymous_mb:.0f} MB",
     )
     with BenchCluster(scale.nodes) as cluster:
         cluster.start_workers(WORKERS, SLOTS)
@@ -284,6 +296,7 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
     yield Measurement("S5", "End-to-end throughput, thread handler", run.per_second, "tasks/s", None, "higher", note)
     with BenchCluster(scale.nodes) as cluster:
         cluster.start_workers(WORKERS, SLOTS, APP_TASKS)
+        # This run submits the sample task `call` through `@app.task`, instead of raw payloads through a client.
         run = run_end_to_end(cluster, scale, call.name, kind="app-feed")
     note = (
         f"broker {run.broker_us:.0f}, worker {run.worker_us:.0f}, submit {run.submit_us:.0f} µs per task; "
@@ -442,9 +455,12 @@ def measure_tls(scale: Scale) -> Iterator[Measurement]:
 def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
     """Measure an authenticated client's throughput while its broker is flooded with unauthenticated connections.
 
+    There is one measurement for each kind of flood, such as silent connections or guessed keys. The scenario's name on
+    the command line is ``strangers``.
+
     Generating the flood takes CPU time on the same machine, which would distort a comparison with an idle machine. The
-    baseline therefore sends the same flood to a listener that only accepts and closes connections. The two kinds of run
-    alternate, and their results are averaged.
+    baseline therefore sends the same flood to a listener that only accepts and closes connections. Runs against the
+    broker and that listener alternate, and their results are averaged.
     """
     prefix = "Batches of 100 during a connection flood"
     if not can_make_certificates():
@@ -459,17 +475,14 @@ def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
         NullListener() as null_listener,
     ):
         for kind in KINDS:
-            rounds = [
-                [
-                    _submit_during_flood(cluster, scale.seconds, kind, count, address)
-                    for address in (cluster.broker.address, null_listener.address)
-                ]
-                for _ in range(ALTERNATIONS)
-            ]
-            (per_second, broker_us), (baseline, baseline_us) = (
-                map(statistics.mean, zip(*runs, strict=True)) for runs in zip(*rounds, strict=True)
-            )
-            flood_cpu_percent = per_second * (broker_us - baseline_us) / 1e4
+            flooded_runs, baseline_runs = [], []
+            for _ in range(ALTERNATIONS):
+                flooded_runs.append(_submit_during_flood(cluster, scale.seconds, kind, count, cluster.broker.address))
+                baseline_runs.append(_submit_during_flood(cluster, scale.seconds, kind, count, null_listener.address))
+            per_second, broker_us = map(statistics.mean, zip(*flooded_runs, strict=True))
+            baseline, baseline_us = map(statistics.mean, zip(*baseline_runs, strict=True))
+            flood_us_per_second = per_second * (broker_us - baseline_us)
+            flood_cpu_percent = 100 * flood_us_per_second / 1e6
             yield Measurement(
                 "strangers", f"{prefix} ({count:,} connections, {kind})", per_second, "/s", None, "higher",
                 f"broker {broker_us:.1f} µs per task, baseline {baseline_us:.1f}; the flood uses {flood_cpu_percent:.0f} % of a core", without=baseline,
@@ -494,26 +507,29 @@ def measure_web_ui_load(scale: Scale) -> Iterator[Measurement]:
         cluster.start_workers(WORKERS, SLOTS)
         address = f"127.0.0.1:{find_free_ports(1)[0]}"
         web_server = cluster.sandbox.process(
-            "page", [*TQ_COMMAND, "web", "--brokers", cluster.addresses, "--listen", address]
+            "web-ui", [*TQ_COMMAND, "web", "--brokers", cluster.addresses, "--listen", address]
         )
         web_server.start()
         term, page_summary = cluster.client.stats()["raft"]["term"], ""
-        rates: tuple[list[float], list[float]] = ([], [])
+        baseline_rates: list[float] = []
+        rates_with_users: list[float] = []
         for round_number in range(2 * ALTERNATIONS):
             argv = [sys.executable, "-m", "tq.bench.web_ui_load", "--address", address]
             argv += ["--count", str(BROWSERS), "--seconds", str(seconds + SETTLE_SECONDS)]
-            browsers = cluster.sandbox.process(f"people-{round_number}", argv)
-            if round_number % 2:
+            browsers = cluster.sandbox.process(f"web-users-{round_number}", argv)
+            has_users = round_number % 2 == 1
+            if has_users:
                 browsers.start()
-            rates[round_number % 2].append(run_end_to_end(cluster, short_scale, NOOP).per_second)
-            if round_number % 2:
+            rate = run_end_to_end(cluster, short_scale, NOOP).per_second
+            (rates_with_users if has_users else baseline_rates).append(rate)
+            if has_users:
                 if browsers.wait(seconds + OVERTIME_SECONDS):
                     raise ProcessFailed(f"the web UI load generator failed\n{browsers.tail()}\n{web_server.tail()}")
-                page_summary = browsers.tail(1).partition("| ")[2]
+                page_summary = browsers.last_line()
         elections = cluster.client.stats()["raft"]["term"] - term
-    baseline, with_browsers = map(statistics.mean, rates)
+    baseline, with_browsers = statistics.mean(baseline_rates), statistics.mean(rates_with_users)
     yield Measurement(
-        "browsers", f"S5 throughput lost to {BROWSERS} web UI users", 100 * (1 - with_browsers / baseline), "%", 3, "lower",
+        "browsers", f"S5 throughput lost to {BROWSERS} web UI users", 100 * (1 - with_browsers / baseline), "%", BROWSERS_LOSS_PERCENT_MAX, "lower",
         f"{with_browsers:,.0f} tasks/s, baseline {baseline:,.0f}; {elections} elections; {page_summary}",
     )  # fmt: skip
 

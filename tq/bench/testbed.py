@@ -140,7 +140,7 @@ class BenchCluster:
         for process in generators:
             if process.wait(seconds + OVERTIME_SECONDS) != 0:
                 raise ProcessFailed(f"{process.name} failed\n{process.tail()}")
-            loads.append(LoadResult(**json.loads(process.tail(1).partition("| ")[2])))
+            loads.append(LoadResult(**json.loads(process.last_line())))  # A generator prints its result last.
         return loads
 
     def _get_gate_path(self, name: str) -> Path:

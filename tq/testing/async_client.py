@@ -62,6 +62,7 @@ class SimulatedAsyncDriver(AsyncRunner):
         return unwrap_reply(call)
 
     async def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
+        """Perform one effect of a client operation. A ``TimeSkip``, which only simulations use, advances time."""
         if isinstance(effect, TimeSkip):
             return await self.sync_driver.wait_until(effect.is_done, self.sync_driver.now_ms + effect.wait_ms)
         return await super()._perform(effect, started_calls)
@@ -116,7 +117,7 @@ class SimulatedAsyncClient(AsyncClient):
         Without a timeout, raise ``WaitTimeout`` once the simulation is quiescent.
         """
         effects = self._operations.wait(id, timeout, min_index=min_index)
-        if self._chain is not None:
+        if self._chain is not None:  # Apply the client's middleware.
             effects = self._chain.around("wait", effects)
         info: TaskInfo = await self._run(
             time_skip.wait_with_skips(self._sync_driver, self._runtime, effects, id, timeout)
@@ -124,7 +125,10 @@ class SimulatedAsyncClient(AsyncClient):
         return info
 
     async def handed_out(self, id: bytes, after: int) -> tuple[list[StreamEntry], bool]:
-        """The async variant of ``SimulatedClient.handed_out``."""
+        """Wait for the partial results that the task ``id`` has streamed after the offset ``after``.
+
+        Return them, and whether the stream has ended. Raises ``WaitTimeout`` if the wait would never end.
+        """
         stream = StreamWait(self._runtime, self._sync_driver, id, after)
         with waiting_without_timeout(self._runtime):
             while not await self._sync_driver.wait_until(stream.is_ready, stream.next_check_ms):

@@ -82,32 +82,35 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
         self._owner = loop
         self._virtual_selector = VirtualSelector(loop)
         super().__init__(self._virtual_selector)
-        self._own_sockets = len(self._virtual_selector.get_map())
-        self._thread_jobs = 0
+        self._internal_socket_count = len(
+            self._virtual_selector.get_map()
+        )  # asyncio's wakeup socket is not a handler's work.
+        self._thread_job_count = 0  # The number of `run_in_executor` calls that have not finished.
 
     def time(self) -> float:
         return self._owner.time_s()
 
     @property
     def external_work(self) -> int:
-        return self._thread_jobs + len(self._virtual_selector.get_map()) - self._own_sockets
+        """The number of real threads and sockets that the loop's coroutines are waiting for."""
+        return self._thread_job_count + len(self._virtual_selector.get_map()) - self._internal_socket_count
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         future = super().run_in_executor(executor, func, *args)
-        self._thread_jobs += 1
+        self._thread_job_count += 1
         future.add_done_callback(self._on_thread_job_done)
         return future
 
     async def shutdown_default_executor(self, *timeout: float | None) -> None:
         """Count the shutdown as external work, because asyncio joins the executor's threads from another thread."""
-        self._thread_jobs += 1
+        self._thread_job_count += 1
         try:
             await super().shutdown_default_executor(*timeout)
         finally:
-            self._thread_jobs -= 1
+            self._thread_job_count -= 1
 
     def _on_thread_job_done(self, _future: asyncio.Future[Any]) -> None:
-        self._thread_jobs -= 1
+        self._thread_job_count -= 1
 
 
 class VirtualSelector(selectors.DefaultSelector):

@@ -91,10 +91,14 @@ class SimulatedDriver(Runner):
             with self._runtime.driving():
                 self.on_work_submitted(requests)
 
-    def _perform(self, step: Effect, started_calls: list[Call]) -> Any:
-        if isinstance(step, TimeSkip):
-            return self._runtime.drive(step.is_done, step.wait_ms / 1000)
-        return super()._perform(step, started_calls)
+    def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
+        """Perform one effect of a client operation, such as sending a request.
+
+        A ``TimeSkip``, which only simulations use, advances virtual time until its condition holds or its time is up.
+        """
+        if isinstance(effect, TimeSkip):
+            return self._runtime.drive(effect.is_done, effect.wait_ms / 1000)
+        return super()._perform(effect, started_calls)
 
     def _pause(self, wait_ms: int) -> None:
         self._runtime.drive(lambda: False, wait_ms / 1000)
@@ -252,10 +256,10 @@ class SimulatedDriver(Runner):
         """Return the virtual time at which this client next has something to do, or None."""
         now_ms = self._runtime.now_ms + MONOTONIC_START_MS
         wake_ms = self._wake_ms
-        is_quiet = self._runtime.is_single_node and self._core.is_ready
+        # On a working connection, a distant wakeup is only a keepalive. A single node needs none, so time can skip it.
+        can_skip_keepalives = self._runtime.is_single_node and self._core.is_ready
         due = [sleeper.deadline_ms for sleeper in self._sleepers if sleeper.deadline_ms is not None]
-        if wake_ms is not None and not (is_quiet and wake_ms > now_ms + KEEP_ALIVE_MS):
-            # Later wakeups are keepalives, which a single node does not need.
+        if wake_ms is not None and not (can_skip_keepalives and wake_ms > now_ms + KEEP_ALIVE_MS):
             due.append(wake_ms - MONOTONIC_START_MS)
         return min(due, default=None)
 
@@ -365,12 +369,12 @@ class SimulatedClient(Client):
         self.driver.close()
 
     def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> TaskInfo:
-        """Wait for a task like ``tq.Client.wait``, in virtual time.
+        """Wait for a task like ``tq.Client.wait``, but skip over virtual time in which nothing happens.
 
         Without a timeout, raise ``WaitTimeout`` once nothing in the simulation can make progress.
         """
         effects = self._operations.wait(id, timeout, min_index=min_index)
-        if self._chain is not None:
+        if self._chain is not None:  # Apply the client's middleware.
             effects = self._chain.around("wait", effects)
         return self.driver.run(time_skip.wait_with_skips(self.driver, self._runtime, effects, id, timeout))
 
@@ -379,9 +383,9 @@ class SimulatedClient(Client):
         self._runtime.streamed_parts[id].append(part, source)
 
     def handed_out(self, id: bytes, after: int) -> tuple[list[StreamEntry], bool]:
-        """Wait for a task's stream entries after an offset. Return them, and whether the stream has ended.
+        """Wait for the partial results that the task ``id`` has streamed after the offset ``after``.
 
-        Raises ``WaitTimeout`` if the wait would never end.
+        Return them, and whether the stream has ended. Raises ``WaitTimeout`` if the wait would never end.
         """
         stream = StreamWait(self._runtime, self.driver, id, after)
         with self._runtime.driving(), waiting_without_timeout(self._runtime):
@@ -395,7 +399,8 @@ class SimulatedClient(Client):
         from tq.testing.async_client import SimulatedAsyncClient
 
         operations = copy(self._operations)
-        del operations.would_block_loop  # Awaiting never blocks a loop.
+        # Awaiting never blocks a loop, so remove the handler check that the blocking client has set on its instance.
+        del operations.would_block_loop
         return SimulatedAsyncClient(self._core, operations, self._chain, self._random, self.driver, self._runtime)
 
     def events(

@@ -50,7 +50,11 @@ class SimulatedConnection(SimClient):
             self.socket.to_broker += data
 
     def read(self) -> bytes:
-        """Return the bytes that have arrived, without waiting."""
+        """Return the bytes that the broker has sent, without waiting.
+
+        Emptying the socket's buffer lets the broker write more, so this repeats until the broker has no more output. No
+        new bytes arrive while ``reads`` is false, which simulates a client that has stopped reading.
+        """
         while self.reads and self.take() and not self.is_closed:
             self.connection.flush()
         data = bytes(self._inbox)
@@ -69,6 +73,11 @@ class SimulatedConnection(SimClient):
         return super().has_broker_input and not self._is_partitioned()
 
     def take(self) -> bool:
+        """Move the bytes that the broker has sent from the socket to this client's inbox, and return whether there were
+        any.
+
+        Nothing moves during a network partition.
+        """
         if self._is_partitioned():
             return False
         data = bytes(self.socket.to_peer)
@@ -108,13 +117,17 @@ class ReconnectingConnection:
         self._failures = 0
 
     def pump(self) -> bool:
-        """Connect, read or detect a close, and return whether anything happened."""
+        """Connect if the backoff has ended, or else read incoming data. Return whether anything happened.
+
+        The connection is dropped if the broker has closed it, or has not answered the handshake in time.
+        """
         if self._connection is None:
             return self._network.now_ms >= self._due_ms and self._connect()
         data = self._connection.read()
+        has_handshake_timed_out = not self.is_open and self._network.now_ms >= self._due_ms
         if data:
             self._read(data)
-        elif self._connection.is_at_eof or (not self.is_open and self._network.now_ms >= self._due_ms):
+        elif self._connection.is_at_eof or has_handshake_timed_out:
             self.disconnect()
         else:
             return False

@@ -13,6 +13,7 @@ from tq.statemachine.views import queries
 from tq.testing.in_memory import MemoryBroker
 from tq.testing.worker import CrashInjector
 
+NEVER = 0  # Writes are numbered from 1, so the worker never reaches this one.
 RUN_TIMEOUT_S = 400 * 86_400.0  # In virtual time.
 
 
@@ -26,7 +27,7 @@ class _CrashRun(MemoryBroker):
     def run_task(
         self, task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], signals: Mapping[Any, Any], crash_at: int
     ) -> tuple[Any, int]:
-        """Run the task, crashing at write number ``crash_at`` (0 for never).
+        """Run the task, crashing at write number ``crash_at`` (or ``NEVER``).
 
         Return its outcome and number of writes.
         """
@@ -62,7 +63,8 @@ class _CrashRun(MemoryBroker):
         repeated = [row.name for row in rows if counts[row.key] > 1]
         assert not repeated, f"step {repeated[0]} ran again after its result was stored"
         runs = [context for context in self._runtime.contexts if context is not None and context.id_bytes == id]
-        called = [context for context in runs if context.codec]  # Only runs that called the function have a codec.
+        # A run's codec is set when its task function is called, so this omits the runs that ended before that.
+        called = [context for context in runs if context.codec]
         ambiguous = sorted(
             name for context in called if context.step_log for name in context.step_log.ambiguous_calls.step_names
         )
@@ -71,6 +73,7 @@ class _CrashRun(MemoryBroker):
             "could swap the results. Give each call its own key with `step(key=...)`."
         )
         last = max(called, key=lambda context: context.fence)
+        # `is_rerun` stays true for as long as a stored step has not been replayed.
         assert not last.is_rerun, (
             "the task is not deterministic: its last run skipped steps that an earlier run had stored. Either a step "
             "gets different arguments on each run, or code outside of steps chooses different steps. Move randomness, "
@@ -104,14 +107,15 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
             crash_at_each_step(sell, "order-17", 4200)
         ```
     """
+    # `answers` mixes promises and signals. Only a signal has a `receive` method.
     signals = {key: values for key, values in answers.items() if hasattr(key, "receive")}
     answers = {key: value for key, value in answers.items() if key not in signals}
-    with _CrashRun(1, check=False, answers=answers) as run:
-        expected, count = run.run_task(task, args, kwargs, signals, 0)
+    with _CrashRun(size=1, check=False, answers=answers) as run:
+        expected, count = run.run_task(task, args, kwargs, signals, crash_at=NEVER)
     for number in range(1, count + 1):
-        with _CrashRun(1, check=False, answers=answers) as run:
+        with _CrashRun(size=1, check=False, answers=answers) as run:
             try:
-                outcome, _ = run.run_task(task, args, kwargs, signals, number)
+                outcome, _ = run.run_task(task, args, kwargs, signals, crash_at=number)
                 assert outcome == expected, (
                     f"the outcome was {outcome!r:.200} after a crash, but {expected!r:.200} without one"
                 )

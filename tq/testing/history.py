@@ -51,6 +51,7 @@ CLIENT = "client"
 BROKER_SUBMITTED_HEADERS = {CRON_HEADER, STEP_HEADER, RUN_AGAIN_HEADER}
 OUTCOME_NAMES = {int(outcome): outcome.name.lower() for outcome in Outcome}
 OPERATION_NAMES = {m.CancelTask: "cancel", m.RetryTasks: "retry", m.PurgeTasks: "purge"}
+NS_PER_MS = 1_000_000
 REPORT_RESULTS = ("applied", "already")
 
 
@@ -70,18 +71,18 @@ class HistoryRecorder:
         self._now_ms = now_ms
         self._ticks = 0
         self._broker_submitted: set[bytes] = set()  # Scheduled runs, compensations and reruns.
-        self._groups: set[bytes] = set()
+        self._group_ids: set[bytes] = set()
         self._bulk_changes: list[tuple[str, int, int]] = []  # (operation, start, end) of changes by filter or group.
         self._queue_settings: set[tuple[str, str]] = set()  # (queue, setting) for every setting that was changed.
-        self._successors: dict[str, str] = {}  # The replacement of each debounced task.
+        self._debounce_replacements: dict[str, str] = {}  # The replacement of each debounced task.
         # The checkers do not model promises, tasks that a signal starts, or tasks that continue as new.
-        self._unchecked: set[str] = set()
-        self._has_linked_tasks = False  # A task delegated to another task or waited for one.
+        self._ids_excluded_from_checks: set[str] = set()
+        self._has_task_awaited_another = False  # A task delegated to another task or waited for one.
 
     def next_timestamp(self) -> int:
         """Return the virtual time in nanoseconds, made unique by a counter."""
         self._ticks += 1
-        return self._now_ms() * 1_000_000 + self._ticks
+        return self._now_ms() * NS_PER_MS + self._ticks
 
     # ---- requests ---------------------------------------------------------------------------------------------
 
@@ -89,7 +90,11 @@ class HistoryRecorder:
         return PendingRequest(make(1), self.next_timestamp())
 
     def record_response(self, call: Call) -> None:
-        """Record a call that has finished: answered, rejected or abandoned."""
+        """Record a client call that has finished, whether it was answered, rejected or abandoned, for the guarantee
+        checks.
+
+        ``call.waiter`` holds the request from ``begin_request``. Other calls, such as event subscriptions, are ignored.
+        """
         request = call.waiter
         if not isinstance(request, PendingRequest):
             return
@@ -101,18 +106,21 @@ class HistoryRecorder:
             self.records.seen.append(history_records.SeenIndex(CLIENT, request.start, end, index))
         match request.message:
             case m.SubmitTask(specs=raw_specs, groups=groups):
-                self._groups.update([group[0] for group in groups or []])
+                self._group_ids.update([group[0] for group in groups or []])
                 self._record_submit(request, raw_specs, reply, end)
             case m.GetTask(id=id, min_index=min_index) | m.WaitTask(id=id, min_index=min_index):
-                if isinstance(reply, m.GetReply | m.WaitReply) and end is not None and id not in self._groups:
+                if isinstance(reply, m.GetReply | m.WaitReply) and end is not None and id not in self._group_ids:
+                    # The checkers model only reads of tasks, not of groups.
                     task = reply.task
                     fence = task["fence"] or 0
                     read = history_records.Read(
                         CLIENT, request.start, end, min_index, reply.index, id.hex(), task["state"], fence
                     )
                     self.records.reads.append(read)
-            case m.Signal(to=bytes(to)):
-                self._unchecked.update([spec.id.hex() for spec in parse_each([to]) if isinstance(spec, Spec)])
+            case m.Signal(to=bytes(to)):  # If `to` is a spec, the signal may create a task that nobody submitted.
+                self._ids_excluded_from_checks.update(
+                    [spec.id.hex() for spec in parse_each([to]) if isinstance(spec, Spec)]
+                )
             case m.SetQueue(queue=queue, changes=changes):
                 self._queue_settings.update([(queue, name) for name in changes])
             case m.CancelTask() | m.RetryTasks() | m.PurgeTasks() | m.BeginJob():
@@ -124,7 +132,10 @@ class HistoryRecorder:
                     self._record_report(request.start, end, item, status)
 
     def _record_submit(self, request: PendingRequest, raw_specs: list[bytes], reply: Any, end: int | None) -> None:
-        """Record each task of a submission with the broker's response, which is None if no reply arrived."""
+        """Record each task of a submission with the broker's response, which is None if no reply arrived.
+
+        Promises are excluded from the guarantee checks, because the checkers do not model tasks that no worker runs.
+        """
         items = reply.items if isinstance(reply, m.SubmitReply) else [None] * len(raw_specs)
         index = getattr(reply, "index", None)
         for raw, item in zip(raw_specs, items, strict=True):
@@ -133,13 +144,13 @@ class HistoryRecorder:
             except (InvalidRequest, PayloadTooLarge, Unsupported):
                 continue  # The broker rejects this spec too.
             if spec.promise:
-                self._unchecked.add(spec.id.hex())
+                self._ids_excluded_from_checks.add(spec.id.hex())
             # The reply item is 0 for a newly created task, a list for any other outcome, and None without a reply.
-            answer, holder = ("created", None) if item == 0 else (None, None)
+            outcome, existing_id = ("created", None) if item == 0 else (None, None)
             if isinstance(item, list):
-                answer = SUBMIT_OUTCOMES[item[SUBMIT_ITEM_OUTCOME]]
-                holder = item[SUBMIT_ITEM_ID].hex() if item[SUBMIT_ITEM_ID] else None
-            self.records.submits.append(_submit_record(request.start, end, index, raw, spec, answer, holder))
+                outcome = SUBMIT_OUTCOMES[item[SUBMIT_ITEM_OUTCOME]]
+                existing_id = item[SUBMIT_ITEM_ID].hex() if item[SUBMIT_ITEM_ID] else None
+            self.records.submits.append(_submit_record(request.start, end, index, raw, spec, outcome, existing_id))
 
     def _record_change(self, request: PendingRequest, call: Call, end: int | None) -> None:
         """Record a request to cancel, retry or purge tasks, with its result for each task.
@@ -148,19 +159,19 @@ class HistoryRecorder:
         """
         message: Any = request.message
         operation = OPERATION_NAMES.get(type(message)) or message.verb
-        items = getattr(call.reply, "items", None)
-        if isinstance(message, m.BeginJob) or message.ids is None or not self._groups.isdisjoint(message.ids):
-            # A request that selects tasks by filter or group may affect any task. Bulk operations use milliseconds, so
-            # the recorded end is rounded up to the next millisecond and converted to nanoseconds.
-            self._bulk_changes.append((operation, request.start, (self._now_ms() + 1) * 1_000_000))
+        results = getattr(call.reply, "items", None)
+        if isinstance(message, m.BeginJob) or message.ids is None or not self._group_ids.isdisjoint(message.ids):
+            # The broker selects the tasks by millisecond, so a task submitted in this same millisecond may be affected
+            # too.
+            self._bulk_changes.append((operation, request.start, (self._now_ms() + 1) * NS_PER_MS))
             return
         for position, id in enumerate(message.ids):
-            state, error = (None, None) if items is None else items[position]
-            code = None if error is None else error[0]
-            name = None if state is None or code else state_name(state)  # A rejected change has no effect.
+            state, error = (None, None) if results is None else results[position]
+            error_code = None if error is None else error[0]
+            new_state = None if state is None or error_code else state_name(state)  # A rejected change has no effect.
             index = getattr(call.reply, "index", None)
             self.records.changes.append(
-                history_records.Change(operation, CLIENT, request.start, end, id.hex(), index, name, code)
+                history_records.Change(operation, CLIENT, request.start, end, id.hex(), index, new_state, error_code)
             )
 
     def _record_change_for_all(self, operation: str, start: int, end: float = inf) -> None:
@@ -171,17 +182,17 @@ class HistoryRecorder:
     def _record_report(self, start: int, end: int | None, item: list[Any], answer: str | None) -> None:
         """Record the outcome that a worker reported for an attempt. ``answer`` is the broker's response, if known."""
         id, fence, outcome, body = item
-        self._has_linked_tasks |= outcome in (FOLLOW, WAIT)
-        if outcome == CONTINUE:
-            self._unchecked.add(id.hex())
-        text = (
-            bytes(body[COMPLETE_RESULT]).hex()
-            if outcome == COMPLETE
-            else history_records.NO_PROGRESS
-            if outcome == WAIT and not body[WAIT_MADE_PROGRESS]
-            else None
+        self._has_task_awaited_another |= outcome in (FOLLOW, WAIT)
+        if outcome == CONTINUE:  # The checkers do not model tasks that continue as new.
+            self._ids_excluded_from_checks.add(id.hex())
+        recorded_body = None
+        if outcome == COMPLETE:
+            recorded_body = bytes(body[COMPLETE_RESULT]).hex()
+        elif outcome == WAIT and not body[WAIT_MADE_PROGRESS]:
+            recorded_body = history_records.NO_PROGRESS
+        report = history_records.Report(
+            CLIENT, start, end, None, id.hex(), fence, OUTCOME_NAMES[outcome], recorded_body, answer
         )
-        report = history_records.Report(CLIENT, start, end, None, id.hex(), fence, OUTCOME_NAMES[outcome], text, answer)
         self.records.reports.append(report)
 
     # ---- handlers ---------------------------------------------------------------------------------------------
@@ -196,15 +207,15 @@ class HistoryRecorder:
             self._broker_submitted.add(attempt.id)
             self._record_broker_submit(attempt)
         grant = history_records.Grant(
-            worker,
-            None,
-            self.next_timestamp(),
-            None,
-            attempt.id.hex(),
-            attempt.fence,
-            context.attempt,
-            context.crashes,
-            True,
+            by=worker,
+            start=None,  # The time of the claim is unknown.
+            end=self.next_timestamp(),
+            index=None,
+            id=attempt.id.hex(),
+            fence=attempt.fence,
+            attempt=context.attempt,
+            crashes=context.crashes,
+            ran=True,
         )
         self.records.grants.append(grant)
 
@@ -222,19 +233,16 @@ class HistoryRecorder:
         self.records.submits.append(attrs.evolve(submit, timed=True, expires=True, deadline=True))
         self.records.changes.append(
             history_records.Change("cancel", CLIENT, self.next_timestamp(), None, attempt.id.hex())
-        )  # The schedule's next run may cancel it.
+        )
 
     def record_outcome(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
         """Record how a task function ended, as an outcome that the broker may or may not have received."""
-        if outcome[OUTCOME_KIND] == MISMATCHED:  # It becomes a failure if no other worker takes the task.
+        # The task does not fit this worker's version of the app. It fails if no other worker takes it.
+        if outcome[OUTCOME_KIND] == MISMATCHED:
             outcome = (FAIL, outcome[OUTCOME_BODY])
         if outcome[OUTCOME_KIND] in OUTCOME_NAMES:
-            self._record_report(
-                self.next_timestamp(),
-                None,
-                [attempt.id, attempt.fence, outcome[OUTCOME_KIND], outcome[OUTCOME_BODY]],
-                None,
-            )
+            item = [attempt.id, attempt.fence, outcome[OUTCOME_KIND], outcome[OUTCOME_BODY]]
+            self._record_report(start=self.next_timestamp(), end=None, item=item, answer=None)
 
     def record_sent(self, messages: list[m.Message]) -> None:
         """Record the facts in a worker's outgoing messages that the guarantee checkers must allow for.
@@ -244,14 +252,15 @@ class HistoryRecorder:
         """
         for message in messages:
             if isinstance(message, m.TaskResult):
-                self._has_linked_tasks |= any(item[ITEM_OUTCOME] in (FOLLOW, WAIT) for item in message.items)
-            if isinstance(message, m.Remember):
+                self._has_task_awaited_another |= any(item[ITEM_OUTCOME] in (FOLLOW, WAIT) for item in message.items)
+            if isinstance(message, m.Remember):  # This message stores step records.
                 for id, fence, number, _row, _undo, has_progressed in message.items:
                     if has_progressed:
-                        row = (id.hex(), fence, number, "", True, None, None)
-                        self.records.step_writes.append(
-                            history_records.StepWrite(CLIENT, self.next_timestamp(), None, None, *row)
-                        )
+                        write = history_records.StepWrite(
+                            by=CLIENT, start=self.next_timestamp(), end=None, index=None, id=id.hex(), fence=fence,
+                            number=number, data="", further=True, undo=None, answer=None,
+                        )  # fmt: skip
+                        self.records.step_writes.append(write)
 
     # ---- final checks ---------------------------------------------------------------------------------
 
@@ -261,15 +270,17 @@ class HistoryRecorder:
         A task that is missing from the final state is left out of the checks if it was purged. It is also left out if
         it is older than ``tombstone_keep_ms``, because the broker may no longer have a record of the purge.
         """
-        retention_start = (self._now_ms() - tombstone_keep_ms) * 1_000_000
+        retention_start = (self._now_ms() - tombstone_keep_ms) * NS_PER_MS
         history = self.records
         for change in self._bulk_changes:
             self._record_change_for_all(*change)
-        if self._has_linked_tasks:  # Linked tasks are cancelled and retried together.
-            self._record_change_for_all("cancel", 0)
+        # A task that waits for or delegates to another is cancelled and retried together with it. The pairs are not
+        # tracked, so allow such a change for every task.
+        if self._has_task_awaited_another:
+            self._record_change_for_all("cancel", start=0)
             if any(change.verb == "retry" and change.error is None for change in history.changes):
-                self._record_change_for_all("retry", 0)
-        excluded = set(self._unchecked)
+                self._record_change_for_all("retry", start=0)
+        excluded = set(self._ids_excluded_from_checks)
         bodies = {(report.id, report.fence): report.body for report in history.reports if report.outcome == "complete"}
         for id, start in {submit.id: submit.start for submit in history.submits if submit.id not in excluded}.items():
             try:
@@ -280,7 +291,7 @@ class HistoryRecorder:
                 continue
             history.finals.append(_final_record(id, task, bodies))
             if task["replaced_by"] is not None:
-                self._successors[id] = task["replaced_by"].hex()
+                self._debounce_replacements[id] = task["replaced_by"].hex()
         checked = attrs.evolve(history)
         for name in ("submits", "grants", "reports", "reads", "changes"):
             setattr(checked, name, [record for record in getattr(history, name) if record.id not in excluded])
@@ -288,22 +299,23 @@ class HistoryRecorder:
         return [str(violation) for violation in check(checked, drained=False)]
 
     def _effective_submit(self, submit: history_records.Submit) -> history_records.Submit:
-        """Return a submission record adjusted for things that the submission itself does not show.
+        """Return a submission record that also reflects its queue's settings and later changes to its dependencies.
 
-        Queue settings can make the task expire or affect when it runs. A task that it depends on may have been replaced
-        through debouncing, in which case the dependency refers to the last replacement.
+        A queue's ``expires_in`` can make the task expire. Its ``wait_max`` can change when the task runs, which the
+        record marks as ``timed``. If a dependency was replaced through debouncing, the record refers to the last
+        replacement.
         """
         return attrs.evolve(
             submit,
             expires=submit.expires or (submit.queue, "expires_in_ms") in self._queue_settings,
             timed=submit.timed or (submit.queue, "wait_max_ms") in self._queue_settings,
-            after=[(self._final_successor(parent), on) for parent, on in submit.after],
+            after=[(self._last_replacement(parent), condition) for parent, condition in submit.after],
         )
 
-    def _final_successor(self, id: str) -> str:
+    def _last_replacement(self, id: str) -> str:
         """Follow a debounced task's replacements, and return the last ID."""
-        while id in self._successors:
-            id = self._successors[id]
+        while id in self._debounce_replacements:
+            id = self._debounce_replacements[id]
         return id
 
 
@@ -312,8 +324,11 @@ def _submit_record(
 ) -> history_records.Submit:
     """Build the record of one submitted task for the guarantee checkers.
 
-    ``answer`` is the broker's response, and ``holder`` is the task ID in that response. A task counts as timed if a
-    delay, dependency, limit or similar option can affect when it runs.
+    ``start`` and ``end`` are the timestamps of the request and the reply, and ``index`` is the reply's log index.
+    ``answer`` is the outcome in the reply, such as "created". For a duplicate, ``holder`` is the existing task's ID.
+    All but ``start`` are None if no reply arrived.
+
+    A task counts as timed if a delay, dependency, limit or similar option can affect when it runs.
     """
     has_limits = spec.order_key or spec.concurrency_key or spec.fair_key or spec.rate_key
     is_timed = bool(

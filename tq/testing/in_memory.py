@@ -42,7 +42,7 @@ class Inline(Simulation):
     To get an instance, use ``with inline(app) as broker``. Inside the block, ``app`` submits its tasks to this broker.
     """
 
-    _seen_reports = 0  # The number of reports that ``_add_failed`` has processed.
+    _scanned_report_count = 0  # The number of reports that ``_add_newly_failed`` has processed.
 
     def begin(self, app: Any) -> None:
         """Start a worker for the app, and run tasks whenever the test submits some."""
@@ -64,16 +64,19 @@ class Inline(Simulation):
         submitted_ids += [
             id for message in requests if isinstance(message, m.Signal) for id in self._receivers(message)
         ]
-        if runtime.scheduler.is_late:  # A handler may be waiting for this thread, so do not wait for all handlers.
+        # Another thread's call is in progress, and its handler may be waiting for this thread. Run the ready work, and
+        # wait only for the submitted tasks' own handlers.
+        if runtime.scheduler.is_secondary_caller:
             runtime.drive(lambda: False, 0)
             runtime.scheduler.sleep_until(
                 lambda: not any(attempt.id in submitted_ids for attempt in runtime.sync_handlers.stack)
             )
             return
         runs_max = self._worker.stats["claimed"] + INLINE_RUNS_MAX
-        self._seen_reports = len(self._history.records.reports)
+        self._scanned_report_count = len(self._history.records.reports)  # Earlier failures are not this call's concern.
 
         def drive(ids: Callable[[], list[bytes]], seconds: float) -> None:
+            """Run until no task can start and none of ``ids`` is due within ``seconds``, or until too many have run."""
             end_ms = runtime.true_wall_ms + seconds * 1000
             runtime.drive(
                 lambda: (
@@ -84,8 +87,9 @@ class Inline(Simulation):
             )
 
         drive(lambda: submitted_ids, INLINE_TIMEOUT_S)
+        # Tasks that handlers submitted may have failed meanwhile. Wait for their retries too.
         failed: list[bytes] = []
-        drive(lambda: self._add_failed(failed), RETRY_TIMEOUT_S)
+        drive(lambda: self._add_newly_failed(failed), RETRY_TIMEOUT_S)
 
     def _receivers(self, message: m.Signal) -> list[bytes]:
         """Return the ID of the task that a signal was sent to in a list, which is empty if there is none."""
@@ -114,15 +118,17 @@ class Inline(Simulation):
         """
         leader = self._runtime.leader()
         txn = None if leader is None else self._runtime.broker(leader).txn
-        while ids and txn is not None and not _is_scheduled(txn, ids[-1], end_ms):
+        while ids and txn is not None and not _is_due_by(txn, ids[-1], end_ms):
             ids.pop()
         return bool(ids)
 
-    def _add_failed(self, ids: list[bytes]) -> list[bytes]:
+    def _add_newly_failed(self, ids: list[bytes]) -> list[bytes]:
         """Append the IDs of the tasks that have failed since the last call, and return the list."""
         reports = self._history.records.reports
-        ids += [bytes.fromhex(report.id) for report in reports[self._seen_reports :] if report.outcome == "fail"]
-        self._seen_reports = len(reports)
+        ids += [
+            bytes.fromhex(report.id) for report in reports[self._scanned_report_count :] if report.outcome == "fail"
+        ]
+        self._scanned_report_count = len(reports)
         return ids
 
 
@@ -139,7 +145,8 @@ def _submitted_ids(message: m.Message) -> list[bytes]:
             return []
 
 
-def _is_scheduled(txn: ReadTxn, id: bytes, end_ms: float) -> bool:
+def _is_due_by(txn: ReadTxn, id: bytes, end_ms: float) -> bool:
+    """Return whether a task is delayed or sleeping, and becomes due by ``end_ms``. Awaiting a signal does not count."""
     try:
         task = queries.get_task(txn, id, 0)
     except NotFound:

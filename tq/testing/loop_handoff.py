@@ -40,7 +40,7 @@ EXTERNAL_WAIT_S_MAX: Final = 5.0  # The total real time to wait for external wor
 EXTERNAL_POLL_S: Final = 0.005
 UNKNOWN_THREAD_WAIT_S_MAX: Final = 1.0
 UNKNOWN_THREAD_POLL_S: Final = 0.25
-CLOSE_TURNS_MAX: Final = 100  # How many turns a loop gets to shut down.
+CLOSE_TURNS_MAX: Final = 100  # How many times a loop may run until it is idle while it shuts down.
 FinishCallback = Callable[[RunningAttempt, AttemptOutcome], None]
 
 
@@ -55,36 +55,44 @@ class LoopResources:
 
 
 class HandoffLoop(ABC):
-    """An event loop that takes turns with the simulation. Unless noted, the simulation calls its methods."""
+    """An event loop for async handlers that runs in its own thread, but only while the simulation is paused.
+
+    Unless noted, the simulation calls its methods.
+    """
 
     def __init__(self, runtime: SimRuntime, name: str) -> None:
         self.runtime = runtime
-        self.attempt_count = 0
+        self.attempt_count = 0  # The attempts that were started on this loop and have not been reported as finished.
         self._pending_calls: deque[Callable[[], None]] = deque()
         self._finished: deque[tuple[RunningAttempt, AttemptOutcome]] = deque()
         self._callbacks: dict[RunningAttempt, FinishCallback] = {}
-        self._deadline_ms: int | None = None
-        self._sleeps_until_s = math.inf  # The loop's next deadline when it was last idle.
-        self._to_loop = threading.Semaphore(0)
-        self._to_runtime = threading.Semaphore(0)
-        self._has_control = False
+        self._deadline_ms: int | None = None  # While the loop is paused: the virtual time of its next timer.
+        self._sleeps_until_s = math.inf  # The time of the loop's next timer when the loop was last idle.
+        # The loop and the simulation alternate: each releases the other's semaphore, and then waits on its own.
+        self._loop_may_run = threading.Semaphore(0)
+        self._simulation_may_run = threading.Semaphore(0)
+        self._is_loop_running = False
         self.is_exited = False
         self._failure: BaseException | None = None
-        self._external_wait_s = 0.0
-        self._awaited_external = 0  # The amount of external work that is still being waited for.
-        self._unknown_thread_wait_s = 0.0
-        self._had_external = False
-        self._has_external_work = False  # Including work that is no longer being waited for.
-        self.has_run = False  # Whether a task has run since the last poll.
+        # "External" work is a real socket or thread that a coroutine awaits. Virtual time stands still for it.
+        self._external_wait_s = 0.0  # The real time that was spent waiting for such work without progress.
+        self._awaited_external_count = 0  # The real sockets and threads for which virtual time is still held back.
+        self._unknown_thread_wait_s = 0.0  # The real time spent waiting for threads that the simulation does not know.
+        self._may_have_external_event = (
+            False  # Whether a socket or thread may have left an event that the loop has not polled.
+        )
+        # Whether a coroutine awaits a real socket or thread, even one that no longer holds back virtual time.
+        self._has_external_work = False
+        self.has_run = False  # Whether a coroutine has run since ``poll_external`` last reset this flag.
         self._thread = threading.Thread(target=self._main, name=name, daemon=True)
         self._thread.start()
-        self._hand_over()
+        self._run_until_idle()
 
     def start(self, attempt: RunningAttempt, done: FinishCallback) -> None:
-        """Queue an attempt to start at the loop's next turn. ``done`` receives its outcome."""
+        """Queue an attempt, which starts when the loop next runs. ``done`` receives its outcome."""
         self.attempt_count += 1
         self._callbacks[attempt] = done
-        if attempt.context.channel is not None:
+        if attempt.context.channel is not None:  # The broker's responses must reach the handler on this loop.
             attempt.context.channel = PostingChannel(attempt.context.channel, self.post)
         attempt = self._with_error_recording(attempt)
         self._pending_calls.append(lambda: self._start(attempt))
@@ -93,7 +101,7 @@ class HandoffLoop(ABC):
         self._pending_calls.append(lambda: self._stop(attempt))
 
     def post(self, function: Callable[[], None]) -> None:
-        """Schedule a call on the loop for its next turn."""
+        """Schedule a call for the next time that the loop runs."""
         self._pending_calls.append(function)
 
     @property
@@ -103,7 +111,7 @@ class HandoffLoop(ABC):
     @property
     def is_blocked(self) -> bool:
         """Whether a handler is blocking the loop while other handlers need it."""
-        return self._has_control and self.attempt_count > 1
+        return self._is_loop_running and self.attempt_count > 1
 
     def create_resources(self, names: Iterable[str], factories: Mapping[str, Factory]) -> LoopResources:
         """Create resources on the loop and return them. Raises ``ResourceFailed``."""
@@ -116,14 +124,19 @@ class HandoffLoop(ABC):
 
     def close_resources(self, resources: LoopResources) -> None:
         self._pending_calls.append(resources.close_event.set)
-        self._hand_over()
+        self._run_until_idle()
 
     def pump(self) -> bool:
-        """Give the loop a turn if it has anything to do, and return whether it did."""
-        if self._has_control or not (self._pending_calls or self._is_due() or self._is_waiting_for_external()):
+        """Let the loop run until it is idle, and return True. Return False if it is already running or has nothing to
+        do.
+
+        The loop has something to do if a call is queued, a timer is due, or a coroutine awaits a real socket or thread.
+        """
+        if self._is_loop_running or not (self._pending_calls or self._is_due() or self._is_waiting_for_external()):
             return False
-        self._hand_over()
-        self._had_external = True  # A coroutine may have started a thread that has already exited.
+        self._run_until_idle()
+        # A coroutine may have started a thread that has already exited and left an event for the loop.
+        self._may_have_external_event = True
         self._deliver_finished()
         return True
 
@@ -136,25 +149,28 @@ class HandoffLoop(ABC):
         and returns False, for at most ``UNKNOWN_THREAD_WAIT_S_MAX`` in total.
         """
         scheduler = self.runtime.scheduler
-        if not self.attempt_count:
+        if not self.attempt_count:  # There is no coroutine that could make progress.
             return True
-        if self._sleeps_until_s != math.inf or self._pending_calls or self._awaited_external > scheduler.late_count:
+        has_timer = self._sleeps_until_s != math.inf
+        if has_timer or self._pending_calls or self._awaits_independent_work():
             return False
-        if (
-            self._unknown_thread_wait_s < UNKNOWN_THREAD_WAIT_S_MAX
-            and threading.active_count() > 1 + len(self.runtime.loops) + scheduler.late_count
-        ):
+        # The simulation knows the test's thread, the loops' threads, and the other threads that are calling it.
+        known_thread_count = 1 + len(self.runtime.loops) + scheduler.secondary_caller_count
+        if self._unknown_thread_wait_s < UNKNOWN_THREAD_WAIT_S_MAX and threading.active_count() > known_thread_count:
             self._unknown_thread_wait_s += UNKNOWN_THREAD_POLL_S
             threading.Event().wait(UNKNOWN_THREAD_POLL_S)
             return False
         return True
 
     def poll_external(self) -> bool:
-        """Give the loop one turn to receive events from threads or sockets, and return whether a task ran."""
-        if self._has_control or not self.attempt_count or not self._can_have_external_events():
+        """Run the loop once to receive events from real threads or sockets, and return whether a coroutine ran.
+
+        Nothing happens if the loop is already running, has no unfinished attempts, or cannot have such events.
+        """
+        if self._is_loop_running or not self.attempt_count or not self._can_have_external_events():
             return False
         self.has_run = False
-        self._hand_over()
+        self._run_until_idle()
         self._deliver_finished()
         if self.has_run:
             self._unknown_thread_wait_s = 0.0
@@ -168,7 +184,7 @@ class HandoffLoop(ABC):
             self._callbacks.pop(attempt)(attempt, outcome)
 
     def due_ms(self) -> int | None:
-        return None if self._has_control else self._deadline_ms
+        return None if self._is_loop_running else self._deadline_ms
 
     def close(self) -> None:
         """Cancel the running handlers and stop the loop. A handler that ignores cancellation is abandoned."""
@@ -177,12 +193,13 @@ class HandoffLoop(ABC):
             return
         self._pending_calls.append(self._shut_down)
         for _ in range(CLOSE_TURNS_MAX):
-            self._hand_over()
+            self._run_until_idle()
             if self._has_exited():
                 self._thread.join()
                 return
 
     def _has_exited(self) -> bool:
+        """Return ``is_exited``, which the loop's thread may have set since the caller last checked it."""
         return self.is_exited
 
     def _is_due(self) -> bool:
@@ -193,26 +210,39 @@ class HandoffLoop(ABC):
 
         This stays true for one more call after the last socket or thread is gone, because it may have left an event.
         """
-        had_external = self._had_external
-        self._had_external = self._has_external_work or threading.active_count() > 1 + len(self.runtime.loops)
-        return had_external or self._had_external
+        had_external = self._may_have_external_event
+        self._may_have_external_event = self._has_external_work or threading.active_count() > 1 + len(
+            self.runtime.loops
+        )
+        return had_external or self._may_have_external_event
+
+    def _awaits_independent_work(self) -> bool:
+        """Return whether a coroutine awaits a real socket or thread that can finish without the simulation.
+
+        Threads that are inside a call to the simulation cannot, so their number is subtracted.
+        """
+        return self._awaited_external_count > self.runtime.scheduler.secondary_caller_count
 
     def _is_waiting_for_external(self) -> bool:
         """Return whether the loop should keep waiting in real time for a socket or thread that a coroutine awaits.
 
-        Threads that are blocked on the simulation do not count, because waiting for them would not let them finish.
+        It must not if another thread is ready to continue, because that thread needs the loop to give up control.
         """
-        scheduler = self.runtime.scheduler
-        return self._awaited_external > scheduler.late_count and not scheduler.has_ready_waiter
+        return self._awaits_independent_work() and not self.runtime.scheduler.has_ready_waiter
 
-    def _hand_over(self) -> None:
-        """Let the loop run until it is idle. Raises ``InternalError`` if it has crashed."""
+    def _run_until_idle(self) -> None:
+        """Pause the simulation and let the loop's thread run until it is idle. Raises ``InternalError`` if it has
+        crashed.
+
+        The loop's thread gets exclusive access to the simulation for that time, because its coroutines may call a
+        client.
+        """
         with self.runtime.driving():
-            self._has_control = True
+            self._is_loop_running = True
             with self.runtime.scheduler.lend(self._thread.ident or 0):
-                self._to_loop.release()
-                self._to_runtime.acquire()
-            self._has_control = False
+                self._loop_may_run.release()
+                self._simulation_may_run.acquire()
+            self._is_loop_running = False
         if self._failure is not None:
             raise InternalError(
                 f"the event loop in thread {self._thread.name} crashed: {self._failure!r}"
@@ -262,7 +292,8 @@ class HandoffLoop(ABC):
         """
         external = self.external_work()
         self._has_external_work = external > 0
-        self._awaited_external = (
+        # Threads that wait for the broker need the simulation to run, so the loop must not wait for them.
+        self._awaited_external_count = (
             external - self._threads_awaiting_broker if external and self._external_wait_s < EXTERNAL_WAIT_S_MAX else 0
         )
         if self._is_waiting_for_external():
@@ -271,8 +302,8 @@ class HandoffLoop(ABC):
             return EXTERNAL_POLL_S
         self._sleeps_until_s = deadline_s
         self._deadline_ms = None if deadline_s == math.inf else ceil_ms(deadline_s) - MONOTONIC_START_MS
-        self._to_runtime.release()
-        self._to_loop.acquire()
+        self._simulation_may_run.release()
+        self._loop_may_run.acquire()  # This blocks until the simulation lets the loop run again.
         self._deadline_ms = None
         while self._pending_calls:
             self._external_wait_s = 0.0
@@ -294,7 +325,7 @@ class HandoffLoop(ABC):
 
     def _main(self) -> None:
         """Run the event loop in its own thread, and return control to the simulation when it exits or crashes."""
-        self._to_loop.acquire()
+        self._loop_may_run.acquire()
         try:
             self.run()
         except BaseException as error:
@@ -302,7 +333,7 @@ class HandoffLoop(ABC):
             raise
         finally:
             self.is_exited = True
-            self._to_runtime.release()
+            self._simulation_may_run.release()
 
     # ---- implemented for each library -----------------------------------------------------------------
 

@@ -20,7 +20,7 @@ Post = Callable[[Callable[[], None]], None]
 
 
 class DrivingChannel:
-    """The channel of a ``def`` handler. Each request drives the simulation until it has been answered."""
+    """A ``def`` handler's channel to the broker. Each request runs the simulation until its response has arrived."""
 
     def __init__(self, channel: Channel, drive: Drive) -> None:
         self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
@@ -37,6 +37,7 @@ class DrivingChannel:
         return self._channel.supports_steps
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
+        """Store a checkpoint, run the simulation until the broker responds, and pass any error to ``done``."""
         results: list[TqError | None] = []
         self._channel.save_checkpoint(context, number, data, results.append)
         self._drive(None, lambda: bool(results))
@@ -45,12 +46,20 @@ class DrivingChannel:
     def fetch_page(
         self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
+        """Fetch a page of dependency results or step history, run the simulation until it arrives, and pass it to
+        ``done``.
+
+        The arguments go unchanged to the worker's real channel.
+        """
         results: list[Page | TqError] = []
         self._channel.fetch_page(context, number, cursor, results.append, is_step_log)
         self._drive(None, lambda: bool(results))
         done(results[0])
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
+        """Store step records, and run the simulation until the broker responds. ``done`` is called even if the worker
+        stops.
+        """
         results: list[WriteResult] = []
         self._channel.append_steps(context, number, rows, results.append)
         try:
@@ -60,9 +69,13 @@ class DrivingChannel:
 
 
 class PostingChannel:
-    """The channel of a coroutine. ``post`` schedules each callback on the coroutine's loop."""
+    """An async handler's channel to the broker, which delivers each response on the handler's event loop."""
 
     def __init__(self, channel: Channel, post: Post) -> None:
+        """Wrap the worker's real ``channel``. ``post`` schedules a call on the handler's event loop.
+
+        The methods that take no callback need no wrapping, so they are reused directly.
+        """
         self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
         self.has_backlog = channel.has_backlog
         self._channel = channel
@@ -82,6 +95,9 @@ class PostingChannel:
     def fetch_page(
         self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
+        """Pass a request for dependency results or step history to the real channel, and call ``done`` on the event
+        loop.
+        """
         self._channel.fetch_page(context, number, cursor, lambda page: self._post(lambda: done(page)), is_step_log)
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:

@@ -16,12 +16,14 @@ UNANSWERED: Final = Reason.UNANSWERED.name.lower()
 
 
 class PromiseCompleter:
-    """An ``Actor`` that completes open promises. ``_values`` has the content type and bytes for each promise type."""
+    """A participant in the simulation that completes each open promise with the value that the test has configured."""
 
     def __init__(self, runtime: SimRuntime, answers: Mapping[Any, Any]) -> None:
         self._runtime = runtime
+        # The content type and serialized value, by promise name.
         self._values = {promise.name: promise.encoded(value) for promise, value in answers.items()}
-        self._checked_at = (0, 0)
+        self._checked_at = (0, 0)  # The identity of the leader's broker, and its applied index, at the last check.
+        # The `Actor` protocol requires these two. No coroutine waits for this actor, and it has no worker sessions.
         self.sleeping = 0
         self.sessions: dict[bytes, int] = {}
 

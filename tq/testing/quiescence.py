@@ -28,10 +28,14 @@ def waiting_without_timeout(runtime: SimRuntime) -> Iterator[None]:
 
 
 def is_quiescent(runtime: SimRuntime) -> bool:
-    """Return whether nothing is running and nothing is due later, so that unfinished tasks will never finish."""
+    """Return whether nothing in the simulation can make progress, so that unfinished tasks will never finish.
+
+    Running async handlers count as progress unless they are deadlocked. Without a leader, the brokers can do no work,
+    so only the handlers are checked.
+    """
     leader = runtime.leader()
-    coroutines = sum(loop.attempt_count for loop in runtime.loops.values())
-    if runtime.sync_handlers.queued or (coroutines and not _is_deadlocked(runtime)):
+    async_attempt_count = sum(loop.attempt_count for loop in runtime.loops.values())
+    if runtime.sync_handlers.queued or (async_attempt_count and not _is_deadlocked(runtime)):
         return False
     if leader is None:
         return True
@@ -40,23 +44,27 @@ def is_quiescent(runtime: SimRuntime) -> bool:
         return False
     settings = broker.replica.applier.machine.settings
     timers = [queries.next_due_ms(broker.txn, kind, settings) for kind in Timer if kind not in BACKGROUND_TIMERS]
-    return len(broker.leadership.leases) == len(runtime.sync_handlers.stack) + coroutines and all(
-        at_ms is None for at_ms in timers
-    )
+    # Any lease beyond those of the blocked handlers can still expire or be used, which would be progress.
+    blocked_handler_count = len(runtime.sync_handlers.stack) + async_attempt_count
+    return len(broker.leadership.leases) == blocked_handler_count and all(at_ms is None for at_ms in timers)
 
 
 def _is_deadlocked(runtime: SimRuntime) -> bool:
     """Return whether the calling task handler, all handler coroutines and the test are waiting without timeouts.
 
-    Return False if the caller is the test itself. Only a handler gets the deadlock error, and the test then sees that
-    handler's failure.
+    Return False if the caller is the test itself, rather than a handler or a thread that called the simulation during
+    another thread's call. Only a handler gets the deadlock error, and the test then sees that handler's failure.
     """
-    if not (runtime.is_in_handler or runtime.scheduler.is_late):
+    if not (runtime.is_in_handler or runtime.scheduler.is_secondary_caller):
         return False
     loops = list(runtime.loops.values())
-    handlers = 1 + runtime.scheduler.late_waiting_count + sum(actor.sleeping for actor in runtime.actors)
-    tests = max(1, len(runtime.async_deadlines))
+    # Count the caller, the other handlers' threads that are waiting, and the handlers' coroutines that are waiting.
+    waiting_handler_count = (
+        1 + runtime.scheduler.waiting_secondary_caller_count + sum(actor.sleeping for actor in runtime.actors)
+    )
+    test_wait_count = max(1, len(runtime.async_deadlines))  # An async test can wait in several coroutines.
     is_everyone_waiting = (
-        handlers >= sum(loop.attempt_count for loop in loops) and handlers + tests <= runtime.untimed_waits
+        waiting_handler_count >= sum(loop.attempt_count for loop in loops)
+        and waiting_handler_count + test_wait_count <= runtime.untimed_waits
     )
     return is_everyone_waiting and all(loop.is_stuck for loop in loops)

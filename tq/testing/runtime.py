@@ -9,7 +9,7 @@ do, and then jumps to the next due time. One thread runs at a time, and the same
   drives in turn, and other tasks run on top of it on the stack until its call returns. Handlers can therefore submit
   and wait without extra threads, but one that waits for a task below it on the stack never finishes.
 - Coroutines run on their own loops, in threads that run only while the simulation is paused (``loop_handoff.py``).
-- Other threads of a test or a handler take turns (``thread_scheduler.py``).
+- Other threads of a test or a handler get exclusive access one at a time (``thread_scheduler.py``).
 - A single node has no timed work except the log's timers and leases, so its clock skips idle periods. In a cluster,
   every heartbeat between nodes is simulated.
 
@@ -50,7 +50,7 @@ LEASE_TICK_MS: Final = 500  # Shorter than the gap that a leader treats as a pau
 IDLE_TICK_MS: Final = 3_600_000
 KEEP_ALIVE_MS: Final = 1_000  # An idle actor's wakeups beyond this are only keepalives.
 ERRORS_MAX: Final = 1_000
-TURNS_AFTER_WAIT_CHANGE: Final = 20
+ITERATIONS_AFTER_WAIT_CHANGE: Final = 20
 OVERRUN_SLEEPS_MAX: Final = 1_000
 
 
@@ -123,6 +123,7 @@ class SimRuntime(SimCluster):
     """A simulated cluster together with its clients, workers and handlers.
 
     Attributes:
+        actors: The simulated clients and workers.
         sync_handlers: The executor for ``def`` handlers.
         errors: ``(task ID, exception)`` for each exception that a handler raised, oldest first.
         loops: The event loops by executor name, each created on first use.
@@ -141,18 +142,23 @@ class SimRuntime(SimCluster):
         self.errors: deque[tuple[str, BaseException]] = deque(maxlen=ERRORS_MAX)
         self.partitions: list[set[str]] = []  # Groups that can reach only each other. Empty without a partition.
         self.sync_handlers = SyncHandlers(
-            lambda timeout, is_set: self.drive(is_set, timeout), self._sleep_in_handler, self.errors, self._release_turn
+            lambda timeout, is_set: self.drive(is_set, timeout),
+            self._sleep_in_handler,
+            self.errors,
+            self._release_control,
         )
-        self._deadlines_ms: dict[int, int] = {}  # By thread: how far the test asked to advance time.
-        self._sleeping_depths: dict[int, int] = {}  # By thread: the handler stack's depth when its top handler slept.
-        self._overrun_sleeps = 0
+        self._test_deadlines_ms: dict[int, int] = {}  # By thread: how far the test asked to advance time.
+        # By thread: how many `def` handlers were nested when the innermost one began to sleep.
+        self._handler_depths_at_sleep: dict[int, int] = {}
+        self._sleeps_past_deadline = 0  # How often in a row a handler has slept after the test's deadline.
         self.scheduler = ThreadScheduler(lambda: len(self.sync_handlers.stack))
         # The state from which ``_timer_ms`` was computed.
         self._timers_checked_at: tuple[Broker | None, int] = (None, 0)
         self._timer_ms: int | None = None
-        self._has_incremental_work = False
-        self.async_deadlines: list[WaitDeadline] = []  # Of the test's coroutines that are driving.
-        self.untimed_waits = 0
+        self._has_incremental_work = False  # Whether a bulk operation or workflow has work left.
+        # One for each of the test's coroutines that is waiting for the simulation.
+        self.async_deadlines: list[WaitDeadline] = []
+        self.untimed_waits = 0  # The number of waits without a timeout that are in progress.
         self._wait_changes = 0  # How often an async wait has started or ended.
         self._hosts_by_address = {parse_one(host.config.client_address): host for host in self.hosts.values()}
         for host in self.hosts.values():
@@ -211,22 +217,26 @@ class SimRuntime(SimCluster):
         return self.drive_until(is_done, None if seconds is None else self.now_ms + max(0, round(seconds * 1000)))
 
     def drive_until(self, is_done: Callable[[], bool], end_ms: int | None) -> bool:
-        """Run the simulation until ``is_done`` or the virtual time ``end_ms``, and return whether it is done."""
+        """Run the simulation until ``is_done`` or the virtual time ``end_ms``, and return whether it is done.
+
+        If the test itself makes this call, rather than a handler inside another call, its deadline is recorded. That
+        reveals a sleeping handler that advances time further than the test asked for.
+        """
         thread_id = threading.get_ident()
-        is_outermost = (
+        is_tests_own_deadline = (
             end_ms is not None
-            and thread_id not in self._deadlines_ms
+            and thread_id not in self._test_deadlines_ms
             and not self.sync_handlers.is_running_in(thread_id)
         )
-        if is_outermost:
+        if is_tests_own_deadline:
             assert end_ms is not None
-            self._deadlines_ms[thread_id] = end_ms
+            self._test_deadlines_ms[thread_id] = end_ms
         try:
-            with self._driving_with_seed_note():
+            with self._exclusive_access_with_seed_note():
                 return self._drive(is_done, end_ms)
         finally:
-            if is_outermost:
-                del self._deadlines_ms[thread_id]
+            if is_tests_own_deadline:
+                del self._test_deadlines_ms[thread_id]
 
     def _sleep_in_handler(self, seconds: float | None, is_set: Callable[[], bool]) -> bool:
         """Advance virtual time for a sleeping ``def`` task function, and return whether ``is_set`` became true.
@@ -235,28 +245,29 @@ class SimRuntime(SimCluster):
         sleeps more than ``OVERRUN_SLEEPS_MAX`` times in a row after the time that the test asked to advance to, this
         raises ``EndlessHandler`` instead of letting the test hang.
         """
-        self._overrun_sleeps = self._overrun_sleeps + 1 if self.is_overrun() else 0
-        if self._overrun_sleeps > OVERRUN_SLEEPS_MAX:
+        self._sleeps_past_deadline = self._sleeps_past_deadline + 1 if self.is_past_tests_deadline() else 0
+        if self._sleeps_past_deadline > OVERRUN_SLEEPS_MAX:
             raise EndlessHandler(
                 "a `def` handler keeps waiting and never returns. It runs in the test's thread, so the test cannot "
                 "continue. Write the handler as `async def`, or cancel its task first."
             )
         thread_id = threading.get_ident()
-        before = self._sleeping_depths.get(thread_id, 0)
-        self._sleeping_depths[thread_id] = len(self.sync_handlers.stack)
+        previous_depth = self._handler_depths_at_sleep.get(thread_id, 0)
+        # While the number of nested handlers equals this value, the innermost one is asleep rather than working.
+        self._handler_depths_at_sleep[thread_id] = len(self.sync_handlers.stack)
         try:
             return self.drive(is_set, seconds)
         finally:
-            self._sleeping_depths[thread_id] = before
+            self._handler_depths_at_sleep[thread_id] = previous_depth
 
-    def is_overrun(self) -> bool:
+    def is_past_tests_deadline(self) -> bool:
         """Return whether a running handler has advanced time beyond what the test asked for."""
-        end_ms = self._deadlines_ms.get(threading.get_ident())
+        end_ms = self._test_deadlines_ms.get(threading.get_ident())
         return end_ms is not None and self.now_ms > end_ms
 
     @contextmanager
-    def _driving_with_seed_note(self) -> Iterator[None]:
-        """Like ``driving``, but add the seed and the virtual time to any invariant violation."""
+    def _exclusive_access_with_seed_note(self) -> Iterator[None]:
+        """Take exclusive access to the simulation, and add the seed and the virtual time to any invariant violation."""
         try:
             with self.driving():
                 yield
@@ -275,7 +286,7 @@ class SimRuntime(SimCluster):
             return end_ms is not None and self.now_ms >= end_ms
 
         while True:
-            self.scheduler.yield_turn(lambda: is_done() or is_over(), end_ms)
+            self.scheduler.yield_control(lambda: is_done() or is_over(), end_ms)
             if self._run_without_time(is_done):
                 return True
             if is_over():
@@ -288,39 +299,45 @@ class SimRuntime(SimCluster):
         return any(loop.poll_external() for loop in list(self.loops.values()))
 
     def _run_without_time(self, is_done: Callable[[], bool]) -> bool:
-        """Do all work that needs no time to pass, stopping once ``is_done``. Return whether it is done."""
+        """Exchange messages and run handlers without advancing virtual time, until ``is_done`` or no work is left.
+
+        Return whether it is done. If a ``def`` handler is the caller and the worker has asked it to stop, raise
+        ``Stopped``.
+        """
         while True:
             self._settle()
             self.sync_handlers.raise_stopped(threading.get_ident())
             if is_done():
                 return True
-            # Check before running another handler, so that a chain of tasks does not nest ever deeper on the stack.
+            # Run one handler and then check ``is_done`` again, so that a chain of tasks does not nest ever deeper on
+            # the stack.
             if not self._run_handler():
                 return False
 
     async def drive_async(
         self, is_done: Callable[[], bool], end_ms: int | None, yield_to_others: Callable[[int], Awaitable[object]]
     ) -> bool:
-        """The variant of ``drive_until`` for a test's coroutine, which shares its event loop with others.
+        """Run the simulation for a test's coroutine until ``is_done`` or ``end_ms``, and return whether it is done.
 
-        Before time advances, ``yield_to_others(n)`` lets the other coroutines run for ``n`` loop iterations. They get
-        many iterations after a wait has started or ended, so that they can react to it. Any number of coroutines may
-        drive concurrently, and time never passes the earliest of their deadlines.
+        The coroutine shares its event loop with others. Before time advances, ``yield_to_others(n)`` lets them run for
+        ``n`` loop iterations. Any number of coroutines may call this concurrently, and time never passes the earliest
+        of their deadlines.
         """
         deadline = WaitDeadline(end_ms)
         self.async_deadlines.append(deadline)
         self._wait_changes += 1
-        seen_changes = 0
+        seen_wait_changes = 0
         try:
             while True:
-                with self._driving_with_seed_note():
+                with self._exclusive_access_with_seed_note():
                     if self._run_without_time(is_done):
                         return True
                 await yield_to_others(1)
-                while seen_changes != self._wait_changes:
-                    seen_changes = self._wait_changes
-                    await yield_to_others(TURNS_AFTER_WAIT_CHANGE)
-                with self._driving_with_seed_note():
+                # Whenever a coroutine has started or ended a wait, give the others ample time to react to that.
+                while seen_wait_changes != self._wait_changes:
+                    seen_wait_changes = self._wait_changes
+                    await yield_to_others(ITERATIONS_AFTER_WAIT_CHANGE)
+                with self._exclusive_access_with_seed_note():
                     if self._run_without_time(is_done):
                         return True
                     if end_ms is not None and self.now_ms >= end_ms:
@@ -359,15 +376,17 @@ class SimRuntime(SimCluster):
             self._schedule_next_tick()
 
     def _run_handler(self) -> bool:
-        """Run one ``def`` handler, or give an event loop a turn. Return False if there is nothing to run.
+        """Run one ``def`` handler, or let an event loop run its coroutines. Return False if there is nothing to run.
 
         A sleeping ``def`` handler can advance the clock beyond the time that the test asked for. From then on, no new
         ``def`` handler starts during that sleep. One still starts if the running handler is waiting for something else,
         such as a child task's result.
         """
         thread_id = threading.get_ident()
-        is_overrun = self.is_overrun() and self._sleeping_depths.get(thread_id, 0) == len(self.sync_handlers.stack)
-        return (not is_overrun and self.sync_handlers.run_one(thread_id)) or any(
+        is_sleeping_past_deadline = self.is_past_tests_deadline() and self._handler_depths_at_sleep.get(
+            thread_id, 0
+        ) == len(self.sync_handlers.stack)
+        return (not is_sleeping_past_deadline and self.sync_handlers.run_one(thread_id)) or any(
             loop.pump() for loop in list(self.loops.values())
         )
 
@@ -390,7 +409,8 @@ class SimRuntime(SimCluster):
         return due_ms
 
     def _schedule_next_tick(self) -> None:
-        """Schedule a single node's next periodic tick as late as possible, so that the clock can skip idle time.
+        """Schedule the next periodic tick of a one-node cluster as late as possible, so that the clock can skip idle
+        time.
 
         The node keeps its normal tick rate while a bulk operation or workflow has work left. It ticks every
         ``LEASE_TICK_MS`` while a lease or session could expire because no simulated worker renews it. Otherwise, it
@@ -411,12 +431,13 @@ class SimRuntime(SimCluster):
                 continue
             # Leases age only while the node ticks, which is unnecessary for those of live simulated workers. Their
             # claims may therefore wait at the broker for longer than they requested.
-            has_unattended = self._has_unattended_leases(broker.leadership.leases)
-            wait_ms = LEASE_TICK_MS if has_unattended else IDLE_TICK_MS
+            has_unrenewed_leases = self._has_unrenewed_leases(broker.leadership.leases)
+            wait_ms = LEASE_TICK_MS if has_unrenewed_leases else IDLE_TICK_MS
             if self._timer_ms is not None:
                 wait_ms = min(wait_ms, self._timer_ms - broker.replica.log_time.now_ms())
             deadline_ms = broker.deadlines.wait_ms()
-            if deadline_ms is not None and (has_unattended or len(broker.replica.waits)):
+            has_waiting_clients = len(broker.replica.waits) > 0
+            if deadline_ms is not None and (has_unrenewed_leases or has_waiting_clients):
                 wait_ms = min(wait_ms, deadline_ms)
             host.tick_ms = host.wake_ms = self.now_ms + max(1, wait_ms)
 
@@ -426,12 +447,18 @@ class SimRuntime(SimCluster):
         due = [queries.next_due_ms(broker.txn, kind, settings) for kind in Timer]
         return min((at_ms for at_ms in due if at_ms is not None), default=None)
 
-    def _has_unattended_leases(self, leases: LeaseTable) -> bool:
-        """Return whether there are leases or sessions that no simulated worker keeps alive."""
-        alive: dict[bytes, int] = {}
+    def _has_unrenewed_leases(self, leases: LeaseTable) -> bool:
+        """Return whether the broker has leases or sessions that no simulated worker renews, so that they can expire.
+
+        That is so if the broker's number of leases differs from the live workers' total, or if it has a session that is
+        not theirs.
+        """
+        lease_counts_by_session: dict[bytes, int] = {}
         for actor in self.actors:
-            alive |= actor.sessions
-        return len(leases) != sum(alive.values()) or any(session not in alive for session in leases.sessions)
+            lease_counts_by_session |= actor.sessions
+        return len(leases) != sum(lease_counts_by_session.values()) or any(
+            session not in lease_counts_by_session for session in leases.sessions
+        )
 
     # ---- threads --------------------------------------------------------------------------------------
 
@@ -439,14 +466,16 @@ class SimRuntime(SimCluster):
     def driving(self) -> Iterator[None]:
         """Give the calling thread exclusive access to the simulation for the duration of the block.
 
-        Other threads get a turn only while this thread waits. Raises ``InvalidState`` if the simulation ends.
+        Other threads can use the simulation only while this thread waits. Raises ``InvalidState`` if the simulation
+        ends.
         """
-        is_from_handler = self.is_in_handler and not self._is_handler_thread
-        with self.scheduler.call(is_from_handler):
+        # A thread that has a handler's context, but does not run the handler itself, was started by that handler.
+        is_started_by_handler = self.is_in_handler and not self._is_handler_thread
+        with self.scheduler.call(is_started_by_handler):
             yield
 
     @contextmanager
-    def _release_turn(self) -> Iterator[None]:
+    def _release_control(self) -> Iterator[None]:
         """Let other threads use the simulation during the block, and regain exclusive access afterwards."""
         self.scheduler.release()
         try:

@@ -60,7 +60,7 @@ class Simulation:
         self.seed = seed
         self.check = check
         self._start_time = start or START
-        self._stack = ExitStack()
+        self._stack = ExitStack()  # Closes additional clients, and undoes the redirection of apps and logging.
         self._workers: list[Worker] = []
         lease_ms = round(lease * 1000)
         leases = config.LeasesSection(lease_ms=lease_ms, heartbeat_ms=lease_ms // 2, session_ms=lease_ms)
@@ -109,6 +109,9 @@ class Simulation:
         return f"tq.testing: seed={self.seed}, after {self._runtime.now_ms / 1000:.3f} s of virtual time"
 
     def _close(self) -> None:
+        """Release everything: waiting threads first, then the handlers' event loops, and then the clients that they
+        use.
+        """
         self._runtime.scheduler.close()
         for loop in self._runtime.loops.values():
             assert isinstance(loop, HandoffLoop)

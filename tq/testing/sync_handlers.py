@@ -63,20 +63,21 @@ class QueuedAttempt:
 
 
 class SyncHandlers:
-    """The executor for ``def`` handlers in a simulation.
-
-    Args:
-        drive: Advances the simulation while a handler waits for the broker.
-        idle: Advances the simulation while a handler sleeps.
-        errors: Receives ``(task ID, exception)`` for each exception that a handler raises.
-        release_turn: A context manager that lets other threads drive the simulation while user code runs.
-    """
+    """The executor for ``def`` handlers in a simulation."""
 
     def __init__(
-        self, drive: Drive, idle: Drive, errors: Any, release_turn: Callable[[], AbstractContextManager[None]]
+        self, drive: Drive, idle: Drive, errors: Any, let_other_threads_run: Callable[[], AbstractContextManager[None]]
     ) -> None:
+        """Create the executor.
+
+        Args:
+            drive: Advances the simulation while a handler waits for the broker.
+            idle: Advances the simulation while a handler sleeps.
+            errors: Receives ``(task ID, exception)`` for each exception that a handler raises.
+            let_other_threads_run: A context manager that lets other threads use the simulation while user code runs.
+        """
         self.queued: list[QueuedAttempt] = []
-        self._release_turn = release_turn
+        self._let_other_threads_run = let_other_threads_run
         self._drive = drive
         self._idle = idle
         self._errors = errors
@@ -126,12 +127,12 @@ class SyncHandlers:
         if attempt.context.cancelled:
             return STOPPED_OUTCOME
         attempt.context.use_cancel_event(VirtualEvent(self._idle))
-        if attempt.context.channel is not None:
+        if attempt.context.channel is not None:  # A request to the broker must run the simulation until it is answered.
             attempt.context.channel = DrivingChannel(attempt.context.channel, self._drive)
         frame = HandlerFrame(attempt, thread_id)
         self._stack.append(frame)
         try:
-            with self._release_turn(), _without_asyncio_loop():
+            with self._let_other_threads_run(), _without_asyncio_loop():
                 outcome = run_in_new_branch(
                     lambda: invoke(self._with_error_recording(attempt), attempt.payload, attempt.context)
                 )
@@ -139,10 +140,13 @@ class SyncHandlers:
             return STOPPED_OUTCOME
         finally:
             self._stack.remove(frame)
-        if self._errors and isinstance(self._errors[-1][1], KeyboardInterrupt):
-            raise self._errors.pop()[1]  # Ctrl-C interrupts the test, not just the attempt.
-        if self._errors and isinstance(self._errors[-1][1], EndlessHandler):
-            raise WaitTimeout(str(self._errors.pop()[1]))
+        _task_id, last_error = self._errors[-1] if self._errors else (None, None)
+        if isinstance(last_error, KeyboardInterrupt):
+            self._errors.pop()
+            raise last_error
+        if isinstance(last_error, EndlessHandler):
+            self._errors.pop()
+            raise WaitTimeout(str(last_error))
         return outcome
 
     def _with_error_recording(self, attempt: RunningAttempt) -> Handler:

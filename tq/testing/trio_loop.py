@@ -19,7 +19,7 @@ class TrioLoop(HandoffLoop):
     """The ``HandoffLoop`` for trio handlers. It uses the real worker's ``TrioExecutor``."""
 
     def __init__(self, runtime: SimRuntime) -> None:
-        self.was_active = True  # Whether a task has run since the loop last tried to sleep.
+        self.has_run_since_last_poll = True  # Whether a task has run since the loop last tried to sleep.
         super().__init__(runtime, "tq-testing-trio")
 
     def run(self) -> None:
@@ -27,9 +27,10 @@ class TrioLoop(HandoffLoop):
             trio.run(self._serve, clock=TrioClock(self), instruments=[ActivityTracker(self)])
 
     async def _serve(self) -> None:
+        """Run as trio's main task: set up the executor for handlers, and keep the loop alive until it is shut down."""
         self._token = trio.lowlevel.current_trio_token()
-        self._limiter = trio.to_thread.current_default_thread_limiter()
-        self._own_sockets = 1  # Trio's own wakeup socket.
+        self._thread_limiter = trio.to_thread.current_default_thread_limiter()
+        self._internal_socket_count = 1  # Trio always waits on its own wakeup socket, which is not a handler's work.
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             self._executor = TrioExecutor(self.on_finished, nursery)
@@ -40,11 +41,12 @@ class TrioLoop(HandoffLoop):
 
     def external_work(self) -> int:
         """Return the number of real threads and sockets that this loop's coroutines are waiting for."""
-        if not hasattr(self, "_limiter"):
+        if not hasattr(self, "_thread_limiter"):  # The loop's main task has not started yet.
             return 0
         io: Any = trio.lowlevel.current_statistics().io_statistics
         sockets = getattr(io, "tasks_waiting_read", 0) + getattr(io, "tasks_waiting_write", 0)
-        return int(self._limiter.borrowed_tokens) + max(0, sockets - self._own_sockets)
+        threads = int(self._thread_limiter.borrowed_tokens)  # Each `to_thread` call holds one token of trio's limiter.
+        return threads + max(0, sockets - self._internal_socket_count)
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         async def run() -> None:
@@ -87,18 +89,18 @@ class TrioClock(trio.abc.Clock):
         """
         if deadline <= self.current_time():
             return 0
-        if self._loop.was_active:
-            self._loop.was_active = False
-            self._loop.has_run = True
+        if self._loop.has_run_since_last_poll:
+            self._loop.has_run_since_last_poll = False
+            self._loop.has_run = True  # Unlike the flag above, this one stays set until the simulation reads it.
             return 0
         return self._loop.on_idle(deadline)
 
 
 class ActivityTracker(Instrument):
-    """Sets ``was_active`` whenever a trio task runs."""
+    """Sets ``has_run_since_last_poll`` whenever a trio task runs."""
 
     def __init__(self, loop: TrioLoop) -> None:
         self._loop = loop
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self._loop.was_active = True
+        self._loop.has_run_since_last_poll = True

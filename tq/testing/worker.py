@@ -55,7 +55,10 @@ class CrashInjector:
         self._crash_at = crash_at
 
     def count_writes(self, messages: list[m.Message]) -> bool:
-        """Count the writes in these messages, and return whether the worker must crash instead of sending them."""
+        """Count the writes in these messages, and return whether the worker must crash instead of sending them.
+
+        A write is a message with step records (``Remember``), or an outcome that ends the run of the task under test.
+        """
         before = self.count
         self.count += sum([isinstance(message, m.Remember) for message in messages])
         reports = [item for message in messages if isinstance(message, m.TaskResult) for item in message.items]
@@ -88,18 +91,22 @@ class Worker:
         concurrency: int,
         name: str,
     ) -> None:
+        """Start the worker in the simulation ``world``. ``history`` records its attempts for the final guarantee
+        checks.
+        """
         self.name = name
         self.is_up = True
+        # The events that a real worker would have logged.
         self.notes: deque[tuple[str, dict[str, Any]]] = deque(maxlen=LOG_EVENTS_MAX)
         self._runtime = world
         self._history = history
         self._is_frozen = False
-        self._kill_when: str | None = None
-        self.writes: CrashInjector | None = None
+        self._kill_when: str | None = None  # "handled" means that the worker dies when its next handler ends.
+        self.writes: CrashInjector | None = None  # If set, it kills the worker just before a chosen write.
         self._stack = ExitStack()
         self._loop_resources: list[tuple[HandoffLoop, LoopResources]] = []
-        registered, layers, factories = unpack_app(app)
-        handlers = self._prepare_handlers(registered, layers, factories)
+        app_handlers, middleware, resource_factories = unpack_app(app)
+        handlers = self._prepare_handlers(app_handlers, middleware, resource_factories)
         self._types = handlers.types
         self._queues = list(queues)
         brokers = parse(world.addresses)
@@ -111,7 +118,7 @@ class Worker:
         )  # fmt: skip
         random = world.random.fork()
         self.core = WorkerCore(settings, handlers, world.clock, random)
-        self.core.attempts.on_failure = create_failure_notifier(layers)
+        self.core.attempts.on_failure = create_failure_notifier(middleware)
         self._connection = ReconnectingConnection(
             world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
             self.core.on_connected, self.core.on_message, self.core.on_disconnected,
@@ -120,8 +127,8 @@ class Worker:
             world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
             lambda _hello: self._on_heartbeat_connected(), self._on_heartbeat_reply, self._on_heartbeat_disconnected,
         )  # fmt: skip
-        self._heartbeat_due_ms: int | None = None  # None without a session.
-        self._heartbeat_session: bytes | None = None  # The session of the unanswered heartbeat.
+        self._heartbeat_due_ms: int | None = None  # When the next heartbeat is due, or None without a session.
+        self._unanswered_heartbeat_session: bytes | None = None  # The session of the unanswered heartbeat.
         test_thread_id = threading.get_ident()
         self._stack.enter_context(
             running_as_worker(lambda: bool(self.core.attempts.running) and threading.get_ident() != test_thread_id)
@@ -218,11 +225,11 @@ class Worker:
         """Return whether a task that this worker can run is ready."""
         return self.is_up and not self._is_frozen and machine.has_ready(self._queues, self._types)
 
-    def has_leases(self, held: Mapping[bytes, int]) -> bool:
+    def has_leases(self, lease_counts_by_session: Mapping[bytes, int]) -> bool:
         """Return whether the leader has assigned tasks to this worker, even if the worker has not received them yet."""
         if not self.is_up or self._is_frozen or self.core.session is None:
             return False
-        return bool(held.get(self.core.session))
+        return bool(lease_counts_by_session.get(self.core.session))
 
     def due_ms(self) -> int | None:
         """Return the virtual time of the worker's next timer, or None if no timer needs to run."""
@@ -256,7 +263,7 @@ class Worker:
         if not self.is_up or self._is_frozen:
             return False
         core, connection = self.core, self._connection
-        moved = connection.pump()
+        is_active = connection.pump()
         if connection.rejection is not None:
             raise connection.rejection
         messages = core.step()
@@ -276,8 +283,8 @@ class Worker:
         if core.failure is not None:
             self.is_up = False
             raise core.failure
-        moved |= bool(messages)
-        return self._pump_heartbeats() or moved
+        is_active |= bool(messages)
+        return self._pump_heartbeats() or is_active
 
     def _dispatch_attempts(self) -> None:
         """Start and stop the task functions that ``WorkerCore`` has queued, and move its log events to ``notes``."""
@@ -315,17 +322,17 @@ class Worker:
     def _pump_heartbeats(self) -> bool:
         """Send a heartbeat if one is due and none is in flight. Return whether anything happened."""
         core, session = self.core, self.core.session
-        moved = self._heartbeat_connection.pump()
+        is_active = self._heartbeat_connection.pump()
         if session is None or core.registration is None or core.state is WorkerState.STOPPED:
             self._heartbeat_due_ms = None
-            return moved
+            return is_active
         if self._heartbeat_due_ms is None:
             self._heartbeat_due_ms = self._runtime.now_ms
         if not self._heartbeat_connection.is_open or self._runtime.now_ms < self._heartbeat_due_ms:
-            return moved
+            return is_active
         self._heartbeat_due_ms = self._runtime.now_ms + core.registration.heartbeat_ms
-        if self._heartbeat_session is None:
-            self._heartbeat_session = session
+        if self._unanswered_heartbeat_session is None:
+            self._unanswered_heartbeat_session = session
             tasks = [[attempt.id, attempt.fence] for attempt in core.attempts.leased.values()]
             self._heartbeat_connection.send(
                 [m.Heartbeat(HEARTBEAT_RID, session, tasks[: limits.SESSION_TASKS_MAX], {})]
@@ -333,16 +340,17 @@ class Worker:
         return True
 
     def _on_heartbeat_connected(self) -> None:
-        self._heartbeat_session = None
+        """Send a heartbeat immediately on a new connection, because one that was sent earlier will get no response."""
+        self._unanswered_heartbeat_session = None
         if self._heartbeat_due_ms is not None:
             self._heartbeat_due_ms = self._runtime.now_ms
 
     def _on_heartbeat_disconnected(self) -> None:
-        self._heartbeat_session = None
+        self._unanswered_heartbeat_session = None
 
     def _on_heartbeat_reply(self, message: m.Message) -> None:
         """Pass a heartbeat's response to the worker core. On an error other than a lost session, reconnect."""
-        session, self._heartbeat_session = self._heartbeat_session, None
+        session, self._unanswered_heartbeat_session = self._unanswered_heartbeat_session, None
         if session is None:
             return
         if isinstance(message, m.HeartbeatReply):
@@ -356,18 +364,20 @@ class Worker:
                 self._heartbeat_connection.addresses.prefer(error.leader, self._runtime.now_ms)
             self._heartbeat_connection.disconnect()
         else:
-            self._heartbeat_session = session  # This is GOAWAY or a push, so the heartbeat is still unanswered.
+            self._unanswered_heartbeat_session = (
+                session  # This is GOAWAY or a push, so the heartbeat is still unanswered.
+            )
 
     # ---- startup and shutdown -------------------------------------------------------------------------
 
     def _prepare_handlers(
-        self, handlers: Handlers, layers: list[Any], factories: dict[str, Callable[..., Any]]
+        self, handlers: Handlers, middleware: list[Any], factories: dict[str, Callable[..., Any]]
     ) -> Handlers:
         """Create the resources and apply the middleware, as a real worker does at startup."""
         in_process = Handlers()
         for handler in handlers:
             in_process.add(attrs.evolve(handler, executor="thread") if handler.executor == "process" else handler)
-        validate_middleware(layers, in_process)
+        validate_middleware(middleware, in_process)
         resource_plan = plan_resources(in_process, factories)
         resources = create_resources(resource_plan.process, factories, self._stack)
         for executor, names in (("async", resource_plan.trio), ("asyncio", resource_plan.asyncio)):
@@ -376,7 +386,7 @@ class Worker:
                 loop_resources = loop.create_resources(names, factories)
                 self._loop_resources.append((loop, loop_resources))
                 resources |= loop_resources.values
-        return prepare_handlers(in_process, layers, resources, child=False)
+        return prepare_handlers(in_process, middleware, resources, child=False)
 
     def _get_loop(self, executor: str) -> HandoffLoop:
         loop = self._runtime.loops.get(executor)
@@ -395,7 +405,9 @@ class Worker:
                 self._stop_attempt(attempt)
         self.core.on_disconnected()
         side_channel = self.core.side_channel
-        side_channel.wake = side_channel.collect  # Fail later requests from handlers' threads immediately.
+        # The dead worker's loop no longer collects requests from handlers' threads. Make each new request trigger the
+        # collection itself, so that it fails immediately.
+        side_channel.wake = side_channel.collect
         side_channel.collect()
         self._shut_down()
 

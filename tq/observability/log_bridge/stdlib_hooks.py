@@ -66,7 +66,7 @@ class _AcceptedRecord:
     record: logging.LogRecord
     text: str | None = None
     tq_format_values: Values | None = (
-        None  # If the worker's log shows the record in tq's format: the values of that line.
+        None  # The values of the line, if it was written in tq's own format.
     )
 
 

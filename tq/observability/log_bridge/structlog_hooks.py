@@ -91,7 +91,7 @@ def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
     observe_safely = _hide_from_call_site(never_raising(_hide_from_call_site(observe, process)), process)
 
     def process_event(bound: Any, method: str, event: Any, values: Values) -> Any:
-        """Process one log event. The never_raising call returns None after a failure, and the line is then dropped."""
+        """Process one log event. If that failed, the result is None, and the line is dropped."""
         result = observe_safely(bound, method, event, values)
         if result is None:
             raise structlog.DropEvent
