@@ -184,15 +184,15 @@ class Celery(CeleryEmulation, CopiedByReference):
             )
         if backend is not None:
             raise ConfigError(f"backend={backend!r} is not supported, because tq's brokers store results. Remove it")
-        self.main = main
+        self.main = main  # The app's name, which is kept only for compatibility with Celery.
         self.priority_step = PRIORITY_STEP[priorities]
-        self.stands_as = ""
-        self.tq = _InnerApp(self, broker)
+        self.stands_as = ""  # The name of the module-level variable that holds this app, once pickling has found it.
+        self.tq = _InnerApp(self, broker)  # The tq app that does the actual work.
         self.task_default_queue = task_default_queue
         self.tasks: dict[str, CeleryTask] = {}
 
     def __reduce__(self) -> str:
-        """Pickle the app as a reference to its name in a module."""
+        """Pickle the app as a reference to its module-level variable, whose name is cached in ``stands_as``."""
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 
@@ -291,17 +291,18 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
 
     def __init__(self, app: Celery, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
         self.app = app
-        self._is_bound = bool(options.get("bind"))
+        self._is_bound = bool(options.get("bind"))  # Whether the function takes this task as its first argument.
         self._function = function
         self.max_retries = options.get("max_retries", RETRIES_DEFAULT)
         self._direct_calls = threading.local()  # ``depth`` counts the direct calls in progress in this thread.
         settings = _translate_task_options(options, app.priority_step)
         self.default_retry_delay = float(options.get("default_retry_delay", RETRY_DELAY_DEFAULT))
+        # Register the function as a tq task, which does the actual work.
         self.tq: Task[..., Any] = app.tq.task(
             name=options.get("name") or qualified_name(function), give_up_on=_build_give_up_check(options), **settings
         )(self._bind_function())
         update_wrapper(self, function)
-        self.tq.stands_as = f"{self.__qualname__}.tq"
+        self.tq.stands_as = f"{self.__qualname__}.tq"  # The name under which pickle finds the tq task in its module.
 
     def __reduce__(self) -> str:
         """Pickle the task as a reference to its qualified name, like a function."""
@@ -609,10 +610,10 @@ class AsyncResult(CeleryEmulation):
             wait: Wait for the cancellation to finish. This has no effect if a task is left running.
             timeout: The maximum number of seconds to wait. Defaults to 30.
         """
-        running, queued = ([], []) if terminate else self._list_unfinished()
-        if not running:
+        running_to_spare, queued = ([], []) if terminate else self._list_unfinished()
+        if not running_to_spare:  # Everything can be cancelled at once.
             self.tq.cancel(wait=(timeout or 30.0) if wait else None)
-        elif queued:
+        elif queued:  # Let the running tasks continue, and cancel only those that have not started.
             self._app.client.cancel_many(queued)
 
     def _list_unfinished(self) -> tuple[list[str], list[str]]:

@@ -51,7 +51,10 @@ class Canvas(CeleryEmulation):
         return flow
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
-        raise AssertionError(f"{type(self).__name__} must implement _flow()")
+        """Return this canvas as a workflow, without its error handlers. It runs after the workflow ``before``, if
+        given.
+        """
+        raise AssertionError(f"{type(self).__name__} must implement _build_workflow()")
 
     def __or__(self, other: Canvas) -> Canvas:
         """Return a canvas that runs ``other`` after this one. A group followed by a non-group is a chord."""
@@ -170,6 +173,7 @@ class chain(Canvas):  # The lower-case names match Celery's.
         self.tasks = _normalize_members(steps)
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
+        """Return a workflow that runs the chain's tasks in order, after the workflow ``before`` if that is given."""
         for step in self.tasks:
             before = step.flow(before)
         assert before is not None
@@ -184,6 +188,7 @@ class group(Canvas):
         self.tasks = _normalize_members(tasks)
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
+        """Return a workflow that runs the members concurrently, after the workflow ``before`` if that is given."""
         flows = [task.flow(before) for task in self.tasks]
         return build_group(() if before is None else before.nodes, flows, "group", "stop")
 
@@ -200,6 +205,7 @@ class chord(Canvas):
         self.body = body
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
+        """Return a workflow that runs ``before`` (if given), then the chord's header group, and then its body."""
         if self.body is None:
             raise InvalidRequest("a chord needs a body. Write `chord(header, body)` or `chord(header)(body)`")
         return self.body.flow(self.header.flow(before))
@@ -242,9 +248,12 @@ class GroupResult(AsyncResult):
         """
         if propagate:
             return super().get(timeout)
+        # Build a second handle for the same group, which keeps failed members' errors in the results. It needs only the
+        # ID from the submission.
         submitted = Submitted(to_bytes("id", self.id), "", None)
         try:
-            return _convert_errors(GroupHandle(self._app, submitted, self._app.decode, [], [], "keep").result(timeout))
+            handle: GroupHandle[Any] = GroupHandle(self._app, submitted, self._app.decode, [], [], failed="keep")
+            return _convert_errors(handle.result(timeout))
         except WaitTimeout as error:
             raise convert_error(error) from None
 
@@ -267,6 +276,7 @@ class GroupResult(AsyncResult):
         return not self.ready()
 
     def _list_unfinished(self) -> tuple[list[str], list[str]]:
+        """Return the IDs of the running members and of the members that have not started, including nested ones."""
         running: list[str] = []
         queued: list[str] = []
         for info in _iter_nested_members(self._app.client, self.id):
@@ -284,11 +294,14 @@ class GroupResult(AsyncResult):
     @property
     def results(self) -> list[AsyncResult]:
         """The result objects of the members, in order."""
-        return [
-            wrap_handle(self._app, (self._app.handle if info.members is None else self._app.group)(info.id))
-            for info in _iter_members(self._app.client, self.id)
-            if not info.step
-        ]
+        results = []
+        for info in _iter_members(self._app.client, self.id):
+            if info.step:  # An intermediate task of a chain has no place in the group's results.
+                continue
+            is_nested_group = info.members is not None
+            handle = self._app.group(info.id) if is_nested_group else self._app.handle(info.id)
+            results.append(wrap_handle(self._app, handle))
+        return results
 
 
 def _iter_members(client: Client, group: str) -> Iterator[TaskInfo]:

@@ -78,7 +78,9 @@ def parse_url(url: str) -> tuple[str, str | None]:
         locations.append(location)
         key = key or unquote(credentials.rpartition(":")[2]) or None
     location = ",".join(filter(None, locations))
-    return f"{max(schemes)}://{location}" if location else "", key
+    scheme = "tqs" if "tqs" in schemes else "tq"  # If one URL asks for TLS, all brokers use it.
+    brokers = f"{scheme}://{location}" if location else ""
+    return brokers, key
 
 
 def redact_url(url: str, mask: str = "**") -> str:

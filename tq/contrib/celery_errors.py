@@ -40,7 +40,7 @@ def convert_error(error: E) -> E:
     if combined is None:
         return error
     converted = _create_uninitialized(combined)
-    converted.__dict__.update(error.__dict__, said=error)
+    converted.__dict__.update(error.__dict__, said=error)  # `said` keeps the original error, for pickling.
     converted.args = (getattr(error, "remote", error).message,)
     return converted  # type: ignore[no-any-return]
 

@@ -54,6 +54,10 @@ def _build_attributes(type: str, queue: str, operation: str, **more: Any) -> dic
 
 
 def _get_tracer(provider: trace.TracerProvider | None) -> trace.Tracer:
+    """Return tq's tracer from ``provider``, or from the global provider if that is None.
+
+    A provider other than the global one is registered with the worker, which flushes its spans before a process exits.
+    """
     if provider is not None:
         telemetry.register(provider)
     return trace.get_tracer("tq", VERSION, provider)
@@ -76,7 +80,7 @@ class TracingClient(ClientMiddleware):
     """
 
     def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
-        self._provider = tracer_provider  # Neither a tracer nor the registry for flushing keeps it alive.
+        self._provider = tracer_provider  # Only this reference keeps the provider from being garbage-collected.
         self._tracer = _get_tracer(tracer_provider)
 
     def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
@@ -160,9 +164,9 @@ class TracingWorker(Observer):
     """
 
     def __init__(self, *, child: bool = False, tracer_provider: trace.TracerProvider | None = None) -> None:
-        self._provider = tracer_provider  # Neither a tracer nor the registry for flushing keeps it alive.
+        self._provider = tracer_provider  # Only this reference keeps the provider from being garbage-collected.
         self._tracer = _get_tracer(tracer_provider)
-        self._is_child = child
+        self._is_child = child  # Whether an attempt's span is a child of the submission's span, or only links to it.
 
     def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
         with self._trace_attempt(ctx):
@@ -180,8 +184,11 @@ class TracingWorker(Observer):
         span.set_status(Status(StatusCode.ERROR, f"{failure.type}: {failure.message}"))
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
-        """Record a span for a failure that the attempt could not record itself, such as a killed process."""
-        if not saw_error:  # otherwise the attempt already has a span with an error
+        """Record a span for a failure that the worker detected from outside the attempt, such as a killed process.
+
+        If ``saw_error`` is true, the attempt has already recorded an error on its own span, so nothing is added.
+        """
+        if not saw_error:
             with self._start_span(failure.context, (RealClock().wall_ms() - failure.duration_ms) * 1_000_000):
                 self.failed_inside(failure)
 
@@ -194,9 +201,10 @@ class TracingWorker(Observer):
             except BaseException as error:
                 if is_suspended(ctx):
                     span.add_event("suspended")
-                elif isinstance(deciding(error), Snooze):
+                elif isinstance(deciding(error), Snooze):  # `deciding` also looks inside an exception group.
                     span.add_event("snoozed")
                 else:
+                    # An exception that only controls retries (a `Verdict`) gets no event, except for `RetryAfter`.
                     if not isinstance(error, Verdict) or isinstance(error, RetryAfter):
                         _record_exception(span, error)
                     _mark_failed(span, error)

@@ -63,7 +63,11 @@ class SentryWorker(Observer):
             return await call_next()
 
     def failed_inside(self, failure: Failure) -> None:
-        """Send Sentry an event for a failure that has no exception object. By default, only final failures are sent."""
+        """Send Sentry an event for an attempt that failed without raising, for example because its result was too
+        large.
+
+        A failure that will be retried is sent only if the middleware was created with ``retried=True``.
+        """
         if self._reports_retried or not failure.will_retry:
             error = {"type": failure.type, "value": failure.message, "mechanism": _build_mechanism()}
             # Without a stack trace, Sentry would group the failures of all task types into one issue.
@@ -88,10 +92,11 @@ class SentryWorker(Observer):
         """Return whether to send an attempt's exception to Sentry.
 
         Cancellation, a lost lease, suspension and snoozing are not failures. An error that will be retried is reported
-        only with ``retried=True``.
+        only if the middleware was created with ``retried=True``.
         """
         was_stopped = ctx.cancelled and not isinstance(error, Exception)
-        if was_stopped or ctx.lost or is_suspended(ctx) or isinstance(deciding(error), Snooze):
+        was_snoozed = isinstance(deciding(error), Snooze)  # `deciding` also looks inside an exception group.
+        if was_stopped or ctx.lost or is_suspended(ctx) or was_snoozed:
             return False
         return self._reports_retried or not ctx.will_retry(error)
 

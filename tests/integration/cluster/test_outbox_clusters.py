@@ -140,8 +140,8 @@ def test_cluster_restored_at_a_new_address_receives_the_rows_of_the_former_one(
 def test_busy_relay_does_not_starve_the_relay_of_another_cluster(
     clusters: list[Broker], url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay_lease, "TURN_MS", 100)
-    monkeypatch.setattr(relay, "TURN_MS", 100)
+    monkeypatch.setattr(relay_lease, "HANDOVER_AFTER_MS", 100)
+    monkeypatch.setattr(relay, "HANDOVER_AFTER_MS", 100)
     busy, quiet = clusters
     is_sending = threading.Event()
 

@@ -41,6 +41,8 @@ class ExchangeSnapshot:
 
 
 class Bindings:
+    """The bindings between exchanges and queues, as entries (notes) in the cluster's key-value store, with a cache."""
+
     def __init__(self, client: Client) -> None:
         self._client = client
         self._clock = SteadyClock()
@@ -63,12 +65,14 @@ class Bindings:
     def _save(self, exchange: str, binding: Binding) -> None:
         """Store a queue's binding to an exchange in the cluster's key-value store, where other publishers can find it.
 
-        Each exchange has a counter that numbers its bindings, and each binding is stored under its number. An existing
-        binding is not stored again. A binding whose queue name and routing key both equal the exchange name is not
-        stored either, because publishers assume it.
+        An existing binding is not stored again. A binding whose queue name and routing key both equal the exchange name
+        is not stored either, because publishers assume it.
         """
-        if binding != (exchange, None, exchange) and binding not in self._read(exchange).bindings:
+        implicit_binding = (exchange, None, exchange)  # The routing key, the pattern and the queue.
+        if binding != implicit_binding and binding not in self._read(exchange).bindings:
             text = json.dumps(binding)
+            # The exchange's counter numbers distinct values. Counting the binding's hash therefore gives the same
+            # number to all processes that store this binding.
             (number,) = self._client.change_notes(
                 [("count", _build_key(exchange), blake2b(text.encode(), digest_size=16).hexdigest(), MAX_TTL_S)]
             )
@@ -76,7 +80,10 @@ class Bindings:
             del self._cache[exchange]
 
     def remove(self, exchange: str, binding: Binding) -> None:
-        """Remove a binding if it exists."""
+        """Delete a binding from the cluster's key-value store, where it is stored under its number, if it exists.
+
+        The binding is also dropped from those that are still waiting to be stored.
+        """
         self._unsaved.pop((exchange, binding), None)
         number = self._read(exchange).bindings.get(binding)
         if number is not None:
@@ -84,7 +91,7 @@ class Bindings:
             del self._cache[exchange]
 
     def add_fanout(self, exchange: str) -> None:
-        """Record that an exchange delivers to all listeners."""
+        """Record in the cluster's key-value store (``change_notes``) that an exchange delivers to all listeners."""
         if not self._read(exchange).is_fanout:
             with suppress(PermissionDenied):  # Senders must then declare the exchange themselves.
                 self._client.change_notes([("set", _build_key(exchange, "kind"), FANOUT, MAX_TTL_S)])
@@ -108,7 +115,8 @@ class Bindings:
                 del self._unsaved[unsaved]
             return _match_queues(self._read(exchange), exchange, routing_key)
         except BrokerUnavailable:
-            last = self._cache.get(exchange, ExchangeSnapshot(0))
+            last = self._cache.get(exchange, ExchangeSnapshot(read_s=0))
+            # These bindings have no number yet, and matching does not need one.
             declared = {binding: 0 for name, binding in self._unsaved if name == exchange}
             queues = _match_queues(attrs.evolve(last, bindings=last.bindings | declared), exchange, routing_key)
             if current_outbox() is None or not queues:
@@ -125,13 +133,19 @@ class Bindings:
         snapshot = self._cache.get(exchange)
         if snapshot is None or now_s - snapshot.read_s >= CACHE_TTL_S:
             try:
-                count, kind = self._client.notes([_build_key(exchange), _build_key(exchange, "kind")])[1]
+                _index, (count, exchange_type) = self._client.notes(
+                    [_build_key(exchange), _build_key(exchange, "kind")]
+                )
             except PermissionDenied:  # An API key that is restricted to queues cannot read bindings.
-                count = kind = None
+                count = exchange_type = None
             newest = range(1, int(count or 0) + 1)[-limits.BATCH_TASKS_MAX :]
-            rows = self._client.notes([_build_key(exchange, number) for number in newest])[1] if newest else []
-            numbers = {_decode_binding(row): n for n, row in zip(newest, rows, strict=True) if row is not None}
-            snapshot = self._cache[exchange] = ExchangeSnapshot(now_s, numbers, kind == FANOUT)
+            _index, rows = (
+                self._client.notes([_build_key(exchange, number) for number in newest]) if newest else (0, [])
+            )
+            number_by_binding = {
+                _decode_binding(row): n for n, row in zip(newest, rows, strict=True) if row is not None
+            }
+            snapshot = self._cache[exchange] = ExchangeSnapshot(now_s, number_by_binding, exchange_type == FANOUT)
         return snapshot
 
 

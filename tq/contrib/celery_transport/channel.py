@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from tq.contrib.celery_transport.transport import Transport
 
 TRANSIENT: Final = 1
+AMQP_QUEUE_DECLARE: Final = (50, 10)  # The class and method numbers that identify `queue.declare` in AMQP.
 CANCEL_PAGE: Final = 1_000
 CONTROL_EXCHANGE_SUFFIX: Final = ".pidbox"
 """The suffix of the exchanges for Celery's remote control."""
@@ -56,6 +57,8 @@ class Subscription:
 
 
 class Channel(virtual.Channel):
+    """A kombu channel on tq, through which Celery declares queues, publishes messages and consumes them."""
+
     Message = ReceivedMessage
     supports_fanout = True
     do_restore = False
@@ -88,7 +91,8 @@ class Channel(virtual.Channel):
         arguments: Mapping[str, Any] | None = None,
         **kwargs: Any,
     ) -> queue_declare_ok_t:
-        """Record a queue's options, subscribe to it if it is transient, and return its name and length.
+        """Record a queue's options in this process, subscribe to the queue if it is transient, and return its name and
+        length.
 
         With ``passive``, only check that the queue exists, which means that it has tasks, settings or bindings.
         """
@@ -96,7 +100,7 @@ class Channel(virtual.Channel):
         if passive:
             size = self._size(queue)
             if size is None and not any(self.state.queue_bindings(queue)):
-                raise AmqpNotFound(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", 404)
+                raise AmqpNotFound(f"NOT_FOUND - no queue {queue!r}", AMQP_QUEUE_DECLARE, "Channel.queue_declare", 404)
         else:
             declaration = DECLARED_QUEUES.get(queue)
             if declaration is None:
@@ -117,42 +121,52 @@ class Channel(virtual.Channel):
         A durable queue's binding is stored in the cluster, where publishers look it up. A transient queue instead
         subscribes to the exchange through publish/subscribe.
         """
-        kind, bindings = self.typeof(exchange), self.connection.bindings
-        is_fanout = kind.type == "fanout"
+        exchange_type, bindings = self.typeof(exchange), self.connection.bindings
+        is_fanout = exchange_type.type == "fanout"
         # Senders declare the control exchanges themselves.
         if is_fanout and not exchange.endswith(CONTROL_EXCHANGE_SUFFIX):
             bindings.add_fanout(exchange)
-        if queue not in self.connection.subscribers and not (
+        # On a fanout exchange, a queue with a single consumer is transient too. So is an undeclared queue.
+        is_transient = queue in self.connection.subscribers or (
             is_fanout and DECLARED_QUEUES.get(queue, TRANSIENT_QUEUE).has_one_consumer
-        ):
+        )
+        if not is_transient:
             bindings.add(exchange, (routing_key, ANY_KEY if is_fanout else pattern, queue))
             return
         subscriber = self.connection.get_subscriber(queue)
-        subscriber.topics[exchange, routing_key if kind.type == "direct" else None] = None
-        if kind.type == "topic":
-            subscriber.matchers.setdefault(exchange, []).append(partial(_matches_pattern, kind, exchange, pattern))
+        subscriber.topics[exchange, routing_key if exchange_type.type == "direct" else None] = None
+        if exchange_type.type == "topic":
+            subscriber.matchers.setdefault(exchange, []).append(
+                partial(_matches_pattern, exchange_type, exchange, pattern)
+            )
         subscriber.open()
 
     def queue_unbind(
         self, queue: str, exchange: str, routing_key: str = "", arguments: Any = None, **kwargs: Any
     ) -> None:
+        """Remove a queue's binding to an exchange, both in this process and in the cluster.
+
+        A fanout exchange ignores routing keys, so its bindings are stored with a pattern that matches any key.
+        """
         self.state.binding_delete(queue, exchange, routing_key)
-        kind = self.typeof(exchange)
-        key, pattern, _ = kind.prepare_bind(queue, exchange, routing_key, arguments)
-        self.connection.bindings.remove(exchange, (key, ANY_KEY if kind.type == "fanout" else pattern, queue))
+        exchange_type = self.typeof(exchange)
+        key, pattern, _ = exchange_type.prepare_bind(queue, exchange, routing_key, arguments)
+        self.connection.bindings.remove(exchange, (key, ANY_KEY if exchange_type.type == "fanout" else pattern, queue))
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
         """Close a transient queue, or cancel a durable queue's waiting tasks and remove its bindings."""
         if if_empty and self._size(queue):
             return
-        if not self.connection.unsubscribe(queue) and queue not in self.connection.deleted_queues:
+        # kombu also deletes transient queues that were already closed, and those must not be mistaken for durable ones.
+        is_transient = self.connection.unsubscribe(queue) or queue in self.connection.deleted_queues
+        if not is_transient:
             self._purge(queue)
             for exchange, routing_key, arguments in list(self.state.queue_bindings(queue)):
                 self.queue_unbind(queue, exchange, routing_key, arguments)
 
     def _size(self, queue: str) -> int | None:
         """Return the number of queued messages, or None if the queue has no tasks and no settings."""
-        # An outbox must work without a broker.
+        # A transient queue (one with a subscriber) stores nothing. An active outbox must work without a broker.
         if queue in self.connection.subscribers or current_outbox() is not None:
             return 0
         try:
@@ -297,13 +311,17 @@ class Channel(virtual.Channel):
             self._update_claimed_queues()
 
     def _update_claimed_queues(self) -> None:
-        queues = [consumer.queue for consumer in self._subscriptions.values() if self._has_tasks(consumer.queue)]
+        queues = [
+            consumer.queue for consumer in self._subscriptions.values() if self._should_claim_from(consumer.queue)
+        ]
         self._task_consumer.set_queues(list(dict.fromkeys(queues)))
 
-    def _has_tasks(self, queue: str) -> bool:
-        """Return whether to claim tasks from a queue.
+    def _should_claim_from(self, queue: str) -> bool:
+        """Return whether this channel must claim tq tasks from a queue.
 
-        Tasks that are sent directly to a worker's own queue are stored, even though that queue is transient.
+        That applies to every durable queue. A transient queue normally has only a publish/subscribe subscriber. The
+        exception is a Celery worker's own non-fanout queue, because tasks that are sent directly to a worker are
+        stored.
         """
         subscriber = self.connection.subscribers.get(queue)
         return subscriber is None or (self._worker is not None and not subscriber.is_fanout)
@@ -387,6 +405,7 @@ class Channel(virtual.Channel):
         return [self._deliveries.pop(tag) for tag in tags if tag in self._deliveries]
 
     def close(self) -> None:
+        """Cancel the channel's consumers, send their pending outcomes, release their tasks, and close the channel."""
         if not self.closed:
             self.closed = True
             for tag in list(self._subscriptions):

@@ -95,13 +95,7 @@ class Delivery:
 
 
 class TaskConsumer:
-    """Consumes tasks from tq for one channel.
-
-    Args:
-        types: Returns the task types that this process can run. It is called before each claim.
-        put: Receives claimed tasks, or the error that stopped the consumer. It is called in a background thread.
-        cancel: Receives requests to stop running tasks, also in a background thread.
-    """
+    """Claims tq tasks for one kombu channel, renews their leases, and reports their outcomes."""
 
     def __init__(
         self,
@@ -111,12 +105,21 @@ class TaskConsumer:
         put: Callable[[list[Delivery] | TqError], None],
         cancel: Callable[[list[CancelRequest]], None],
     ) -> None:
+        """Create the consumer. Its threads start when it first has a queue to consume.
+
+        Args:
+            client: The client for claims, heartbeats and reports.
+            new_client: Creates a separate client for the native heartbeat thread that gevent and eventlet require.
+            types: Returns the task types that this process can run. It is called before each claim.
+            put: Receives claimed tasks, or the error that stopped the consumer. It is called in a background thread.
+            cancel: Receives requests to stop running tasks, also in a background thread.
+        """
         self._client = client
         self._create_client = new_client
         self._get_types = types
         self._deliver = put
         self._cancel = cancel
-        self._changed = threading.Condition()
+        self._changed = threading.Condition()  # Guards the next three, and wakes the claim thread when they change.
         self._queues: list[str] = []
         self._prefetch_limit = limits.SESSION_TASKS_MAX
         self._unacked_count = 0  # Deliveries that are neither acknowledged nor requeued.
@@ -125,6 +128,7 @@ class TaskConsumer:
         self._claim_seq = 1
         self._is_claiming = False  # A claim is waiting for its response.
         self._retired_sessions: list[Session] = []  # Earlier sessions that still hold tasks.
+        # The report thread's input: outcomes and checkpoints to send, and events to set once earlier items were sent.
         self._reports: queue.SimpleQueue[tuple[Session, OutcomeItem | None, Delivery] | threading.Event] = (
             queue.SimpleQueue()
         )
@@ -133,7 +137,7 @@ class TaskConsumer:
         self._recheck = threading.Event()  # Set when the waiting claim may be for the wrong queues.
         self._clock = SteadyClock()
         self._has_claim_thread = False
-        self._has_green_threads = False
+        self._has_green_threads = False  # Whether gevent or eventlet runs all threads on one native thread.
         self._last_heartbeat_s = 0.0
         self._threads: list[threading.Thread] = []
         self._polling_sessions: dict[str, Session] = {}  # The sessions of ``get``, by queue.
@@ -150,14 +154,18 @@ class TaskConsumer:
             self._has_claim_thread = True
             self._start_threads(self._run_claims)
 
-    def get(self, name: str) -> Delivery | None:
-        """Claim one task without waiting. Pending reports are sent first, so requeued tasks are available."""
-        session = self._polling_sessions.get(name)
+    def get(self, queue_name: str) -> Delivery | None:
+        """Claim one task from a queue without waiting, for kombu's ``basic_get``. Return None if there is none.
+
+        Each queue gets its own worker session for this. Pending reports are sent first, so that requeued tasks are
+        available.
+        """
+        session = self._polling_sessions.get(queue_name)
         if session is None:
-            session = self._polling_sessions[name] = self._client.register_worker(
-                list(self._get_types()), [name], on_cancel=self._cancel
+            session = self._polling_sessions[queue_name] = self._client.register_worker(
+                list(self._get_types()), [queue_name], on_cancel=self._cancel
             )
-            self._start_threads(None)
+            self._start_threads(target=None)  # Only the report and heartbeat threads are needed.
         self._flush()
         grants = session.claim(1)
         if not grants:
@@ -182,8 +190,10 @@ class TaskConsumer:
         if delivery.acks_early and not delivery.has_finished:
             delivery.marker = STARTED_MARKER
             delivery.on_finished = lambda: self.report_outcome(delivery)
-            self._reports.put((delivery.session, None, delivery))
-            if self._has_green_threads:  # The task starts next, and may block all green threads.
+            self._reports.put((delivery.session, None, delivery))  # With no outcome, only the checkpoint is sent.
+            # Under gevent or eventlet, the task starts next and may block the report thread, so wait until the
+            # checkpoint has been sent.
+            if self._has_green_threads:
                 self._flush()
         else:
             self.report_outcome(delivery)
@@ -279,15 +289,15 @@ class TaskConsumer:
 
     def _run_claims(self) -> None:
         """Claim tasks and deliver them, until the consumer is closed or an error is permanent."""
-        turn, retry_log = 0, RetryLog(log, "claiming tasks")
+        rotation, retry_log = 0, RetryLog(log, "claiming tasks")
         while (demand := self._wait_for_capacity()) is not None:
             capacity, queues = demand
             try:
                 session = self._get_session(queues)
-                if self._is_session_outdated():
+                if self._is_session_outdated():  # The queues or task types changed while the session was being opened.
                     continue
-                turn += 1  # tq prefers the first queue and Celery prefers none, so rotate them.
-                first = turn % len(queues)
+                rotation += 1  # tq prefers the first queue and Celery prefers none, so rotate them.
+                first = rotation % len(queues)
                 self._is_claiming = True
                 try:
                     grants = session.claim(
@@ -311,9 +321,11 @@ class TaskConsumer:
             else:
                 retry_log.record_success()
                 self._claim_seq += 1
-                admitted = [delivery for grant in grants if self._admit(delivery := Delivery(session, grant))]
-                if admitted:
-                    self._deliver(admitted)
+                accepted = [
+                    delivery for grant in grants if self._accept_or_give_back(delivery := Delivery(session, grant))
+                ]
+                if accepted:
+                    self._deliver(accepted)
 
     def _wait_for_capacity(self) -> tuple[int, list[str]] | None:
         """Wait until tasks may be claimed, and return their number and the queues. Returns None after closing."""
@@ -347,9 +359,10 @@ class TaskConsumer:
         return self._session_scope is not None and self._session_scope != (self._queues, list(self._get_types()))
 
     def _interrupt_claim(self) -> None:
-        """Make the waiting claim return now, by sending another claim with the same sequence number.
+        """Make the long poll for tasks that another thread has in progress return now.
 
-        The later claim replaces the earlier one, and both receive the same response.
+        A claim with the same sequence number replaces the earlier one, and both receive the same response. The new
+        claim names a queue that never has tasks, so it returns immediately.
         """
         session = self._session
         if session is not None:
@@ -361,7 +374,7 @@ class TaskConsumer:
                     error,
                 )
 
-    def _admit(self, delivery: Delivery) -> bool:
+    def _accept_or_give_back(self, delivery: Delivery) -> bool:
         """Return whether to pass a claimed task to Celery. If not, reject or requeue it here.
 
         A task with ``STARTED_MARKER`` was acknowledged by a worker that then died, so it fails instead of running
@@ -382,25 +395,28 @@ class TaskConsumer:
     def _run_reports(self) -> None:
         """Send queued checkpoints and task outcomes to the broker in batches, until the consumer closes.
 
-        A queue entry is either ``(session, outcome or None, delivery)`` or an event from ``_flush``. A delivery's
-        ``marker`` is a checkpoint that records that the task was started or requeued. Events are set after their batch
-        has been sent.
+        A queue entry is either ``(session, outcome or None, delivery)`` or an event that a caller of ``_flush`` is
+        waiting for. A delivery's ``marker`` is a checkpoint that tells the next worker that the task was started or
+        requeued.
         """
         while not self._closed.is_set() or not self._reports.empty():
             batch = [self._reports.get()]
             while not self._reports.empty() and len(batch) < limits.BATCH_TASKS_MAX:
                 batch.append(self._reports.get())
+            # For each session: the deliveries whose checkpoint must be stored (by task ID), and the outcomes.
             by_session: dict[Session, tuple[dict[bytes, Delivery], list[OutcomeItem]]] = {}
             for session, item, delivery in [entry for entry in batch if not isinstance(entry, threading.Event)]:
-                marked, items = by_session.setdefault(session, ({}, []))
+                to_checkpoint, outcome_items = by_session.setdefault(session, ({}, []))
                 if delivery.marker is not None:
-                    marked[delivery.grant.raw_id] = delivery
+                    to_checkpoint[delivery.grant.raw_id] = delivery
                 if item is not None:
-                    items.append(item)
+                    outcome_items.append(item)
                     if item[ITEM_OUTCOME] == COMPLETE:  # A completed task needs no marker.
-                        marked.pop(delivery.grant.raw_id, None)
-            for session, (marked, items) in by_session.items():
-                self._send_reports(session, [(delivery.grant, delivery.marker) for delivery in marked.values()], items)
+                        to_checkpoint.pop(delivery.grant.raw_id, None)
+            for session, (to_checkpoint, outcome_items) in by_session.items():
+                self._send_reports(
+                    session, [(delivery.grant, delivery.marker) for delivery in to_checkpoint.values()], outcome_items
+                )
             for entry in batch:
                 if isinstance(entry, threading.Event):
                     entry.set()

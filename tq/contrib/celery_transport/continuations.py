@@ -39,7 +39,9 @@ def _wrap_to_bypass_outbox(original: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(original)
     def method(task: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if task.request.is_eager:  # The replacement runs inside this call, and its own submissions are transactional.
+        # An eager task runs its retry or replacement inside this call, and the submissions of that run belong in the
+        # outbox.
+        if task.request.is_eager:
             return original(task, *args, **kwargs)
         with use_outbox(None):
             return original(task, *args, **kwargs)

@@ -64,6 +64,9 @@ class WorkerLifecycle(worker.Worker):
             super().__init__(**kwargs)
 
     def on_before_init(self, quiet: bool = False, **kwargs: Any) -> None:
+        """Prepare Celery's task tracing and send its ``celeryd_init`` signal. Celery's worker constructor calls this
+        first.
+        """
         self.quiet = quiet
         trace.setup_worker_optimizations(self.app, self.hostname)
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=self.app.conf, options=kwargs)
@@ -122,7 +125,7 @@ class MainProcess:
             _run_main_process(child_socket, parent, create_lifecycle)
         child_socket.close()
         self._socket = parent_socket
-        self._pings: PingResponder | None = None
+        self._ping_responder: PingResponder | None = None
         if not parent_socket.recv(1):
             os.waitpid(self.pid, 0)
             raise ConfigError("Celery's main process failed to start. See the traceback above")
@@ -150,15 +153,15 @@ class MainProcess:
         """Arrange to respond to ``celery inspect ping`` once the worker is ready, for as long as the main process is
         alive.
         """
-        self._pings = PingResponder(app, node_name, self._is_alive)
+        self._ping_responder = PingResponder(app, node_name, self._is_alive)
 
     def _is_alive(self) -> bool:
         return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
 
     def on_worker_ready(self) -> None:
         self._send(READY)
-        if self._pings is not None:
-            self._pings.start()
+        if self._ping_responder is not None:
+            self._ping_responder.start()
 
     def report_lost(self, text: str, monitor: Mapping[str, Any] | None) -> None:
         """Have a lost task logged as Celery logs it, and its Sentry check-in, if any, closed as failed."""
@@ -172,13 +175,16 @@ class MainProcess:
             self._socket.send(json.dumps([command, *arguments]).encode())
 
     def close(self) -> None:
-        """Stop the main process and wait for it. Call this after the task processes have exited."""
-        if self._pings is not None:
-            self._pings.stop()
+        """Stop responding to pings, make Celery's main process exit, and wait for it.
+
+        Call this after the task processes have exited.
+        """
+        if self._ping_responder is not None:
+            self._ping_responder.stop()
         with self._socket:
-            self._socket.shutdown(socket.SHUT_WR)
+            self._socket.shutdown(socket.SHUT_WR)  # The end of the stream tells the main process to exit.
             with suppress(OSError):
-                self._socket.recv(1)
+                self._socket.recv(1)  # This returns when the main process has closed its end.
         os.waitpid(self.pid, 0)
 
 
@@ -238,11 +244,11 @@ class ForkLoop:
     """The main process's event loop, which forks task processes on request and reports their exit codes."""
 
     def __init__(self, control: socket.socket, lifecycle: WorkerLifecycle) -> None:
-        self._control = control
+        self._control = control  # The socket on which tq's worker sends commands.
         self._lifecycle = lifecycle
         self._fork_count = 0
-        self._reporters: list[int] = []
-        # By pid: the socket for its exit code, and descriptors to keep open until then.
+        self._lost_task_logger_pids: list[int] = []  # The short-lived forks that are logging a task whose process died.
+        # The task processes, by pid. Each has the socket for its exit code, and descriptors to keep open until then.
         self._running: dict[int, list[int]] = {}
 
     def run(self) -> None:
@@ -266,7 +272,7 @@ class ForkLoop:
                 self._reap()
             if self._control.fileno() in ready and not self._handle_command():
                 break
-        for pid in self._reporters:
+        for pid in self._lost_task_logger_pids:
             os.waitpid(pid, 0)
 
     def _handle_command(self) -> bool:
@@ -280,13 +286,13 @@ class ForkLoop:
             return False
         command, *arguments = json.loads(data)
         if command == START:
-            exit_code_socket, pipe, *spare = descriptors
+            exit_code_socket, pipe, *shared_memory_fds = descriptors
             self._fork_count += 1
             main_pid, pid = os.getpid(), os.fork()
             if pid == 0:
-                self._run_child(f"ForkPoolWorker-{self._fork_count}", main_pid, arguments, pipe, *spare)
+                self._run_child(f"ForkPoolWorker-{self._fork_count}", main_pid, arguments, pipe, *shared_memory_fds)
             os.close(pipe)
-            self._running[pid] = [exit_code_socket, *spare]
+            self._running[pid] = [exit_code_socket, *shared_memory_fds]
             self._control.send(EXIT_CODE.pack(pid))
         elif command == READY:
             self._lifecycle.signal_ready()
@@ -301,8 +307,8 @@ class ForkLoop:
 
         If this process queued the telemetry events itself, every later fork would inherit them and send them again.
         """
-        if len(self._reporters) >= REPORTERS_MAX:
-            os.waitpid(self._reporters.pop(0), 0)
+        if len(self._lost_task_logger_pids) >= REPORTERS_MAX:
+            os.waitpid(self._lost_task_logger_pids.pop(0), 0)
         main = os.getpid()
         try:
             pid = os.fork()
@@ -310,7 +316,7 @@ class ForkLoop:
             _log_lost(text, monitor)
             return
         if pid:
-            self._reporters.append(pid)
+            self._lost_task_logger_pids.append(pid)
             return
         code = 1
         try:
@@ -322,22 +328,27 @@ class ForkLoop:
 
     def _reap(self) -> None:
         """Collect the child processes that have exited, and send each task process's exit code to the worker."""
-        self._reporters = [pid for pid in self._reporters if not os.waitpid(pid, os.WNOHANG)[0]]
+        self._lost_task_logger_pids = [pid for pid in self._lost_task_logger_pids if not os.waitpid(pid, os.WNOHANG)[0]]
         for pid in list(self._running):
             ended, status = os.waitpid(pid, os.WNOHANG)
             if ended:
                 descriptors = self._running.pop(pid)
+                exit_code_socket = descriptors[0]
                 with suppress(OSError):
-                    os.write(descriptors[0], EXIT_CODE.pack(os.waitstatus_to_exitcode(status)))
+                    os.write(exit_code_socket, EXIT_CODE.pack(os.waitstatus_to_exitcode(status)))
                 for descriptor in descriptors:
                     os.close(descriptor)
 
-    def _run_child(self, name: str, main: int, arguments: list[str], pipe: int, spare: int = -1) -> NoReturn:
+    def _run_child(
+        self, name: str, parent_pid: int, arguments: list[str], pipe: int, shared_memory_fd: int = -1
+    ) -> NoReturn:
         """Run tasks in a newly forked process, and then exit.
 
         The process first drops the signal handling and file descriptors that it inherited from Celery's main process.
-        It then runs tq's task loop between Celery's process initializer and destructor. ``main`` is the parent's
-        process ID.
+        It then runs tq's task loop between Celery's process initializer and destructor.
+
+        ``pipe`` connects the process to the worker. ``shared_memory_fd`` is a file that the worker can still read if
+        the process dies, or -1.
         """
         code = 1
         try:
@@ -351,8 +362,8 @@ class ForkLoop:
                 module.current_process().name = name  # The name appears in log records.
             process_initializer(self._lifecycle.app, self._lifecycle.hostname)
             _set_task_join_will_block(False)  # tq's worker lets tasks wait for others
-            target, *logs = arguments
-            child.main(target, pipe, main, spare, *logs)
+            app_path, *log_settings = arguments
+            child.main(app_path, pipe, parent_pid, shared_memory_fd, *log_settings)
             process_destructor(os.getpid(), 0)
             code = 0
         finally:

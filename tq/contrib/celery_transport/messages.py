@@ -42,11 +42,11 @@ def build_task_spec(
     """
     headers, properties = message["headers"], message["properties"]
     name, id = headers.get("task"), headers.get("id")
-    task_id = (
-        None
-        if is_id_taken
-        else derive_task_id(id, int(headers.get("retries") or 0) + int(headers.get("replaced_task_nesting") or 0))
-    )
+    # Celery reuses a task's ID for its retries and for tasks that replace it, so each of those needs its own tq ID.
+    task_id = None
+    if not is_id_taken:
+        run_number = int(headers.get("retries") or 0) + int(headers.get("replaced_task_nesting") or 0)
+        task_id = derive_task_id(id, run_number)
     expiration = properties.get("expiration")
     return TaskSpec(
         type=name[: limits.NAME_CHARS_MAX] if name else PLAIN_MESSAGE_TYPE,
@@ -55,10 +55,11 @@ def build_task_spec(
         queue=queue,
         priority=PRIORITY_BASE + PRIORITY_STEP[priorities] * min(max(int(properties.get("priority") or 0), 0), 9),
         not_before=_parse_eta(headers.get("eta")),
-        # Zero means that it has already expired.
+        # An expiration of zero means that the message has already expired, so it gets the shortest expiry, 1 ms.
         expires_in=None if expiration is None else max(int(expiration), 1) / 1000,
         content_type=JSON,
         id=task_id or uuid.uuid5(uuid.UUID(properties["delivery_tag"]), queue),
+        # If the tq ID is not derived from Celery's ID, a tag keeps Celery's ID searchable.
         tags=() if not id or task_id else (id[: limits.TAG_CHARS_MAX],),
     )  # fmt: skip
 
@@ -82,7 +83,11 @@ def derive_task_id(id: str | None, run: int = 0) -> uuid.UUID | None:
 
 
 def decode_message(payload: bytes, id: str | None = None) -> dict[str, Any]:
-    """Decode a task's payload. ``id`` is the tq task ID, which becomes the Celery ID of a scheduled run."""
+    """Decode a tq task's payload into a kombu message. ``id`` is the tq task ID.
+
+    All runs of a schedule share one stored message, which has no delivery tag (``NO_TAG``), ID or expiry time. Such a
+    message gets the tq task ID as its Celery ID, and an expiry that counts from the run's submission.
+    """
     message: dict[str, Any] = loads(payload.decode())
     properties = message["properties"]
     if properties["delivery_tag"] == NO_TAG:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-_KEY: Final = "tq_chord"
+_CHORD_STATE_KEY: Final = "tq_chord"
 """The key in the chord's body, which every member's message contains."""
 
 
@@ -21,33 +21,34 @@ class OutboxChords:
         self._open: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
     def begin(self, group_id: str, body: Any, members: Any) -> None:
-        """Start tracking a chord that is being written to an outbox, before its size is known.
+        """Start tracking a chord that is being written to an outbox. Its size is not known yet.
 
-        An empty list is added to the chord's ``body``. Each member's copy of the body shares that list, so ``set_size``
-        can later fill it with the size and the ``members``.
+        ``body`` is the chord's final task, and each member's message gets a shallow copy of it. An empty list is added
+        to the body now, so that all copies share that list. ``set_size`` later fills it.
         """
-        body[_KEY] = []
-        body.tq_members = members
+        body[_CHORD_STATE_KEY] = []
+        body.tq_members = members  # An attribute of the body is not serialized with it, unlike its items.
         self._open[group_id] = body
 
     def set_size(self, group_id: str, size: int) -> tuple[int, Any] | None:
-        """Add a chord's size and member list to the member messages that are sent from now on, and return both.
+        """Make the remaining messages of a chord carry its size and member list, and return both.
 
-        Returns None if ``begin`` was not called for this chord, which means that it is not being written to an outbox.
+        The list that ``begin`` added to the chord's body is filled in place, because the members' copies of the body
+        share it. Returns None if the chord is not being written to an outbox.
         """
         body = self._open.get(group_id)
-        if body is None or _KEY not in body:
+        if body is None or _CHORD_STATE_KEY not in body:
             return None
-        body[_KEY][:] = [size, body.tq_members]
+        body[_CHORD_STATE_KEY][:] = [size, body.tq_members]
         return get_state(body)
 
 
 def clear_state(body: Any) -> None:
     """Remove the state of an earlier call from a frozen ``body`` that is now sent directly."""
-    body.pop(_KEY, None)
+    body.pop(_CHORD_STATE_KEY, None)
 
 
 def get_state(body: Any) -> tuple[int, Any] | None:
     """Return the chord's size and serialized members if this member's message carries them."""
-    state = body.get(_KEY) if body else None
+    state = body.get(_CHORD_STATE_KEY) if body else None
     return (state[0], state[1]) if state else None

@@ -57,7 +57,11 @@ class Publisher:
             self._thread = None
 
     def _run(self) -> None:
-        """Publish the queued messages in batches until ``close`` queues None. A batch that fails is dropped."""
+        """Publish the queued messages in batches until ``close`` queues None. A batch that fails is dropped.
+
+        ``tell`` delivers a batch to the current subscribers. Each message is then also stored in any durable queues
+        that are bound to its exchange.
+        """
         retry_log = RetryLog(log, "sending events")
         while (message := self._pending.get()) is not None:
             batch = [message]
@@ -100,11 +104,14 @@ class Subscriber:
         return any(key is None and exchange not in self.matchers for exchange, key in self.topics)
 
     def open(self) -> None:
-        """Subscribe, so that the broker starts to buffer messages for this queue."""
+        """Subscribe to the queue's topics with a first poll (``hear``), so that the broker starts to buffer their
+        messages.
+        """
         try:
             self.client.hear(self.id, list(self.topics), self.last_seq)
         except PermissionDenied:
-            # An API key that is restricted to queues cannot use this queue's generated name, but may use its exchanges.
+            # An API key that is restricted to queues may use this queue's exchanges, but not its generated name. Drop
+            # the topic for direct messages, which is that name on the default exchange ("").
             self.topics.pop(("", self.name), None)
             if self.topics:
                 self.client.hear(self.id, list(self.topics), self.last_seq)
@@ -114,7 +121,12 @@ class Subscriber:
         threading.Thread(target=self._run, args=(put,), daemon=True).start()
 
     def _run(self, put: Callable[[bytes], None]) -> None:
-        """Poll the broker until the subscription is closed, and pass each matching message to ``put``."""
+        """Poll the broker for published messages until the subscription is closed, and pass each matching one to
+        ``put``.
+
+        The broker sends all messages of a topic exchange, so their routing keys are checked against the queue's
+        patterns here. Other exchanges have no matchers.
+        """
         pause, retry_log = threading.Event(), RetryLog(log, f"listening to queue {self.name}")
         while not self.is_closed:
             try:
@@ -132,7 +144,7 @@ class Subscriber:
                     put(data)
 
     def close(self) -> None:
-        """Unsubscribe, which also ends the poll that is waiting."""
+        """Unsubscribe by polling with an empty list of topics, which also ends the poll that is in progress."""
         if not self.is_closed:
             self.is_closed = True
             try:

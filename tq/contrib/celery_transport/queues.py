@@ -55,8 +55,9 @@ def parse_declaration(
     """
     expires_soon = arguments.get("x-expires", TRANSIENT_EXPIRY_MS_MAX + 1) <= TRANSIENT_EXPIRY_MS_MAX
     is_transient = expires_soon or ((exclusive or auto_delete) and not durable)
-    for argument in UNSUPPORTED_ARGUMENTS.keys() & arguments.keys() if not is_transient else ():
-        log.warning("tq ignores the argument %s of queue %s. %s", argument, name, UNSUPPORTED_ARGUMENTS[argument])
+    if not is_transient:  # A transient queue stores no tasks, so these arguments do not matter for it.
+        for argument in UNSUPPORTED_ARGUMENTS.keys() & arguments.keys():
+            log.warning("tq ignores the argument %s of queue %s. %s", argument, name, UNSUPPORTED_ARGUMENTS[argument])
     ttl_ms = arguments.get("x-message-ttl")
     return QueueDeclaration(is_transient, exclusive or auto_delete, None if ttl_ms is None else max(ttl_ms, 1) / 1000)
 

@@ -16,7 +16,7 @@ from celery.worker import request
 from tq.contrib.celery_transport.consumer import Delivery
 from tq.contrib.celery_transport.worker_hooks import ACTIVE_REQUESTS
 
-CONTROL_EXCEPTIONS = (exceptions.Retry, exceptions.Ignore, exceptions.Reject)
+NON_FAILURE_EXCEPTIONS = (exceptions.Retry, exceptions.Ignore, exceptions.Reject)
 """The exceptions that a task raises without having failed."""
 PROCESS_LOST_ERRORS = (exceptions.WorkerLostError, SystemExit, KeyboardInterrupt)
 """The exceptions that mean that a task's process has exited."""
@@ -62,9 +62,10 @@ class Request(request.Request):
     def on_failure(self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False) -> None:
         """Record the task's error for tq, let Celery handle the failure, and then mark the task as finished."""
         error = unwrap_error(exc_info)
-        if self._delivery is not None and not isinstance(error, CONTROL_EXCEPTIONS):
+        if self._delivery is not None and not isinstance(error, NON_FAILURE_EXCEPTIONS):
             self._delivery.error = type(error).__name__, str(error), str(exc_info.traceback)
-            # If the process was lost, Celery may acknowledge the task first and report its outcome afterwards.
+            # If the task's process died, Celery may acknowledge the task before it reports the outcome. Treat that as
+            # an early acknowledgement, so that tq waits for the outcome.
             self._delivery.acks_early |= isinstance(error, PROCESS_LOST_ERRORS)
         try:
             super().on_failure(exc_info, send_failed_event, return_ok)

@@ -50,14 +50,15 @@ CELERY_OUTCOMES: Final = {
     "expired": (states.REVOKED, TaskRevokedError),
     "dead": (states.FAILURE, WorkerLostError),
 }
+LOWEST_RANK: Final = 0
 RANKS: Final = {**dict.fromkeys(states.READY_STATES, 1), states.SUCCESS: 2}
 """The rank of each state. A write never replaces a state of higher rank, so SUCCESS is permanent, as in Celery."""
 SIZE_SUFFIX: Final = ".size"
 """The suffix of the key that holds a chord's initial number of members."""
 ADDED_SUFFIX: Final = ".more"
 """The suffix of the key that counts the members added with ``add_to_chord``."""
-HIDDEN_SUFFIX: Final = ".kept"
-"""The suffix of the key that counts hidden results, which members that ignore their result store only for the chord."""
+CHORD_ONLY_SUFFIX: Final = ".kept"
+"""The suffix of the key that counts the results that members with ``ignore_result`` store only for their chord."""
 CALLS_SUFFIX: Final = ".calls"
 """The suffix of the key that counts a chord's calls. A frozen chord has the same IDs in each call."""
 CALL_KEY: Final = "tq_call"
@@ -67,6 +68,8 @@ PAYLOAD_AND_HISTORY: Final = 5
 
 
 class Results(KeyValueStoreBackend):
+    """Celery's result backend on tq, which stores states, results and groups in the cluster's key-value store."""
+
     key_t = staticmethod(bytes_to_str)
     implements_incr = True
     supports_autoexpire = True
@@ -80,8 +83,8 @@ class Results(KeyValueStoreBackend):
         failure_expires = app.conf.get("result_failure_expires")  # since Celery 5.7
         self._failure_expires = self.expires if failure_expires is None else self.prepare_expires(failure_expires)
         self._clock = SteadyClock()
-        self._local = ThreadState()
-        batch_parent_checks(app)
+        self._local = ThreadState()  # Per-thread values that Celery's own methods cannot pass along as arguments.
+        batch_parent_checks(app)  # This makes `AsyncResult.get()` read the states of a task's parents in batches.
 
     @property
     def client(self) -> Client:
@@ -105,7 +108,8 @@ class Results(KeyValueStoreBackend):
     # ---- the key-value store interface -------------------------------------------------------------
 
     def get(self, key: str) -> bytes | None:
-        return self.client.notes([key])[1][0]
+        _index, (value,) = self.client.notes([key])
+        return value
 
     def mget(self, keys: Sequence[str]) -> list[bytes | None]:
         return self._read_keys(self.client, keys)[1]
@@ -120,7 +124,7 @@ class Results(KeyValueStoreBackend):
         its final state must therefore be removed first.
         """
         seconds = self._failure_expires if state in states.EXCEPTION_STATES else self.expires
-        changes: list[Any] = [("set", key, _to_bytes(value), seconds or MAX_TTL_S, RANKS.get(state, 0))]
+        changes: list[Any] = [("set", key, _to_bytes(value), seconds or MAX_TTL_S, RANKS.get(state, LOWEST_RANK))]
         if state == states.STARTED and self._decode_if_final(self.get(key)):  # A finished task is running again.
             changes.insert(0, ("remove", key, None, 0))
         self.client.change_notes(changes)
@@ -148,7 +152,10 @@ class Results(KeyValueStoreBackend):
         self.client.change_notes([("remove", key, None, 0)])
 
     def expire(self, key: str, value: float | None) -> None:
-        """Extend a key's lifetime. Celery calls this for keys that it just wrote, so shorter times are ignored."""
+        """Give a key a longer time to live of ``value`` seconds, with the key-value store's "keep" operation.
+
+        Celery calls this for keys that it has just written with the default expiry, so a shorter time is ignored.
+        """
         if (value or MAX_TTL_S) <= (self.expires or MAX_TTL_S):
             return
         self.client.change_notes([("keep", key, None, value or MAX_TTL_S)])
@@ -187,11 +194,13 @@ class Results(KeyValueStoreBackend):
         With a transactional outbox, the member list is kept locally and is later sent with the last member.
         """
         group, *rest = header_result_args
-        if current_outbox() is not None:  # Counting the calls would need a broker, so the caller identifies this one.
+        # The counter needs a broker, so derive the suffix from a locally generated identifier instead.
+        if current_outbox() is not None:
             body[CALL_KEY] = f".{uuid.uuid5(uuid.NAMESPACE_OID, _identify_call(group))}"
             self._local.chords.begin(group, body, self.app.GroupResult(group + body[CALL_KEY], *rest).as_tuple())
             return
-        if body:  # A frozen body may still have the state of an earlier call.
+        # A body that the application reuses (a frozen signature) may still have the state of an earlier call.
+        if body:
             outbox_chords.clear_state(body)
             body.pop(CALL_KEY, None)
         key = self.get_key_for_chord(group) + CALLS_SUFFIX
@@ -207,7 +216,7 @@ class Results(KeyValueStoreBackend):
         If the chord was started through an outbox, its last member's message contains the chord's size and member list,
         which are stored here first.
 
-        If Celery did not store this member's result, a temporary ("hidden") copy is stored for the body, and deleted
+        If Celery did not store this member's result, a temporary copy is stored for the body, and deleted
         after the body has been submitted. The total includes members that were added with ``add_to_chord``.
         """
         if not request.group:
@@ -215,45 +224,53 @@ class Results(KeyValueStoreBackend):
         if (outbox_state := outbox_chords.get_state(request.chord)) is not None:
             self._store_chord(request.group, *outbox_state)
         member_request = copy(request)
-        member_request.group = _get_call_group_id(request)
+        member_request.group = _get_call_group_id(request)  # Each call of the same chord has its own group ID.
         key = self.get_key_for_chord(member_request.group)
         member = f"{member_request.id}:{member_request.group_index}"
+        # The counter returns this member's position among the finished members. A member that runs again keeps it.
         (self._local.chord_position,) = self.client.change_notes([("count", key, member, self._chord_ttl_s)])
         if self._local.last_stored_id != member_request.id:
-            self._store_hidden_result(key + HIDDEN_SUFFIX, member, member_request, state, result)
-        size, added, hidden = self.mget(
-            [self.get_key_for_chord(request.group) + SIZE_SUFFIX, key + ADDED_SUFFIX, key + HIDDEN_SUFFIX]
+            self._store_chord_only_result(key + CHORD_ONLY_SUFFIX, member, member_request, state, result)
+        size, added, chord_only_count = self.mget(
+            [self.get_key_for_chord(request.group) + SIZE_SUFFIX, key + ADDED_SUFFIX, key + CHORD_ONLY_SUFFIX]
         )
         total = int(size or 0) + int(added or 0)
-        if (
-            size and self._local.chord_position >= total
-        ):  # Otherwise members are unsent or unfinished, or the body was sent.
+        # The size is stored just before the last member is sent. Only the member that finishes last submits the body.
+        if size and self._local.chord_position >= total:
             member_request.chord["chord_size"] = total
             if added:
-                self._join_added(member_request.group, key + ADDED_SUFFIX, int(added))
-            self._local.hidden_results = self._load_hidden_results(key + HIDDEN_SUFFIX, int(hidden or 0))
+                self._append_added_members(member_request.group, key + ADDED_SUFFIX, int(added))
+            self._local.chord_only_results = self._load_chord_only_results(
+                key + CHORD_ONLY_SUFFIX, int(chord_only_count or 0)
+            )
             token = CURRENT_CHORD.set(member_request.group)
             try:
                 super().on_chord_part_return(member_request, state, result, **kwargs)
             finally:
                 CURRENT_CHORD.reset(token)
-                self._local.hidden_results = {}
-                self._delete_hidden_results(key + HIDDEN_SUFFIX, int(hidden or 0))
+                self._local.chord_only_results = {}
+                self._delete_chord_only_results(key + CHORD_ONLY_SUFFIX, int(chord_only_count or 0))
 
-    def _store_hidden_result(self, key: str, member: str, request: Any, state: str, result: Any) -> None:
-        """Store the result of a member that ignores its result, under a key that only the chord reads."""
+    def _store_chord_only_result(self, key: str, member: str, request: Any, state: str, result: Any) -> None:
+        """Store the result of a chord member that has ``ignore_result``, under a key that only the chord's body reads.
+
+        The counter under ``key`` gives each distinct ``member`` a number, and the result is stored under that number.
+        """
         (number,) = self.client.change_notes([("count", key, member, self._chord_ttl_s)])
         meta = self._get_result_meta(self.encode_result(result, state), state, None, None)
         data = _to_bytes(self.encode({**meta, "task_id": request.id}))
         self.client.change_notes([("set", f"{key}.{number}", data, self._chord_ttl_s)])
 
-    def _delete_hidden_results(self, key: str, count: int) -> None:
-        """Delete the ``count`` results that chord members with ``ignore_result`` stored only for the chord's body."""
+    def _delete_chord_only_results(self, key: str, count: int) -> None:
+        """Delete the temporary results that chord members with ``ignore_result`` stored for the chord's body.
+
+        They are in the cluster's key-value store, under the keys from ``{key}.1`` to ``{key}.{count}``.
+        """
         for first in range(1, count + 1, limits.BATCH_TASKS_MAX):
             numbers = range(first, min(first + limits.BATCH_TASKS_MAX, count + 1))
             self.client.change_notes([("remove", f"{key}.{number}", None, 0) for number in numbers])
 
-    def _load_hidden_results(self, key: str, count: int) -> dict[str, dict[str, Any]]:
+    def _load_chord_only_results(self, key: str, count: int) -> dict[str, dict[str, Any]]:
         """Return the results that chord members with ``ignore_result`` stored only for the chord's body, by task ID."""
         metas = map(self.decode_result, filter(None, self.mget([f"{key}.{number}" for number in range(1, count + 1)])))
         return {meta["task_id"]: meta for meta in metas}
@@ -274,14 +291,22 @@ class Results(KeyValueStoreBackend):
             self._store_chord(group_id, *outbox_state, timeout=FIRST_CHECK_S)
 
     def _store_chord(self, group_id: str, size: int, members: Any, timeout: float | None = None) -> None:
-        """Store the size and member list of a chord that was started through an outbox.
+        """Store the size and member list of a chord that was started through an outbox, in the cluster's key-value
+        store.
 
-        The list is written with the lowest rank, so that it does not overwrite one that ``add_to_chord`` has extended.
+        A write never replaces a value that has a higher rank. The list gets the lowest rank, so that it does not
+        overwrite one that ``add_to_chord`` has extended.
         """
-        (call_id, _parent), _results = members
-        saved = _to_bytes(self.encode({"result": members}))
+        (call_group_id, _parent), _results = members
+        encoded_members = _to_bytes(self.encode({"result": members}))
         changes: list[Any] = [
-            ("set", self.get_key_for_group(call_id), saved, max(self._chord_ttl_s, self.expires or MAX_TTL_S), 0),
+            (
+                "set",
+                self.get_key_for_group(call_group_id),
+                encoded_members,
+                max(self._chord_ttl_s, self.expires or MAX_TTL_S),
+                LOWEST_RANK,
+            ),
             ("set", self.get_key_for_chord(group_id) + SIZE_SUFFIX, b"%d" % size, self._chord_ttl_s),
         ]
         self.client.change_notes(changes, timeout=timeout)
@@ -293,8 +318,12 @@ class Results(KeyValueStoreBackend):
         self.set(f"{key}.{number}", self.encode(result.as_tuple()))
         self.expire(f"{key}.{number}", self._chord_ttl_s)
 
-    def _join_added(self, group: str, key: str, count: int) -> None:
-        """Append the added members to the stored group, so that the body receives their results."""
+    def _append_added_members(self, group: str, key: str, count: int) -> None:
+        """Add the tasks that joined a chord through ``add_to_chord`` to its stored group, so that its body gets their
+        results.
+
+        Those tasks are stored under the keys from ``{key}.1`` to ``{key}.{count}``.
+        """
         members = self.restore_group(group, cache=False)
         if members is not None:
             for encoded in filter(None, self.mget([f"{key}.{number}" for number in range(1, count + 1)])):
@@ -324,6 +353,10 @@ class Results(KeyValueStoreBackend):
         no_ack: bool = True,
         on_interval: Callable[[], object] | None = None,
     ) -> dict[str, Any]:
+        """Wait for one task to finish, and return its stored state and result. Celery's ``get()`` calls this.
+
+        The caller's ``on_message`` callback comes from the thread's state, because Celery does not pass it here.
+        """
         self._ensure_not_eager()
         ((_id, meta),) = self.get_many([task_id], timeout, on_message=self._local.on_message, on_interval=on_interval)
         return meta
@@ -351,36 +384,39 @@ class Results(KeyValueStoreBackend):
     ) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield each task's ID and result as soon as it has finished.
 
-        Only the first thousand tasks are watched, and the others are polled. ``on_message`` also receives intermediate
-        states, but only the latest if they change quickly.
+        The first thousand tasks are watched with a long poll. A periodic full check also reads the other tasks, and
+        detects tasks that finished in tq without a stored result, for example because they were cancelled.
+        ``on_message`` also receives intermediate states, but only the latest if they change quickly.
         """
         # The last value seen for each task.
         pending: dict[str, bytes | None] = dict.fromkeys(map(bytes_to_str, task_ids))
         next_check_s = self._clock.monotonic_s()
         deadline_s = inf if timeout is None else next_check_s + timeout
         finished: dict[str, dict[str, Any]] = {}
-        after, rounds, client = 0, 0, self._reconnecting_client
+        last_read_index, poll_count, client = 0, 0, self._reconnecting_client
         while pending:
             now_s = self._clock.monotonic_s()
-            is_timed_out, is_check_due = now_s >= deadline_s, now_s >= min(next_check_s, deadline_s)
-            if is_check_due:
-                next_check_s = now_s + (CHECK_INTERVAL_S if rounds else FIRST_CHECK_S)
-            ids = list(pending)[: None if is_check_due else limits.BATCH_TASKS_MAX]
+            is_timed_out, is_full_check_due = now_s >= deadline_s, now_s >= min(next_check_s, deadline_s)
+            if is_full_check_due:
+                next_check_s = now_s + (CHECK_INTERVAL_S if poll_count else FIRST_CHECK_S)
+            ids = list(pending)[: None if is_full_check_due else limits.BATCH_TASKS_MAX]
             # Tasks beyond the first chunk may have finished already.
-            has_unread = bool(finished) and len(pending) >= limits.BATCH_TASKS_MAX
-            wait = 0.0 if is_check_due or has_unread else min(next_check_s, deadline_s) - now_s
-            after, values = self._read_keys(client, [self.get_key_for_task(id) for id in ids], after, wait)
-            if on_interval is not None and rounds:
+            may_have_unread_results = bool(finished) and len(pending) >= limits.BATCH_TASKS_MAX
+            wait = 0.0 if is_full_check_due or may_have_unread_results else min(next_check_s, deadline_s) - now_s
+            last_read_index, values = self._read_keys(
+                client, [self.get_key_for_task(id) for id in ids], last_read_index, wait
+            )
+            if on_interval is not None and poll_count:
                 on_interval()  # This may raise a parent's error, which is more informative.
             finished = {}
             for id, value in zip(ids, values, strict=True):
-                meta = self._local.hidden_results.get(id) or (self.decode_result(value) if value else None)
+                meta = self._local.chord_only_results.get(id) or (self.decode_result(value) if value else None)
                 if meta and meta["status"] in states.READY_STATES:
                     finished[id] = meta
                 elif on_message is not None and meta and value != pending[id]:
                     pending[id] = value
                     on_message(meta)
-            if is_timed_out or (is_check_due and rounds):
+            if is_timed_out or (is_full_check_due and poll_count):
                 finished |= self._infer_outcomes(client, [id for id in ids if id not in finished])
             for id, meta in finished.items():
                 del pending[id]
@@ -390,8 +426,8 @@ class Results(KeyValueStoreBackend):
                 if on_message is not None:
                     on_message(meta)
                 yield id, meta
-            rounds += 1
-            if max_iterations and rounds >= max_iterations:
+            poll_count += 1
+            if max_iterations and poll_count >= max_iterations:
                 return
             if pending and is_timed_out:
                 raise TimeoutError("The operation timed out.")
@@ -399,10 +435,14 @@ class Results(KeyValueStoreBackend):
     # ---- tasks without a stored result -------------------------------------------------------------
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> dict[str, Any]:
-        """Return a task's state. If Celery has stored no final state, infer one from the tq task where possible."""
-        if task_id in self._local.read_ahead:
-            return self._local.read_ahead[task_id]
-        meta: dict[str, Any] = self._local.hidden_results.get(task_id) or super().get_task_meta(task_id, cache)
+        """Return a task's state. If Celery has stored no final state, infer one from the tq task where possible.
+
+        States that this thread has already fetched in a batch, or that were stored only for a chord's body, are used
+        without a request.
+        """
+        if task_id in self._local.prefetched_states:
+            return self._local.prefetched_states[task_id]
+        meta: dict[str, Any] = self._local.chord_only_results.get(task_id) or super().get_task_meta(task_id, cache)
         return (
             meta
             if meta["status"] in states.READY_STATES
@@ -413,18 +453,21 @@ class Results(KeyValueStoreBackend):
     def reading_ahead(self, task_ids: Sequence[str]) -> Iterator[None]:
         """Read the states of these tasks in batches, and serve ``get_task_meta`` from them inside the block."""
         try:
-            self._local.read_ahead = self._fetch_metas(task_ids)
+            self._local.prefetched_states = self._fetch_metas(task_ids)
         except (BrokerUnavailable, NotLeader, Backpressure):
             if not self.always_retry:  # Otherwise Celery reads each state itself, with its own retries.
                 raise
         try:
             yield
         finally:
-            self._local.read_ahead = {}
+            self._local.prefetched_states = {}
 
     def _fetch_metas(self, task_ids: Sequence[str]) -> dict[str, dict[str, Any]]:
-        """Read the states of many tasks at once, by task ID. Tasks whose state is already cached are omitted."""
-        ids = [id for id in task_ids if id not in self._local.hidden_results and id not in self._cache]
+        """Read the states of many tasks at once, by task ID. Tasks whose state this process already has are omitted.
+
+        If Celery has stored no final state for a task, one is inferred from the tq task where possible.
+        """
+        ids = [id for id in task_ids if id not in self._local.chord_only_results and id not in self._cache]
         values = self.mget([self.get_key_for_task(id) for id in ids])
         metas = {
             id: self.decode_result(value) if value else {"status": states.PENDING, "result": None}
@@ -469,14 +512,15 @@ class Results(KeyValueStoreBackend):
             task = client.get(run_id, parts=PAYLOAD_AND_HISTORY)
         except NotFound:
             return None
-        stored = client.notes([self.get_key_for_task(task_id)])[1][0]
+        _index, (stored,) = client.notes([self.get_key_for_task(task_id)])
         if stored == b"":
             return None  # The result was deleted with ``forget``.
         if stored is not None and (final := self._decode_if_final(stored)) is not None:
             return final  # Celery has stored the result in the meantime.
-        was_reported = (
-            task.state == "dead" and task.reason != "poison" and tuple(task.error or ())[:2] != WORKER_LOST_ERROR[:2]
-        )
+        # "poison" means that the task crashed its workers too often. A single crash is recognized by the error's type
+        # and message.
+        has_worker_died = task.reason == "poison" or tuple(task.error or ())[:2] == WORKER_LOST_ERROR[:2]
+        was_reported = task.state == "dead" and not has_worker_died
         if was_reported or task.state not in CELERY_OUTCOMES or _is_ignored(task):
             return None
         status, error = CELERY_OUTCOMES[task.state]
@@ -490,8 +534,8 @@ class ThreadState(threading.local):
     Attributes:
         last_stored_id: The last task whose final state this thread has stored.
         chord_position: The member's position among the finished members of its chord.
-        hidden_results: The results that members have stored only for this chord, by task ID.
-        read_ahead: The states by task ID, while ``Results.reading_ahead`` is active.
+        chord_only_results: The results that members have stored only for this chord, by task ID.
+        prefetched_states: The states by task ID, while ``Results.reading_ahead`` is active.
         failed_id: The last failed task that this thread has seen.
         on_message: Receives the state changes of the task that this thread is waiting for.
     """
@@ -502,9 +546,12 @@ class ThreadState(threading.local):
     on_message: Callable[[dict[str, Any]], object] | None = None
 
     def __init__(self) -> None:
-        self.hidden_results: dict[str, dict[str, Any]] = {}
-        self.chords = outbox_chords.OutboxChords()
-        self.read_ahead: dict[str, dict[str, Any]] = {}
+        # The results of chord members with `ignore_result`, by task ID, while the chord's body is being submitted.
+        self.chord_only_results: dict[str, dict[str, Any]] = {}
+        self.chords = outbox_chords.OutboxChords()  # The chords that this thread is writing to an outbox.
+        self.prefetched_states: dict[
+            str, dict[str, Any]
+        ] = {}  # Task states that were fetched in one batch, by task ID.
 
 
 def _is_ignored(task: TaskInfo) -> bool:

@@ -58,15 +58,20 @@ def _revoke(client: Client, id: str) -> None:
         client.cancel_many([first], grace=REVOKE_GRACE_S)
 
 
-def _list_retry_ids(client: Client, first: uuid.UUID) -> list[str | uuid.UUID]:
-    """Return the IDs of the task's retries that may be unfinished."""
+def _list_retry_ids(client: Client, first_run_id: uuid.UUID) -> list[str | uuid.UUID]:
+    """Return the tq task IDs of a Celery task's retries that may be unfinished.
+
+    Each Celery retry is a separate tq task, whose ID differs from that of the first run only in its last digits. A
+    search by prefix therefore finds them.
+    """
     try:
-        return [run.id for run in client.list_all(id_prefix=str(first)[:-_RUN_DIGITS], state="live")]
-    except PermissionDenied:  # The API keys of workers and producers cannot list tasks.
+        return [run.id for run in client.list_all(id_prefix=str(first_run_id)[:-_RUN_DIGITS], state="live")]
+    # The API keys of workers and producers cannot list tasks, so return the IDs that the first retries would have.
+    except PermissionDenied:
         return [
             run
             for number in range(1, limits.BATCH_TASKS_MAX)
-            if (run := derive_task_id(str(first), number)) is not None
+            if (run := derive_task_id(str(first_run_id), number)) is not None
         ]
 
 

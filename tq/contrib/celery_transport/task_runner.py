@@ -63,11 +63,12 @@ class CeleryWorkerApp:
 
     def __init__(self, app: Any) -> None:
         app.loader.init_worker()
-        exempt_continuations()
-        scheduled_runs.install()
+        exempt_continuations()  # A task's `retry` and `replace` must bypass any transactional outbox.
+        scheduled_runs.install()  # This reports scheduled runs to Sentry and OpenTelemetry.
         self._celery = app
         self.worker_middleware = [LostTaskReporter(self)]
         self.handlers = Handlers()
+        # tq never retries these tasks, because Celery does that itself. They ask for no injected resources.
         for name in sorted(app.tasks):
             self.handlers.register(
                 name, partial(run_task, app, name), executor="process", gives_up=_always_give_up, asks={}
@@ -77,8 +78,8 @@ class CeleryWorkerApp:
         url = urls if isinstance(urls, str) else ";".join(urls)
         self.brokers: str | None
         self.brokers, key = parse_url(url) if url.startswith(("tq://", "tqs://")) else (None, None)
-        self.access = {} if key is None else {"api_key": key}
-        self.pins = PINS
+        self.access = {} if key is None else {"api_key": key}  # The credentials with which the worker connects.
+        self.pins = PINS  # This keeps the worker and Celery's own connections on the same cluster.
         self.fork_server: MainProcess | None = None
 
     def __enter__(self) -> None:
@@ -101,8 +102,12 @@ class LostTaskReporter(Observer):
         self._tasks = tasks
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
-        """Have Celery's main process log a failure that the task's process could not report, such as a crash."""
-        if self._tasks.fork_server is not None and failure.type != HARD_LIMIT:  # Celery has logged that one
+        """Have Celery's main process log a failure that the task's own process could not report, such as a crash.
+
+        If the task has a Sentry cron monitor, its check-in is closed as failed too.
+        """
+        # A task's process logs an exceeded time limit itself, before it exits.
+        if self._tasks.fork_server is not None and failure.type != HARD_LIMIT:
             headers = decode_message(failure.payload, failure.context.id)["headers"]
             text = f"{failure.context.type}[{headers.get('id')}]: {failure.message}"
             self._tasks.fork_server.report_lost(text, scheduled_runs.find_monitor(headers))
@@ -159,9 +164,10 @@ def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
 
 
 def enforce_hard_limit(message: Any, task: Any, seconds: float, context: Any, limits: TimeLimits) -> None:
-    """Report a task that exceeded its hard time limit, and exit this process.
+    """Report a task that exceeded its hard time limit, and exit this process. This runs alongside the task's thread.
 
-    Celery marks the task as failed, and decides whether it is requeued.
+    Celery marks the task as failed. If Celery wants the task requeued, it says so through the ``on_reject`` callback.
+    The process exits even if Celery's handling raises, because that is the only way to stop the task.
     """
     requeue_decisions: list[bool] = []
     request = Request(
@@ -177,6 +183,7 @@ def enforce_hard_limit(message: Any, task: Any, seconds: float, context: Any, li
         )
         raise
     finally:
+        # Send the buffered error reports and traces, and keep the task from doing more work meanwhile.
         with limits.task_paused(telemetry.FLUSH_MS / 1000):
             telemetry.flush()
         error = HARD_LIMIT, f"the task exceeded its time_limit of {seconds} s", ""

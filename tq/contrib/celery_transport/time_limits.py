@@ -27,11 +27,11 @@ class TimeLimits:
     def __init__(self, soft: float | None, hard: float | None, end: Callable[[TimeLimits], None]) -> None:
         self._soft_s = soft
         self._hard_s = hard
-        self._on_hard_limit = end
+        self._on_hard_limit = end  # This exits the process.
         self._finished = threading.Event()
         self._outcome_lock = threading.Lock()  # Taken by whichever comes first: the task's end or the hard limit.
-        self._pause_s: float | None = None
-        self._resumed = threading.Event()
+        self._pause_s: float | None = None  # Once `task_paused` is used: the longest time to pause the task's thread.
+        self._resumed = threading.Event()  # Set when that pause may end.
         self._previous_handler: Any = None
 
     def __enter__(self) -> None:
@@ -67,6 +67,7 @@ class TimeLimits:
                 return
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
             waited = self._soft_s
+        # The task may finish just as the hard limit is reached. Whichever thread gets the lock decides the outcome.
         if (
             self._hard_s
             and not self._finished.wait(self._hard_s - waited)
@@ -75,7 +76,10 @@ class TimeLimits:
             self._on_hard_limit(self)
 
     def _interrupt(self, _number: int, _frame: object) -> None:
-        """Handle SIGUSR1 in the task's thread: pause for ``task_paused``, or else raise ``SoftTimeLimitExceeded``."""
+        """Handle SIGUSR1 in the task's thread, which normally raises ``SoftTimeLimitExceeded`` in the task.
+
+        If another thread has asked to pause the task, the handler instead blocks until that thread resumes it.
+        """
         if self._pause_s is not None:
             self._resumed.wait(self._pause_s)
         elif not self._finished.is_set():

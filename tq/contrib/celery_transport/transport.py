@@ -69,12 +69,13 @@ def _build_url(connection: Any) -> str:
 
     kombu tries several URLs one at a time and splits each into its parts, but tq's client needs all of them.
     """
-    if connection.alt:
+    if connection.alt:  # Several URLs were configured, and `alt` lists all of them.
         return ";".join(connection.alt)
-    if "://" in connection.hostname:
+    if "://" in connection.hostname:  # kombu has left the whole URL in `hostname` for the transport to parse.
         return str(connection.hostname)
-    to = connection
-    return str(as_url(to.transport_cls, to.hostname, to.port, to.userid, to.password))
+    return str(
+        as_url(connection.transport_cls, connection.hostname, connection.port, connection.userid, connection.password)
+    )
 
 
 class Transport(virtual.Transport):
@@ -97,14 +98,16 @@ class Transport(virtual.Transport):
     )
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
+        """Create the transport. ``client`` is kombu's ``Connection`` object, which holds the URL and the options."""
         super().__init__(client, **kwargs)
         options = client.transport_options
         self._url = _build_url(client)
-        client.info = self._get_redacted_info
+        client.info = self._get_redacted_info  # kombu's own description of the connection would reveal the API key.
         self.priorities = options.get("priorities", "rabbitmq")
-        self.state = _STATE
+        self.state = _STATE  # All connections of this process share their declared exchanges and bindings.
         self.inbox: Inbox[tuple[Channel, list[Delivery] | tuple[str, bytes] | TqError]] = Inbox()
         self.subscribers: dict[str, Subscriber] = {}
+        # The transient queues that were closed most recently, which kombu may ask to delete again.
         self.deleted_queues: deque[str] = deque(maxlen=DELETED_QUEUES_MAX)
         self._pid = os.getpid()
         # Valid only in the process with this pid.
@@ -112,7 +115,7 @@ class Transport(virtual.Transport):
         self._wakeup_timer: Any = None  # The event loop's periodic timer.
         self._get_process_state()
         install_worker_hooks()
-        exempt_continuations()
+        exempt_continuations()  # A task's `retry` and `replace` must bypass any transactional outbox.
 
     def _get_process_state(self) -> tuple[int, Client, Publisher, Bindings]:
         """Return this process's ID, client, publisher and bindings, creating them again after a fork.
@@ -147,14 +150,18 @@ class Transport(virtual.Transport):
             raise
 
     def build_task_spec(self, queue: str, message: dict[str, Any], *, is_id_taken: bool = False) -> TaskSpec:
+        """Build the tq task for a message, with its expiry limited to the queue's TTL.
+
+        ``is_id_taken`` means that another message already has Celery's ID, so the task gets a different one.
+        """
         return DECLARED_QUEUES.get(queue, DURABLE_QUEUE).apply_ttl(
             build_task_spec(queue, message, self.priorities, is_id_taken=is_id_taken)
         )
 
     @property
     def tq(self) -> Client:
-        """The client for the current thread. Inside a task it waits for the brokers, and elsewhere it fails fast."""
-        fail_fast_client = self._get_process_state()[1]
+        """The tq client for the current thread. Inside a task it waits for the brokers, and elsewhere it fails fast."""
+        _pid, fail_fast_client, _publisher, _bindings = self._get_process_state()
         return (
             get_client(self._url, self.client.transport_options, self.client.ssl) if is_in_task() else fail_fast_client
         )
@@ -164,11 +171,13 @@ class Transport(virtual.Transport):
 
     @property
     def publisher(self) -> Publisher:
-        return self._get_process_state()[2]
+        _pid, _client, publisher, _bindings = self._get_process_state()
+        return publisher
 
     @property
     def bindings(self) -> Bindings:
-        return self._get_process_state()[3]
+        _pid, _client, _publisher, bindings = self._get_process_state()
+        return bindings
 
     def _get_redacted_info(self) -> dict[str, Any]:
         """Describe the connection without secrets, because anyone who may inspect a worker can read this."""
@@ -193,11 +202,13 @@ class Transport(virtual.Transport):
         """
         if current_outbox() is not None:
             return self
-        tq, wait_s = self.tq, None if is_in_task() else self.client.connect_timeout or None
-        if wait_s is not None and CLOCK.monotonic_s() - _LAST_OUTAGE_S.get(tq, -OUTAGE_WINDOW_S) < OUTAGE_WINDOW_S:
+        tq = self.tq
+        wait_s = None if is_in_task() else (self.client.connect_timeout or None)
+        has_failed_recently = CLOCK.monotonic_s() - _LAST_OUTAGE_S.get(tq, -OUTAGE_WINDOW_S) < OUTAGE_WINDOW_S
+        if wait_s is not None and has_failed_recently:
             wait_s = min(wait_s, OUTAGE_CONNECT_TIMEOUT_S)
         try:
-            tq.tell([], timeout=wait_s)  # An empty publish serves as a ping.
+            tq.tell([], timeout=wait_s)  # Publishing no messages serves as a ping.
         except BrokerUnavailable:
             _LAST_OUTAGE_S[tq] = CLOCK.monotonic_s()
             raise

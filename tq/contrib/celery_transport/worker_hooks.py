@@ -31,9 +31,13 @@ def list_runnable_types(worker: Any) -> Sequence[str]:
 
 
 def find_worker(callback: Callable[..., object]) -> Any:
-    """Return the Celery worker's consumer that owns a kombu callback, or None if the callback belongs to other code."""
-    consumer = getattr(callback, "__self__", None)
-    owner = getattr(getattr(consumer, "on_decode_error", None), "__self__", None)
+    """Return the Celery worker's consumer that owns a kombu callback, or None if the callback belongs to other code.
+
+    The callback is a bound method of a kombu ``Consumer``, which has no direct reference to Celery. However, a Celery
+    worker sets that object's ``on_decode_error`` to one of its own bound methods, which reveals the worker.
+    """
+    kombu_consumer = getattr(callback, "__self__", None)
+    owner = getattr(getattr(kombu_consumer, "on_decode_error", None), "__self__", None)
     return owner if hasattr(owner, "app") else None
 
 
@@ -65,6 +69,7 @@ def stop_tasks(cancellations: list[CancelRequest]) -> None:
     """
     for cancellation in cancellations:
         request = ACTIVE_REQUESTS.get(cancellation.id)
+        # Celery's own `revoke` cancels with the longest grace period, because it lets a running task finish.
         if request is not None and cancellation.grace < REVOKE_GRACE_S:
             arguments = {"terminate": True, "destination": [request.hostname]}
             threading.Thread(

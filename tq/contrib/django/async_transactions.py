@@ -43,7 +43,11 @@ class ConnectionHandle:
     is_hidden: bool = False
 
     def run(self, action: Callable[[], None]) -> Awaitable[None] | None:
-        """Call ``action``, which uses the connection. Returns an awaitable only if the submission can await it."""
+        """Call ``action``, which uses the connection, in a thread where Django allows that.
+
+        If the connection belongs to another thread and the caller is an async submission such as ``asubmit``, return an
+        awaitable for the action. Otherwise, block until the action has finished and return None.
+        """
         if self.executor is not None and can_await() and _has_event_loop():
             return asyncio.wrap_future(self.executor.submit(action))
         self.run_blocking(action)
@@ -78,18 +82,22 @@ def track_connections() -> None:
 
 
 def find_enclosing_connections(alias: str) -> list[ConnectionHandle]:
-    """Return the connections to ``alias`` whose transactions enclose the caller, innermost first."""
+    """Return the connections to the database ``alias`` whose transactions may enclose the caller, innermost first.
+
+    The first is the connection that Django gives the caller. A coroutine may also be inside the transaction of its own
+    thread, whose connection Django hides from coroutines, or of a thread that is waiting in ``async_to_sync``.
+    """
     handles = [ConnectionHandle(connections[alias])]
     this_thread = threading.current_thread()
-    if _has_event_loop() and (hidden := _get_connection(this_thread, alias)) is not None:
-        handles.append(ConnectionHandle(hidden, is_hidden=True))
+    if _has_event_loop() and (thread_connection := _get_connection(this_thread, alias)) is not None:
+        handles.append(ConnectionHandle(thread_connection, is_hidden=True))
     # asgiref has no public way to find the thread that is waiting in async_to_sync. Once that call has returned, the
     # executor is "broken", and a transaction of its thread has nothing to do with a coroutine that is still running.
     executor = getattr(AsyncToSync.executors, "current", None)
     if executor is not None and not executor._broken and executor._work_thread is not this_thread:
-        waiting = _get_connection(executor._work_thread, alias)
-        if waiting is not None:
-            handles.append(ConnectionHandle(waiting, executor))
+        callers_connection = _get_connection(executor._work_thread, alias)
+        if callers_connection is not None:
+            handles.append(ConnectionHandle(callers_connection, executor))
     return handles
 
 

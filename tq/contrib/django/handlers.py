@@ -60,14 +60,16 @@ class DjangoApp(App):
             is_permanent = make_permanence_check(options.get("retry_on"), options.get("give_up_on")) or (
                 lambda _: False
             )
-            runner = TaskRunner(task, self._alias, options.get("retry", NO_RETRY) or Retry(), is_permanent)
+            # A task is not retried by default. An explicit `retry=None` selects tq's standard policy.
+            retry = options.get("retry", NO_RETRY) or Retry()
+            runner = TaskRunner(task, self._alias, retry, is_permanent)
             is_async = iscoroutinefunction(task.func)
             handlers.register(
                 path,
                 runner.arun if is_async else runner.run,
                 executor="asyncio" if is_async else options.get("executor"),
                 gives_up=runner.is_permanent_error,
-                asks={},
+                asks={},  # Django tasks receive no injected resources.
             )
         return handlers
 
@@ -81,6 +83,10 @@ class TaskRunner:
     """Runs the attempts of one Django task, and sends Django's task signals."""
 
     def __init__(self, task: Any, alias: str, retry: Retry, is_permanent: GivesUp) -> None:
+        """Create the runner for a Django task of the ``TASKS`` backend ``alias``.
+
+        ``is_permanent`` applies the task's ``retry_on`` and ``give_up_on`` options to an error.
+        """
         self._task = task
         self._alias = alias
         self._retry = retry
@@ -121,11 +127,11 @@ class TaskRunner:
         return Result(JSON, data)
 
     def is_permanent_error(self, error: BaseException) -> bool | str:
-        """Return a true value if an error must not be retried.
+        """Return whether an error must not be retried. A string counts as true, and gives the reason.
 
-        ``is_of_result`` marks the error for a return value that cannot be serialized, which a retry would only repeat.
+        An error from serializing the return value is always permanent, because a retry would only repeat it.
         """
-        return hasattr(error, "is_of_result") or self._is_permanent(error)
+        return hasattr(error, "is_result_serialization_error") or self._is_permanent(error)
 
     def _get_signal_sender(self) -> type:
         return type(framework.task_backends[self._alias])
@@ -164,8 +170,8 @@ class TaskRunner:
         try:
             normalized = base.normalize_json(value)
             data = to_json(normalized)
-        except (TypeError, ValueError) as error:  # A retry would return the same value.
-            error.is_of_result = True  # type: ignore[union-attr]
+        except (TypeError, ValueError) as error:  # A retry would return the same value, so mark the error as permanent.
+            error.is_result_serialization_error = True  # type: ignore[union-attr]
             raise
         set_frozen_fields(
             result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=normalized
@@ -178,7 +184,7 @@ class TaskRunner:
         Returns False if this worker has lost the task's lease or the task was snoozed. It also returns False if
         attempts remain and the error can be retried.
         """
-        verdict = deciding(error)
+        verdict = deciding(error)  # For an exception group, this is the member that determines whether to retry.
         if context.lost or isinstance(verdict, Snooze):
             return False
         if (

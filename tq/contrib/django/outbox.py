@@ -55,24 +55,28 @@ class TransactionOutbox:
     locate: Callable[[], ConnectionHandle]
 
     def write(self, submissions: list[OutboxEntry]) -> Awaitable[None] | None:
-        reachable = self.locate()
-        return reachable.run(partial(_insert, reachable.connection, build_rows(submissions)))
+        handle = self.locate()
+        return handle.run(partial(_insert, handle.connection, build_rows(submissions)))
 
     def on_commit(self, action: Callable[[], object]) -> None:
-        """Call ``action`` after the transaction commits.
+        """Call ``action`` after the transaction commits. The hook is registered in a thread that may use the
+        connection.
 
-        It is wrapped in a lambda, because Django logs a hook's errors with the hook's name, and a ``partial`` has no
-        name.
+        The action is wrapped in a lambda, because Django logs a hook's errors with the hook's name, and a ``partial``
+        has no name.
         """
-        reachable = self.locate()
-        reachable.run_blocking(lambda: reachable.connection.on_commit(lambda: action(), robust=True))
+        handle = self.locate()
+        handle.run_blocking(lambda: handle.connection.on_commit(lambda: action(), robust=True))
 
 
 def find_transaction_outbox() -> TransactionOutbox | None:
-    """Return the outbox of ``TQ_OUTBOX`` if the caller is inside a transaction of that database."""
+    """Return the outbox of the ``TQ_OUTBOX`` database if the caller is inside a transaction of that database, or None.
+
+    The outbox always writes through the connection that holds that transaction.
+    """
     alias = get_outbox_alias()
-    reachable = None if alias is None else _find_transaction(alias)
-    return None if alias is None or reachable is None else TransactionOutbox(alias, lambda: reachable)
+    handle = None if alias is None else _find_transaction(alias)
+    return None if alias is None or handle is None else TransactionOutbox(alias, lambda: handle)
 
 
 def create_connection_outbox(connection: Any) -> TransactionOutbox:
@@ -89,6 +93,11 @@ def create_connection_outbox(connection: Any) -> TransactionOutbox:
 
 
 def install_outbox() -> None:
+    """Make submissions inside a transaction of the ``TQ_OUTBOX`` database go to its outbox. Repeated calls are
+    harmless.
+
+    This also starts to record which thread owns each connection, so that coroutines can find an enclosing transaction.
+    """
     track_connections()
     if find_transaction_outbox not in OUTBOX_PROVIDERS:
         OUTBOX_PROVIDERS.append(find_transaction_outbox)

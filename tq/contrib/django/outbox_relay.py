@@ -64,7 +64,11 @@ class DjangoDatabase(Database):
 
     @contextmanager
     def _connected(self) -> Iterator[None]:
-        """Connect if necessary. During the block, time out on PostgreSQL, and tolerate invalid UTF-8 on SQLite."""
+        """Connect if necessary, and protect the queries in the block.
+
+        On PostgreSQL, a watchdog thread shuts the connection down if the server does not respond, which raises
+        ``NoResponse``. On SQLite, invalid UTF-8 is returned as bytes instead of raising.
+        """
         wrapper = self._watched = self._wrapper
         with self._watchdog.watching(self.errors) if self.is_postgresql else nullcontext():
             if wrapper.connection is None:

@@ -46,8 +46,10 @@ def build_task_result(info: TaskInfo, alias: str) -> Any:
         raise exceptions.TaskResultDoesNotExist(
             f"task {info.id} completed, but its result has expired. To keep results longer, raise result_ttl"
         )
+    # A "stale" entry is not an attempt, but a late report from a worker that had already lost the task.
     attempts = [attempt for attempt in info.history if attempt.outcome != "stale"]
     starts = [attempt.started_at for attempt in attempts]
+    # Django counts attempts by this list, so the attempts that were dropped from the history get empty names.
     workers = [""] * info.history_dropped + [attempt.worker or "" for attempt in attempts]
     if info.state == "running":
         starts.append(info.started_at)

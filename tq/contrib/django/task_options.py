@@ -58,6 +58,7 @@ def validate_options(location: str, values: Mapping[str, Any]) -> None:
     The values are checked by encoding and parsing a sample task, in which a constant stands in for each key function.
     """
     check_names(location, values, SUPPORTED_OPTIONS)
+    # Building the check raises ConfigError if either option is invalid.
     make_permanence_check(values.get("retry_on"), values.get("give_up_on"))
     keys: dict[str, Any] = {
         name: "key" if callable(values[name]) else values[name] for name in KEY_OPTIONS if name in values

@@ -81,8 +81,8 @@ def submit_after_commit(submit: Callable[[], Any], using: str | None = None, *, 
         with use_outbox(outbox):
             submit()
         return
-    has_others = transaction.get_connection(using).in_atomic_block
-    transaction.on_commit(submit, using=using, robust=robust and has_others)
+    is_in_transaction = transaction.get_connection(using).in_atomic_block
+    transaction.on_commit(submit, using=using, robust=robust and is_in_transaction)
 
 
 def find_outbox(using: str | None) -> TransactionOutbox | None:

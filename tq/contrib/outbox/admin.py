@@ -90,26 +90,25 @@ def read_status(database: Database) -> OutboxStatus:
     """Read the status. Raises ConfigError if the database is unavailable or has no outbox tables."""
     with use_database(database), database.read_only():
         backlog = measure_backlog(database)
-        ((refused,),) = database.run("SELECT COUNT(*) FROM tq_outbox WHERE error IS NOT NULL")
+        ((rejected_count,),) = database.run("SELECT COUNT(*) FROM tq_outbox WHERE error IS NOT NULL")
         rows = database.run(
             "SELECT seq, task, type, queue, created_ms, error FROM tq_outbox WHERE error IS NOT NULL "
             f"ORDER BY seq LIMIT {SHOWN_MAX}"
         )
-        holders = database.run("SELECT holder FROM tq_outbox_relay WHERE until_ms > ?", RealClock().wall_ms())
+        lease_holders = database.run("SELECT holder FROM tq_outbox_relay WHERE until_ms > ?", RealClock().wall_ms())
     rejected_rows = [
         RejectedRow(
             seq,
             escape_unprintable(task),
-            escape_unprintable(split_type(str(task_type))[0]),
+            escape_unprintable(split_type(str(task_type))[0]),  # The column also holds broker addresses.
             escape_unprintable(queue),
             _to_seconds(created_ms),
             escape_unprintable(error),
         )
         for seq, task, task_type, queue, created_ms, error in rows
     ]
-    return OutboxStatus(
-        backlog.count, backlog.oldest_s, refused, rejected_rows, escape_unprintable(holders[0][0]) if holders else None
-    )
+    active_relay = next((escape_unprintable(name) for (name,) in lease_holders), None)
+    return OutboxStatus(backlog.count, backlog.oldest_s, rejected_count, rejected_rows, active_relay)
 
 
 def _to_seconds(created_ms: object) -> float:

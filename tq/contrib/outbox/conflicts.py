@@ -16,23 +16,26 @@ _PAYLOAD: Final = 1
 
 
 def is_obsolete(client: Client, data: bytes, timeout: float) -> bool:
-    """Return whether a row that the brokers rejected with a ``Conflict`` needs no delivery.
+    """Return whether an outbox row that the brokers rejected with a ``Conflict`` needs no delivery.
 
-    Either its task was revoked, or an earlier row has delivered the same tasks. A durable task writes its rows again
-    when it is replayed, and those may differ in their trace headers or remaining delay.
+    ``data`` holds the row's tasks and groups. The row is obsolete if all of its groups exist, and each of its tasks was
+    either cancelled with Celery's ``revoke`` or delivered by an earlier row. The latter happens when a replayed durable
+    task writes its rows again, with other trace headers or a shorter delay.
 
     Raises:
         TqError: the brokers did not respond within ``timeout`` seconds.
     """
-    raws, groups = unpack(data)
+    encoded_specs, groups = unpack(data)
     try:
-        has_groups = None not in client.states([group[0] for group in groups], timeout=timeout)
-        return has_groups and all(_is_accounted_for(client, parse(raw), timeout) for raw in raws)
+        do_all_groups_exist = None not in client.states([group_id for group_id, *_ in groups], timeout=timeout)
+        return do_all_groups_exist and all(
+            _is_revoked_or_delivered(client, parse(raw), timeout) for raw in encoded_specs
+        )
     except (NotFound, PermissionDenied):
         return False
 
 
-def _is_accounted_for(client: Client, spec: Spec, timeout: float) -> bool:
+def _is_revoked_or_delivered(client: Client, spec: Spec, timeout: float) -> bool:
     """Return whether the task with this ID is a revocation placeholder, or has the same type, queue and payload."""
     task = client.get(spec.id, parts=_PAYLOAD, timeout=timeout)
     return task.type == REVOKED_TYPE or (task.type, task.queue, task.payload) == (spec.type, spec.queue, spec.payload)

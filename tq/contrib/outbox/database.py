@@ -19,7 +19,7 @@ class Database(ABC):
 
     Attributes:
         errors: the exceptions that mean that a database operation failed.
-        how_to_create: the command that creates the tables, for error messages.
+        create_command: the command that creates the tables, for error messages.
     """
 
     errors: tuple[type[Exception], ...]

@@ -112,16 +112,21 @@ class Destinations:
 
         A match stays cached. Any other result is checked again after ``RECHECK_MS``.
         """
-        last = self._checks.get(destination)
-        if last is not None and (last.match is Match.SAME or self._clock.monotonic_ms() - last.at_ms < RECHECK_MS):
-            return last
+        previous_check = self._checks.get(destination)
+        if previous_check is not None and (
+            previous_check.match is Match.SAME or self._clock.monotonic_ms() - previous_check.at_ms < RECHECK_MS
+        ):
+            return previous_check
         match = compare(client, destination.split(","), _CHECK_S)
-        if last is not None and last.match is Match.OTHER and match is not Match.SAME:
-            match = Match.OTHER  # An outage does not turn another cluster into a former address of this one.
+        if previous_check is not None and previous_check.match is Match.OTHER and match is not Match.SAME:
+            # The addresses are known to belong to another cluster, and that stays true while they do not respond.
+            match = Match.OTHER
+        # If this cluster was restored from a backup, unreachable addresses may be the ones that it had before.
         restored_ms = restored_at_ms(client, _CHECK_S) if match is Match.UNREACHABLE else None
         if len(self._checks) >= _CACHED_MAX:
             self._checks.clear()
-        is_logged = last is not None and last.is_logged and last.match is match
+        # The warning about these addresses is not repeated while the result stays the same.
+        is_logged = previous_check is not None and previous_check.is_logged and previous_check.match is match
         check = self._checks[destination] = _Check(match, self._clock.monotonic_ms(), restored_ms, is_logged)
         return check
 

@@ -158,7 +158,8 @@ class Postgresql(Database):
         self.errors = (self._driver.Error, NoResponse)
         # With the encoding of an SQL_ASCII database, psycopg would return text as bytes.
         self._parameters = {"client_encoding": "UTF8"} | _parse(self._driver, url)
-        self._is_ambiguous = redact_urls.is_ambiguous(url)
+        # If it is unclear where the password ends, it cannot be masked, so the driver's messages are hidden entirely.
+        self._has_ambiguous_password = redact_urls.is_ambiguous(url)
         self._connection: Any = None
         self._watchdog = Watchdog(lambda: self._connection)
 
@@ -190,7 +191,7 @@ class Postgresql(Database):
         return isolated_transaction(self)
 
     def redact(self, text: str) -> str:
-        if self._is_ambiguous:
+        if self._has_ambiguous_password:
             return f"the details are hidden, because the address has an @ that may be part of a password. {_ESCAPING}"
         return redact_urls.redact(text, [*redact_urls.list_secrets(self._parameters), os.environ.get("PGPASSWORD", "")])
 

@@ -38,7 +38,11 @@ def quote_safely(value: object) -> str:
 
 
 def is_misparsed(parameters: Mapping[str, str]) -> bool:
-    """Return whether libpq's connection parameters contain a piece of a password where none can be valid."""
+    """Return whether libpq has probably parsed part of a password as another connection parameter.
+
+    That happens if the password contains an unescaped delimiter. The signs are a host name with such a delimiter, a
+    port that is not a number, or "password=" inside another parameter's value.
+    """
     hosts = [host for host in parameters.get("host", "").split(",") if not host.startswith(("/", "@"))]
     return (
         any(re.search(r"[@&=;\s]", host) for host in hosts)
@@ -48,7 +52,10 @@ def is_misparsed(parameters: Mapping[str, str]) -> bool:
 
 
 def is_ambiguous(url: str) -> bool:
-    """Return whether an "@" after the user name could be the real end of a password that contains "/" or "@"."""
+    """Return whether it is unclear where the URL's password ends, because the host or database part contains an "@".
+
+    For example, the password in ``postgresql://user:ab@cd@host/name`` may be ``ab`` or ``ab@cd``.
+    """
     parts = _URL.match(url)
     return parts is not None and "@" in parts["location"]
 

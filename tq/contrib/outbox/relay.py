@@ -37,7 +37,7 @@ from tq.contrib.outbox.database import Database, is_missing_table, measure_backl
 from tq.contrib.outbox.destinations import RECHECK_MS, Destinations, split_type
 from tq.contrib.outbox.postgresql import DROP_TRIGGER, has_notify_trigger
 from tq.contrib.outbox.redact_urls import quote_safely
-from tq.contrib.outbox.relay_lease import LEASE_MS, TURN_MS, Lease
+from tq.contrib.outbox.relay_lease import HANDOVER_AFTER_MS, LEASE_MS, Lease
 from tq.contrib.outbox.rows import COLUMNS, Row, escape_unprintable
 from tq.contrib.outbox.tables import open_database
 from tq.errors import (
@@ -84,7 +84,7 @@ TASK_REJECTIONS: Final = (InvalidRequest, PayloadTooLarge, Unsupported, NotFound
 """The errors that reject a whole request because of one of its tasks. Other errors are unrelated to the tasks."""
 
 _send = client_method(send)
-_memory_window_ms = client_method(memory_window_ms)
+_fetch_deduplication_window_ms = client_method(memory_window_ms)
 
 
 class Relay:
@@ -117,17 +117,20 @@ class Relay:
         self._woken = threading.Event()
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
-        self._lease = Lease(self._database, self._name)
-        self._is_skipped = False  # whether the holder of the lease leaves rows that this relay might send
-        self._delivered: list[Row] = []  # rows to delete
-        self._rejected: dict[int, str] = {}  # errors to store, by row number
-        self._unsent: list[Row] = []  # rows whose mark must be removed
+        self._lease = Lease(self._database, self._name)  # Only the relay that holds this lease sends rows.
+        # Whether the relay that holds the lease is skipping rows that this relay might send.
+        self._is_holder_skipping_rows = False
+        self._delivered: list[Row] = []  # The rows of the last batch that the brokers accepted, to be deleted.
+        # The errors of the last batch that are still to be stored, by row number.
+        self._rejected: dict[int, str] = {}
+        # Rows that certainly did not reach the brokers, so their `sent_ms` must be cleared.
+        self._certainly_unsent: list[Row] = []
         self._full_queues: dict[str, int] = {}  # full queues, and until when they are skipped
-        self._queue_backoff_ms: dict[str, int] = {}  # how long each of them is skipped next time
-        self._destinations = Destinations()
-        self._foreign_types: dict[
-            str, int
-        ] = {}  # `type` values of rows for other clusters, and until when they are skipped
+        # For how long each queue is skipped the next time that it is full.
+        self._queue_backoff_ms: dict[str, int] = {}
+        self._destinations = Destinations()  # Checks whether the broker addresses in a row belong to this cluster.
+        # The `type` values of rows for other clusters, and until when those rows are skipped.
+        self._other_cluster_types: dict[str, int] = {}
         self._broker_failures = 0  # consecutive failures
         self._is_failing = False
         self._is_schema_checked = False
@@ -247,11 +250,11 @@ class Relay:
         was_failing, self._is_failing = self._is_failing, True
         try:
             if self._broker_failures:
-                # This request only checks that a broker responds before any row gets a `sent_ms`.
-                _memory_window_ms(self._client, SEND_TIMEOUT_S)
+                # Use a cheap request to check that the brokers are back, before any row is marked as possibly sent.
+                _fetch_deduplication_window_ms(self._client, SEND_TIMEOUT_S)
             self._check_schema()
-            count = self._send_batch()
-            is_waiting = count is None and self._request_lease()
+            settled_count = self._send_batch()
+            is_waiting_for_lease = settled_count is None and self._request_lease()
         except TqError as error:
             self._broker_failures += 1
             if self._should_log(error.code):
@@ -279,11 +282,14 @@ class Relay:
         if was_failing:
             log.info("outbox relay recovered")
             self._logged_ms.clear()
-        if count is not None:
+        if settled_count is not None:  # A batch was sent, so more rows may be waiting.
             return 0
-        return min(self._poll_interval_s, HANDOVER_POLL_S) if is_waiting else self._poll_interval_s
+        return min(self._poll_interval_s, HANDOVER_POLL_S) if is_waiting_for_lease else self._poll_interval_s
 
     def _disconnect(self) -> None:
+        """Close the database connection after an error, and discard the state that a database failover could
+        invalidate.
+        """
         self._lease.forget()  # A shutdown must not wait for the failed database only to release the lease.
         self._rejected = {}  # The row numbers may be reused after a failover. The rows will be rejected again.
         self._database.close()
@@ -324,24 +330,25 @@ class Relay:
     def _send_batch(self) -> int | None:
         """Send the oldest outbox rows to the brokers, if this relay can get the lease that permits sending.
 
-        One transaction stores the outcomes of the previous batch and sets ``sent_ms`` on the next one. Return how many
-        rows were sent or rejected, or None if no row can be sent now.
+        One transaction stores the outcomes of the previous batch, and marks the next batch as possibly sent by setting
+        ``sent_ms``. Return how many rows were sent or rejected, or None if no row can be sent now.
         """
-        if not (self._delivered or self._rejected or self._unsent or self._has_work()):
+        if not (self._delivered or self._rejected or self._certainly_unsent or self._has_work()):
             return None
         with self._database.transaction():
             self._store_outcomes()
             now_ms = self._clock.wall_ms()
-            marked = self._mark_next(now_ms) if self._lease.acquire() else []
-            if self._lease.is_held and not marked:
-                self._lease.shorten()
+            column_values = self._mark_next(now_ms) if self._lease.acquire() else []
+            if self._lease.is_held and not column_values:
+                self._lease.shorten()  # There is nothing to send, so let other relays take the lease soon.
         self._clear_outcomes()
-        if not marked:
+        if not column_values:
             return None
-        rows = self._reject_corrupt(marked, now_ms)
-        self._unsent = [row for row in rows if row.is_new]
+        rows = self._reject_corrupt(column_values, now_ms)
+        # Until its request is made, a row that no relay has tried before is certain not to have reached the brokers.
+        self._certainly_unsent = [row for row in rows if row.is_first_attempt]
         try:
-            rows = self._skip_foreign(rows)
+            rows = self._skip_other_clusters(rows)
             self._send(self._resolve_expired(rows))
         except TqError:
             with self._database.transaction():
@@ -357,26 +364,34 @@ class Relay:
         return settled
 
     def _has_work(self) -> bool:
-        """Check, without writing, whether a row can be sent and no other relay holds the lease.
+        """Check, without writing, whether a row can be sent and no other relay holds the lease that permits sending.
 
-        This also forgets the expired entries for full queues and other clusters. It sets ``_is_skipped`` if another
-        relay holds the lease but is not sending the oldest row that this relay could send.
+        Rows for full queues and for other clusters are skipped for a limited time, and this ends the skips whose time
+        is up. It also notes whether the other relay that holds the lease is ignoring a row that this relay could send.
         """
         now_ms = self._clock.wall_ms()
         self._full_queues = {queue: until_ms for queue, until_ms in self._full_queues.items() if until_ms > now_ms}
-        self._foreign_types = {kind: until_ms for kind, until_ms in self._foreign_types.items() if until_ms > now_ms}
+        self._other_cluster_types = {
+            row_type: until_ms for row_type, until_ms in self._other_cluster_types.items() if until_ms > now_ms
+        }
         query = f"SELECT COALESCE(sent_ms, created_ms) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT 1"
         with self._database.read_only():
             oldest = self._database.run(query, *self._list_skipped_values())
             has_work = bool(oldest) and self._lease.is_available()
-        # The lease holder sends the oldest rows first. If it has left this row for TURN_MS, it must be skipping the
-        # row.
-        self._is_skipped = not has_work and any(isinstance(ms, int) and now_ms - ms >= TURN_MS for (ms,) in oldest)
+        # The lease holder sends the oldest rows first. If this row has waited for seconds, the holder must be skipping
+        # it.
+        self._is_holder_skipping_rows = not has_work and any(
+            isinstance(ms, int) and now_ms - ms >= HANDOVER_AFTER_MS for (ms,) in oldest
+        )
         return has_work
 
     def _request_lease(self) -> bool:
-        """Request the lease if its holder skips rows that this relay might send. Return whether that is the case."""
-        if not self._is_skipped:
+        """Ask for the lease that permits sending, if the relay that holds it is skipping rows that this relay might
+        send.
+
+        Return whether this relay is now waiting for the lease.
+        """
+        if not self._is_holder_skipping_rows:
             return False
         with self._database.read_only():
             has_request = self._lease.has_request()
@@ -390,13 +405,13 @@ class Relay:
 
         ``_list_skipped_values`` returns its parameters.
         """
-        skipped = {"queue": self._full_queues, "type": self._foreign_types}
+        skipped = {"queue": self._full_queues, "type": self._other_cluster_types}
         return "error IS NULL" + "".join(
             f" AND {column} NOT IN ({', '.join('?' * len(values))})" for column, values in skipped.items() if values
         )
 
     def _list_skipped_values(self) -> list[str]:
-        return [*self._full_queues, *self._foreign_types]
+        return [*self._full_queues, *self._other_cluster_types]
 
     def _store_outcomes(self) -> None:
         """Delete the last batch's delivered rows, clear ``sent_ms`` of its unsent rows, and store its errors."""
@@ -404,13 +419,13 @@ class Relay:
         if self._delivered:
             run(f"DELETE FROM tq_outbox WHERE {_build_row_condition(self._delivered)}")
         # If another relay has taken the lease in the meantime, it may have sent these rows.
-        if self._unsent and self._lease.is_uninterrupted():
-            run(f"UPDATE tq_outbox SET sent_ms = NULL WHERE {_build_row_condition(self._unsent)}")
+        if self._certainly_unsent and self._lease.is_uninterrupted():
+            run(f"UPDATE tq_outbox SET sent_ms = NULL WHERE {_build_row_condition(self._certainly_unsent)}")
         for seq, error in self._rejected.items():
             run("UPDATE tq_outbox SET error = ? WHERE seq = ?", error, seq)
 
     def _clear_outcomes(self) -> None:
-        self._delivered, self._rejected, self._unsent = [], {}, []
+        self._delivered, self._rejected, self._certainly_unsent = [], {}, []
 
     def _mark_next(self, now_ms: int) -> list[Any]:
         """Select the next batch of rows, set ``sent_ms`` where it is missing, and return their previous values.
@@ -435,15 +450,15 @@ class Relay:
         run(f"UPDATE tq_outbox SET sent_ms = ? WHERE seq IN ({_join_numbers(taken)}) AND sent_ms IS NULL", now_ms)
         return rows
 
-    def _reject_corrupt(self, marked: list[Any], now_ms: int) -> list[Row]:
+    def _reject_corrupt(self, batch_values: list[Any], now_ms: int) -> list[Row]:
         """Parse the column values of a batch, reject the corrupt rows, and return the valid ones."""
         rows = []
-        for values in marked:
+        for values in batch_values:
             try:
                 rows.append(Row.from_values(values, now_ms))
             except ValueError as error:
-                seq, task, kind, *_ = values
-                self._reject(seq, task, kind, InvalidRequest(f"the row is corrupt: {error}"))
+                seq, task, type_column, *_ = values
+                self._reject(seq, task, type_column, InvalidRequest(f"the row is corrupt: {error}"))
         return rows
 
     # ---- sending -------------------------------------------------------------------------------------
@@ -460,30 +475,29 @@ class Relay:
         """
         until_ms = self._clock.wall_ms() + LEASE_MS // 2  # After the lease, another relay may have sent the rows.
         while rows and self._clock.wall_ms() < until_ms:
-            count = (
-                1
-                if is_atomic_batch(rows[0].data)
-                else next((n for n, row in enumerate(rows) if is_atomic_batch(row.data)), len(rows))
-            )
+            first_batch_position = next((n for n, row in enumerate(rows) if is_atomic_batch(row.data)), len(rows))
+            count = max(1, first_batch_position)  # An atomic batch at the front is sent by itself.
             request_rows, rows = rows[:count], rows[count:]
             self._send_request([row for row in request_rows if row.queue not in self._full_queues])
 
     def _send_request(self, rows: list[Row]) -> None:
-        """Submit these rows in one request, and note the outcome of each.
+        """Submit these outbox rows in one request, and note the outcome of each.
 
         If one bad task makes the brokers reject the whole request, send each half separately to find that row.
-        ``_unsent`` lists the rows that certainly did not arrive, whose ``sent_ms`` is cleared later.
         """
         if not rows:
             return
-        # Once the request is sent, the rows may have arrived. They keep their `sent_ms` unless the outcome proves that
-        # they did not.
+        # Once the request is sent, the rows may have arrived, so they leave the list of rows that were certainly not
+        # sent. The list is restored if an error proves that they did not arrive.
         seqs = {row.seq for row in rows}
-        unsent, self._unsent = self._unsent, [row for row in self._unsent if row.seq not in seqs]
+        unsent_before_request, self._certainly_unsent = (
+            self._certainly_unsent,
+            [row for row in self._certainly_unsent if row.seq not in seqs],
+        )
         try:
             items = _send(self._client, [(row.data, row.waited_ms) for row in rows], SEND_TIMEOUT_S)
         except TASK_REJECTIONS as error:
-            self._unsent = unsent
+            self._certainly_unsent = unsent_before_request
             if len(rows) == 1:
                 self._reject(rows[0].seq, rows[0].task, rows[0].type, error)
                 return
@@ -492,11 +506,11 @@ class Relay:
             return
         except TqError as error:
             if not _may_have_arrived(error):
-                self._unsent = unsent
+                self._certainly_unsent = unsent_before_request
             raise
-        for row, row_results in zip(
-            rows, [items] if is_atomic_batch(rows[0].data) else [[item] for item in items], strict=True
-        ):
+        # The brokers return one result per task. An atomic batch is one row with many tasks. Other rows have one task.
+        results_by_row = [items] if is_atomic_batch(rows[0].data) else [[item] for item in items]
+        for row, row_results in zip(rows, results_by_row, strict=True):
             self._record_outcome(row, row_results)
 
     def _record_outcome(self, row: Row, items: Sequence[Submitted]) -> None:
@@ -513,8 +527,12 @@ class Relay:
         if isinstance(error, Conflict) and is_obsolete(self._client, row.data, SEND_TIMEOUT_S):
             self._delivered.append(row)
             return
-        if row.is_new:
-            self._unsent.append(row)
+        if (
+            row.is_first_attempt
+        ):  # The brokers rejected the only attempt, so the row must not stay marked as possibly sent.
+            self._certainly_unsent.append(row)
+        # A missing dependency may be in a row that is waiting for a full queue. This row is then tried again later.
+        may_await_skipped_row = bool(self._full_queues) and error.detail.get("field") == "depends_on"
         if isinstance(error, Backpressure):
             if row.queue not in self._full_queues:
                 wait_ms = self._queue_backoff_ms.get(row.queue, FULL_QUEUE_BACKOFF_MS)
@@ -524,23 +542,27 @@ class Relay:
                     log.warning(
                         "queue %s is full, so its tasks wait in the outbox. Retrying", escape_unprintable(row.queue)
                     )
-        elif not (
-            self._full_queues and error.detail.get("field") == "depends_on"
-        ):  # Its parent may be in a full queue.
+        elif not may_await_skipped_row:
             self._reject(row.seq, row.task, row.type, error)
 
-    def _reject(self, seq: int, task: object, kind: object, error: TqError) -> None:
-        """Log that an outbox row cannot be delivered, and queue its error for storing. ``seq`` is the row's number."""
+    def _reject(self, seq: int, task_id: object, type_column: object, error: TqError) -> None:
+        """Log that the outbox row with the number ``seq`` cannot be delivered, and queue its error for storing.
+
+        ``task_id`` and ``type_column`` are the row's column values, which may be corrupt. The type column holds the
+        task type, followed by broker addresses that the log omits.
+        """
         message = escape_unprintable(error.message)
         self._rejected[seq] = f"{error.code}: {message}"
         log.error(
             "task %s (%s) was rejected and stays in the outbox as row %d: %s. Send it again with `--retry %d`, or "
             "delete it with `--drop %d`",
-            escape_unprintable(task), escape_unprintable(split_type(str(kind))[0]), seq, message, seq, seq,
+            escape_unprintable(task_id), escape_unprintable(split_type(str(type_column))[0]), seq, message, seq, seq,
         )  # fmt: skip
 
-    def _skip_foreign(self, rows: list[Row]) -> list[Row]:
-        """Leave the rows for other clusters in the outbox, where the relays of those clusters find them."""
+    def _skip_other_clusters(self, rows: list[Row]) -> list[Row]:
+        """Return the rows that are for this relay's cluster. The others stay in the outbox for their own clusters'
+        relays.
+        """
         own = []
         for row in rows:
             destination = split_type(row.type)[1]
@@ -548,20 +570,21 @@ class Relay:
             if objection is None:
                 own.append(row)
                 continue
-            self._foreign_types[row.type] = self._clock.wall_ms() + RECHECK_MS
+            self._other_cluster_types[row.type] = self._clock.wall_ms() + RECHECK_MS
             if self._should_log(f"destination {destination}"):
                 log.warning("%s", objection)
         return own
 
     def _resolve_expired(self, rows: list[Row]) -> list[Row]:
-        """Handle the rows that were first sent so long ago that the brokers might not recognize a duplicate.
+        """Handle the outbox rows that were first sent so long ago that the brokers might not recognize a duplicate.
 
-        Such a row counts as delivered if the brokers know its task. Otherwise it is rejected, so that an operator
-        decides. Return the other rows, which are safe to send.
+        Such a row counts as delivered if the brokers have its task, or remember having purged it. Otherwise it is
+        rejected, so that an operator decides. Return the other rows, which are safe to send.
         """
-        if all(row.is_new for row in rows):
+        if all(row.is_first_attempt for row in rows):
             return rows
-        since_ms = self._clock.wall_ms() - _memory_window_ms(self._client, SEND_TIMEOUT_S) * 9 // 10
+        # Rely on only 90% of the time for which the brokers recognize duplicates, as a safety margin.
+        since_ms = self._clock.wall_ms() - _fetch_deduplication_window_ms(self._client, SEND_TIMEOUT_S) * 9 // 10
         for row in [row for row in rows if row.sent_ms < since_ms]:
             try:
                 self._client.get(row.task, parts=0, timeout=SEND_TIMEOUT_S)

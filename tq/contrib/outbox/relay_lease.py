@@ -12,10 +12,12 @@ from typing import Final
 from tq.contrib.outbox.database import Database
 from tq.system import RealClock
 
+_LEASE_ROW: Final = 1
+_REQUEST_ROW: Final = 2
 LEASE_MS: Final = 10_000
 IDLE_MS: Final = 1_000
 """How long a relay keeps the lease after its last row, so that the other relays do not compete for the next one."""
-TURN_MS: Final = 2_000
+HANDOVER_AFTER_MS: Final = 2_000
 """How long a row waits before a relay requests the lease for it, and how long a holder may ignore such a request."""
 
 
@@ -31,9 +33,9 @@ class Lease:
         self._run = database.run
         self._name = name
         self._clock = RealClock()
-        self._acquired_ms = 0
+        self._acquired_ms = 0  # The monotonic time since which this relay has held the lease.
         self.is_held = False
-        self.is_requested = False
+        self.is_requested = False  # Whether this relay has asked the holder to hand the lease over.
 
     def is_available(self) -> bool:
         """Check, without writing, that no other relay holds the lease (row 1 of the table).
@@ -56,7 +58,7 @@ class Lease:
 
         Row 1 of ``tq_outbox_relay`` is the lease. It can be taken if it has expired, or if its expiry is implausibly
         far in the future. Row 2, if present, names a relay that has requested the lease. A holder that has had the
-        lease for ``TURN_MS`` hands it over to that relay.
+        lease for ``HANDOVER_AFTER_MS`` hands it over to that relay.
         """
         now_ms, was_held = self._clock.wall_ms(), self.is_held
         self._run(
@@ -65,19 +67,23 @@ class Lease:
             self._name, now_ms + LEASE_MS, self._name, now_ms, now_ms + 2 * LEASE_MS,
         )  # fmt: skip
         holders = dict(self._run("SELECT id, holder FROM tq_outbox_relay"))
-        if 1 not in holders:
-            self._insert(1, now_ms + LEASE_MS)
-        self.is_held = holders.get(1, self._name) == self._name
+        if _LEASE_ROW not in holders:
+            self._insert(_LEASE_ROW, now_ms + LEASE_MS)
+        self.is_held = holders.get(_LEASE_ROW, self._name) == self._name
         if not self.is_held:
             return False
         if not was_held:
             self._acquired_ms = self._clock.monotonic_ms()
         self.is_requested = False
-        if holders.get(2) == self._name:
+        if holders.get(_REQUEST_ROW) == self._name:
             self._withdraw()
-        elif 2 in holders and self._clock.monotonic_ms() - self._acquired_ms >= TURN_MS:
+        elif _REQUEST_ROW in holders and self._clock.monotonic_ms() - self._acquired_ms >= HANDOVER_AFTER_MS:
             # The lease is short, because the relay that requested it may have died.
-            self._run("UPDATE tq_outbox_relay SET holder = ?, until_ms = ? WHERE id = 1", holders[2], now_ms + IDLE_MS)
+            self._run(
+                "UPDATE tq_outbox_relay SET holder = ?, until_ms = ? WHERE id = 1",
+                holders[_REQUEST_ROW],
+                now_ms + IDLE_MS,
+            )
             self._run("DELETE FROM tq_outbox_relay WHERE id = 2")
             self.is_held = False
         return self.is_held
@@ -87,10 +93,13 @@ class Lease:
         return bool(self._run("SELECT 1 FROM tq_outbox_relay WHERE id = 2"))
 
     def request(self) -> None:
-        """Ask the lease holder to hand over the lease, by inserting row 2, unless another relay has asked first."""
+        """Ask the relay that holds the lease to hand it over, unless another relay has asked first.
+
+        A request is a second row in the lease table, with the name of the requesting relay.
+        """
         self._run("UPDATE tq_outbox_relay SET holder = holder WHERE id = 1")  # The row lock serializes requests.
         if not self.has_request():
-            self._insert(2, 0)
+            self._insert(_REQUEST_ROW, until_ms=0)  # A request has no expiry time.
             self.is_requested = True
 
     def shorten(self) -> None:

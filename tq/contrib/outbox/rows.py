@@ -19,7 +19,7 @@ class Row:
 
     Attributes:
         sent_ms: when a relay first tried to send it.
-        is_new: this is the first attempt.
+        is_first_attempt: no relay has tried to send it before.
     """
 
     seq: int
@@ -29,7 +29,7 @@ class Row:
     created_ms: int
     data: bytes
     sent_ms: int
-    is_new: bool
+    is_first_attempt: bool
 
     @classmethod
     def from_values(cls, values: Sequence[Any], now_ms: int) -> Row:
@@ -42,12 +42,16 @@ class Row:
         seq, task, kind, queue, created_ms, data, sent_ms = values
         data = bytes(data)
         check_data(data)
-        is_new = sent_ms is None
-        return cls(seq, task, kind, queue, created_ms, data, now_ms if is_new else sent_ms, is_new)
+        is_first_attempt = sent_ms is None
+        return cls(seq, task, kind, queue, created_ms, data, now_ms if is_first_attempt else sent_ms, is_first_attempt)
 
     @property
     def waited_ms(self) -> int:
-        """The time until the first attempt to send it. Less than a second counts as zero."""
+        """How long the row waited in the outbox before the first attempt to send it. The task's delays are shortened by
+        this.
+
+        Less than a second counts as zero, so that a promptly delivered task is sent unchanged.
+        """
         waited_ms = self.sent_ms - self.created_ms
         return waited_ms if waited_ms >= 1_000 else 0
 

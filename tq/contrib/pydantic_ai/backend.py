@@ -26,7 +26,7 @@ from pydantic_ai.usage import RunUsage
 from tq.app.durable.step import AsyncStep
 from tq.app.durable.step_call import StepFailed
 from tq.contrib.pydantic_ai import records
-from tq.contrib.pydantic_ai.output_functions import record_unless_composite
+from tq.contrib.pydantic_ai.output_functions import record_if_no_nested_operations
 from tq.contrib.pydantic_ai.runs import Runs, describe, keep_previous_step, recording_context, strip_volatile_fields
 
 
@@ -47,6 +47,8 @@ class StepBackend(DurableOperationBackend[Any]):
 
 
 class _BoundOperation:
+    """A Pydantic AI operation, such as a model request or a tool call, which runs as a tq step when called."""
+
     def __init__(self, operation: DurableOperation[Any, Any, Any], runs: Runs) -> None:
         self.operation = operation
         self._runs = runs
@@ -65,13 +67,13 @@ class _BoundOperation:
     async def _request(self, params: ModelRequestParams, *, is_streamed: bool) -> Any:
         """Send a model request as a durable step, or replay the stored response.
 
-        The step is identified by the request's messages, without the fields that change between replays. The request's
-        position in the agent run serves as a second key.
+        A replay looks the step up by the request's messages, without the fields that change between replays. If the
+        messages have changed, it falls back to the request's position in the agent run (``second_key``).
         """
         name, ctx = str(params.model_id), params.run_context
 
         async def request() -> Any:
-            with durable_unit_scope():
+            with durable_unit_scope():  # This tells Pydantic AI that the code runs inside a step.
                 return records.pack_response(await self._execute(name, params))
 
         def key() -> Any:
@@ -112,16 +114,17 @@ class _BoundOperation:
                 payload["usage"] = records.CODEC.dump(RunUsage, usage - before)
             return records.pack_tool_result(payload)
 
-        async def call_in_unit() -> Any:
-            with durable_unit_scope():
+        async def call_as_durable_unit() -> Any:
+            with durable_unit_scope():  # This tells Pydantic AI that the code runs inside a step.
                 return await call()
 
         position = run.position(ctx, f"tool {name}")
-        # Some models reuse tool call IDs. `run.subject`, a hash of the run's prompt or key, distinguishes concurrent
-        # runs.
+        # A replay looks the step up by this key, and falls back to its position in the agent run. Some models reuse
+        # tool call IDs, so the key includes a hash of the run's prompt (`run.subject`). An ordinary task's tool call
+        # keeps the key of tq 0.3.0.
         key: Any = ctx.tool_call_id if is_ordinary_task and not is_output else [run.subject.hex(), ctx.tool_call_id]
-        step: AsyncStep[[], Any] = AsyncStep(call_in_unit, lambda: key, name=name, second_key=position)
-        stored = await (record_unless_composite(step, call) if is_output and is_ordinary_task else step())
+        step: AsyncStep[[], Any] = AsyncStep(call_as_durable_unit, lambda: key, name=name, second_key=position)
+        stored = await (record_if_no_nested_operations(step, call) if is_output and is_ordinary_task else step())
         payload = records.unpack_tool_result(stored)
         if (usage := payload.pop("usage", None)) is not None and not has_run:
             ctx.usage.incr(records.CODEC.load(RunUsage, usage))
@@ -130,8 +133,9 @@ class _BoundOperation:
     async def _call_other(self, params: Any) -> Any:
         """Run an operation that is neither a model request nor a tool call as a durable step, or replay its result.
 
-        This covers capability operations, workspace calls, token counts, compactions and cancellations. The step is
-        identified by its position in the agent run and by its arguments.
+        This covers capability operations, workspace calls, token counts, compactions and cancellations. A replay looks
+        the step up by its position in the agent run and its arguments, and falls back to only the position
+        (``second_key``).
         """
         operation_id, ctx = self.operation.operation_id, params.run_context
         if isinstance(operation_id, CapabilityOperationId):
@@ -145,14 +149,14 @@ class _BoundOperation:
             arguments = params.call
 
         async def call() -> Any:
-            with durable_unit_scope():
+            with durable_unit_scope():  # This tells Pydantic AI that the code runs inside a step.
                 return await self._execute(name, params)
 
         position = self._runs.get(ctx).position(ctx, name)
         step: AsyncStep[[], Any] = AsyncStep(
             call, lambda: [position.hex(), describe(arguments)], name=name, second_key=position
         )
-        with keep_previous_step():
+        with keep_previous_step():  # tq 0.3.0 did not record these steps, so they must not affect later steps' keys.
             return await step()
 
     async def _execute(self, name: str, params: Any) -> Any:

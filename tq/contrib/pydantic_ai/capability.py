@@ -59,7 +59,8 @@ class Steps(BaseDurabilityCapability[Any]):
         super().__init__(name="agent")  # The base class requires a name. Step names do not contain it.
         self._waiting = frozenset(waiting)
         self._runs = Runs(key)
-        self._live_models: WeakValueDictionary[int, Model] = WeakValueDictionary()
+        # The model instances that agent runs are using, by `id()`. Steps reuse them instead of building their own.
+        self._models_in_use: WeakValueDictionary[int, Model] = WeakValueDictionary()
 
     @classmethod
     def get_serialization_name(cls) -> str:
@@ -79,11 +80,13 @@ class Steps(BaseDurabilityCapability[Any]):
     def for_agent(self, agent: Any) -> AbstractCapability[Any]:
         """Attach this capability to an agent, and return the capabilities that replace it.
 
-        The first call splits it in two. ``ToolSteps``, which makes tool calls durable, stays at this position in the
-        agent's capability list. The rest moves to the innermost position. A tool's step therefore includes the toolset
-        wrappers of the capabilities that are listed after ``Steps``.
+        An agent's capabilities wrap each other in list order, so the last one is innermost. The first call splits this
+        capability in two. ``ToolSteps``, which makes tool calls durable, stays at this position in the list, and the
+        rest moves to the end. A tool's step therefore includes the toolset wrappers of the capabilities that are listed
+        after ``Steps``.
         """
-        if self.agent is not None:  # The agent binds innermost capabilities again, after all others.
+        # This is the second call: the agent attaches the innermost capabilities again, after all others.
+        if self.agent is not None:
             return self._bind_for_agent(agent)
         tool_steps = ToolSteps(self._waiting, self._runs, self._build_function_toolset)
         return CombinedCapability([tool_steps, super().for_agent(agent)])
@@ -109,12 +112,12 @@ class Steps(BaseDurabilityCapability[Any]):
     ) -> Any:
         """Run the agent's output function as a step, so that a replay can reuse its result.
 
-        No step is used if there is no output function, the output is still partial, the function is listed in
-        ``waiting``, or the agent is running outside a task that records steps.
+        No step is used if there is no output function, the output is still partial, the user has excluded the function
+        with ``Steps(waiting=...)``, or the agent is running outside a task that records steps.
         """
         name = output_context.function_name or "output"
-        is_waiting = name in self._waiting or ctx.tool_name in self._waiting
-        if not output_context.has_function or ctx.partial_output or is_waiting or not self.in_durable_context:
+        is_excluded = name in self._waiting or ctx.tool_name in self._waiting
+        if not output_context.has_function or ctx.partial_output or is_excluded or not self.in_durable_context:
             return await handler(output)
         return await call_output_function(name, lambda: handler(output), ctx, self._build_function_toolset)
 
@@ -133,16 +136,20 @@ class Steps(BaseDurabilityCapability[Any]):
         return self._find_model_id(request_context.model)
 
     def _find_model_id(self, model: Model) -> str:
-        """Return a model's ID as a string that also references the model object, so that a step can use the same
-        instance.
+        """Record that a model instance is in use, and return its ID as a string that also references the instance.
+
+        This overrides a Pydantic AI hook, so that a step that receives the ID can reuse the instance.
         """
-        self._live_models[id(model)] = model
+        self._models_in_use[id(model)] = model
         model_id = _ModelId(model.model_id)
         model_id.model = model
         return model_id
 
     def _registered_model_id(self, model: Model) -> tuple[bool, str | None]:
-        if self._live_models.get(id(model)) is model:  # Otherwise each step would open and close the model's client.
+        """Return whether Pydantic AI can treat a model as registered with the agent, and the model's ID."""
+        # An instance that is already in use counts as registered. Otherwise, each step would open and close the model's
+        # client.
+        if self._models_in_use.get(id(model)) is model:
             return True, self._find_model_id(model)
         return super()._registered_model_id(model)  # type: ignore[no-any-return]
 
@@ -151,7 +158,7 @@ class Steps(BaseDurabilityCapability[Any]):
         if isinstance(model_id, _ModelId):
             return model_id.model
         if model_id == run_context.model.model_id:  # Serialization has turned the ID into a plain string.
-            self._find_model_id(run_context.model)
+            self._find_model_id(run_context.model)  # Record that the instance is in use, so that it is not closed.
             return run_context.model
         return await super()._resolve_model_for_request(model_id, run_context)
 

@@ -35,9 +35,9 @@ async def call_output_function(
 ) -> Any:
     """Run an agent's output function as a step, or return its stored result during a replay.
 
-    The function is wrapped in a one-tool toolset, so that ``make_durable`` records it like a tool call. If a task that
-    is not durable has just run the function, the original return value is used instead of a decoded copy. If steps are
-    not being recorded, the function is simply called.
+    ``make_durable`` wraps a toolset so that its calls become steps, so the function is presented as a toolset with one
+    tool. If an ordinary (not durable) task has just run the function, the original return value is used instead of a
+    decoded copy. If steps are not being recorded, the function is simply called.
     """
     context = recording_context()
     if context is None:
@@ -47,14 +47,14 @@ async def call_output_function(
     definition = ToolDefinition(name=name, kind="output")
     tool = ToolsetTool(toolset=toolset, tool_def=definition, max_retries=0, args_validator=None)
     packed = await make_durable(toolset).call_tool(name, {}, ctx, tool)
-    return toolset.live_results[0] if toolset.live_results else _unpack(codec, packed)
+    return toolset.original_results[0] if toolset.original_results else _unpack(codec, packed)
 
 
 class _OutputToolset(ExternalToolset[Any]):
     """Presents one call of an output function as a tool call.
 
     Attributes:
-        live_results: In a plain task, the object that the function returned in this run, if it was called.
+        original_results: In a plain task, the object that the function returned in this run, if it was called.
     """
 
     def __init__(
@@ -64,8 +64,9 @@ class _OutputToolset(ExternalToolset[Any]):
         self._function = function
         self._ctx = ctx
         self._codec = codec
-        self._is_durable = is_durable
-        self.live_results: list[Any] = []
+        self._is_durable = is_durable  # Whether the running task was declared with `@app.durable_task`.
+        # In any other task, this receives the function's return value, which is then used instead of a decoded copy.
+        self.original_results: list[Any] = []
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
@@ -73,11 +74,11 @@ class _OutputToolset(ExternalToolset[Any]):
         """Call the output function, and return its result in the serialized form that the step stores.
 
         If the result cannot be serialized, a durable task fails with StepFailed. Any other task logs a warning and
-        continues with the value in ``live_results``, so the function runs again on a replay.
+        continues with the value in ``original_results``, so the function runs again on a replay.
         """
         value = await self._call(ctx)
         if not self._is_durable:
-            self.live_results.append(value)
+            self.original_results.append(value)
         try:
             return _pack(self._codec, value)
         except InvalidRequest as error:
@@ -90,7 +91,9 @@ class _OutputToolset(ExternalToolset[Any]):
             from tq.worker.log import get_log  # Submit-only installations lack structlog.
 
             get_log().warning("output function will run again on replay", step=name, hint=message)
-            for operations in STARTED_OPERATIONS.get():  # This keeps the outcome from being stored.
+            # The caller stores the result only if the function started no durable operation. Report one, so that it
+            # stores nothing.
+            for operations in STARTED_OPERATIONS.get():
                 operations.append(name)
             return None
 
@@ -115,28 +118,28 @@ class _OutputToolset(ExternalToolset[Any]):
                 step_ctx.enqueue(*message.messages, priority=message.priority, placement=message.placement)
 
 
-async def record_unless_composite(step: AsyncStep[[], Any], function: Callable[[], Awaitable[Any]]) -> Any:
+async def record_if_no_nested_operations(step: AsyncStep[[], Any], function: Callable[[], Awaitable[Any]]) -> Any:
     """Return a step's stored result. If there is none, call ``function`` and store its result where that is safe.
 
     The function runs outside the step, so it may start durable operations such as other steps. If it starts any, its
     result is not stored, and a replay calls it again.
     """
     call = StepCall(step.identity, current(), (), {})
-    with keep_previous_step():
+    with keep_previous_step():  # Looking up this step must not change the keys of the steps that follow.
         await arun_effects(call.begin())
     if call.has_outcome:
         return call.replay()
-    await aflush(call.step_log)
-    operations: list[str] = []
-    token = STARTED_OPERATIONS.set((*STARTED_OPERATIONS.get(), operations))
+    await aflush(call.step_log)  # Earlier steps must be stored before the function has any effect.
+    started_operations: list[str] = []
+    token = STARTED_OPERATIONS.set((*STARTED_OPERATIONS.get(), started_operations))
     try:
         value = await function()
     finally:
         STARTED_OPERATIONS.reset(token)
-    if not operations:
+    if not started_operations:
         with call:
             call.record_result(value)
-        await arun_effects(call.deliver())
+        await arun_effects(call.deliver())  # This fixes the result's place in the order that a replay repeats.
     return value
 
 

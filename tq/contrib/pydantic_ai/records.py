@@ -39,7 +39,12 @@ def _adapter(tp: Any) -> TypeAdapter[list[Any]]:
 
 
 def pack_response(payload: dict[str, Any]) -> list[Any]:
-    """Return the stored form of a model response, which a stream may have wrapped with its output mode."""
+    """Convert a serialized model response to the form that a step stores, which tq 0.3.0 defined as a list of one
+    message.
+
+    A streamed response arrives as ``{"response": ..., other fields}``. The other fields are stored inside the message,
+    under a key that 0.3.0 ignores.
+    """
     if "response" not in payload:
         return [payload]
     extras = dict(payload)
@@ -81,8 +86,13 @@ def pack_tool_result(payload: dict[str, Any]) -> list[Any]:
 def unpack_tool_result(stored: list[Any]) -> dict[str, Any]:
     """Rebuild Pydantic AI's serialized ``CallToolResult`` from the ``[tag, data]`` pair that a step has stored.
 
-    The tag names a kind of error, a bare ``value``, an unchanged ``record``, or a ``return`` whose additional fields
-    are under ``_EXTRAS``. ``is_value`` means that the tool returned a bare value rather than a ``ToolReturn``.
+    The tag determines what ``data`` is:
+
+    - ``retry`` or ``failed``: an error message.
+    - ``value``: the tool's bare return value.
+    - ``record``: the complete result, unchanged.
+    - ``return``: a ``ToolReturn``, with the result's other fields under ``_EXTRAS``. If those include ``is_value``, the
+      tool returned a bare value, which was wrapped only to store these fields.
     """
     tag, data = stored
     if tag in _ERROR_KINDS:

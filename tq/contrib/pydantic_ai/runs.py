@@ -27,7 +27,10 @@ _ANY: Final[TypeAdapter[Any]] = TypeAdapter(Any, config=ConfigDict(ser_json_byte
 
 
 def task_context() -> Context | None:
-    """Return the context of the running task. The placeholder context of a step outside a worker has no queue."""
+    """Return the context of the running task, or None outside a task.
+
+    A step that is called outside a worker gets a placeholder context without a queue, which does not count.
+    """
     context = CURRENT.get(None)
     return context if context is not None and context.queue else None
 
@@ -77,9 +80,10 @@ class Run:
     running_tools: list[tuple[int, anyio.Event]] = attrs.Factory(list)
 
     def position(self, ctx: RunContext[Any], kind: str) -> bytes:
-        """Return a hash of where a step occurs in the agent run, which serves as the step's second key.
+        """Return a hash of this agent run's identity and of the place in the run where a step of this ``kind`` occurs.
 
-        Steps with the same position, such as retries of one request, are distinguished by their order.
+        A replay uses the hash to find the step if the step's content has changed. Steps with the same position, such as
+        retries of one request, are distinguished by their order.
         """
         return digest(self.identity, dump_canonical_json([kind, ctx.run_step, ctx.tool_call_id]))
 
@@ -112,7 +116,11 @@ class Runs:
             self._active.pop(key, None)
 
     def get(self, ctx: RunContext[Any]) -> Run:
-        """Return the run's state. It is temporary if the run is not recorded, or is still being set up."""
+        """Return the state of the agent run that ``ctx`` belongs to.
+
+        If steps are not being recorded, the result is a placeholder with empty hashes. A run that is still being set up
+        is not tracked yet, so it gets a new state for each call.
+        """
         context = recording_context()
         if context is None:
             return Run(b"", b"")

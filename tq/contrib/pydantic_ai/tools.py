@@ -24,13 +24,19 @@ class ToolSteps(AbstractCapability[Any]):
     """Wraps all tools of a run, so that toolsets of any class need no ID and can be added at run time."""
 
     def __init__(self, waiting: frozenset[str], runs: Runs, make_durable: MakeDurable) -> None:
+        """Create the capability. ``waiting`` names the tools that must not become steps, and ``make_durable`` wraps the
+        rest.
+        """
         self._waiting = waiting
         self._runs = runs
         self._make_durable = make_durable
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        """Wrap a run's toolset so that its tool calls become steps."""
         if task_context() is not None:
-            current_branch()  # This hook runs in the caller's branch, which must be known to handle the steps' errors.
+            # Register the calling coroutine as a concurrent branch of the task. The tools run in other coroutines, but
+            # tq must know which branch receives their errors.
+            current_branch()
         return _StepToolset(toolset, self._waiting, self._runs, self._make_durable)
 
 

@@ -122,5 +122,6 @@ class Command(BaseCommand):  # type: ignore[misc]
 
 def _export_python_path() -> None:
     """Export the project's import path, so that child processes find the same modules as ``manage.py``."""
+    # Omit the standard library and installed packages. `is_installed` needs a directory to end with a separator.
     project_paths = [path for path in sys.path if path and not is_installed(os.path.join(path, ""))]
     os.environ["PYTHONPATH"] = os.pathsep.join(project_paths)
