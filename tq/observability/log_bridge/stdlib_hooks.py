@@ -65,9 +65,7 @@ class _AcceptedRecord:
     handler: logging.Handler
     record: logging.LogRecord
     text: str | None = None
-    tq_format_values: Values | None = (
-        None  # The values of the line, if it was written in tq's own format.
-    )
+    tq_format_values: Values | None = None  # The values of the line, if it was written in tq's own format.
 
 
 @attrs.define
