@@ -17,7 +17,7 @@ from tq.app.async_bridge import call_in_thread
 from tq.app.durable.await_tasks import current_durable_context
 from tq.app.durable.context import to_timeout_ms
 from tq.app.durable.effects import flush_step_log
-from tq.app.durable.sources import despite_outages
+from tq.app.durable.sources import retry_during_outages
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
 from tq.app.effects import Effect, Effects, arun_effects, run_effects
@@ -186,7 +186,7 @@ class Completed(Generic[T]):
             self._deadline_ms = step_log.stored_ms + timeout_ms
         if not self._ready:
             with step_log.waits.awaiting(ActiveWait(self._awaited, self._deadline_ms, has_scope_deadline())):
-                while not (yield from despite_outages(step_log, self._poll)):
+                while not (yield from retry_during_outages(step_log, self._poll)):
                     step_log.waits.suspend_if_idle()
         handle = self._ready.popleft()
         ids = [to_bytes("id", handle.id)]

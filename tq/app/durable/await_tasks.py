@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Union, get_args, get_origin
 
 from tq.app.durable.context import context_for_wait, context_outside_step, to_timeout_ms
 from tq.app.durable.effects import flush_step_log
-from tq.app.durable.sources import TaskSource, despite_outages
+from tq.app.durable.sources import TaskSource, retry_during_outages
 from tq.app.durable.step_call import DurableOperation, StepFailed
 from tq.app.durable.step_keys import digest
 from tq.app.durable.submits import (
@@ -76,7 +76,11 @@ async def asubmit_and_wait(workflow: Workflow[Any], timeout: float | None) -> An
 
 
 def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[Any]:
-    """Submit a workflow and return its result. Inside a task, a replay reuses the recorded submission or outcome."""
+    """Submit a workflow and return its result.
+
+    Inside a task, the submission and its outcome are recorded. A replay continues from the last recorded stage: it
+    returns a stored result, fetches a result that could not be stored, or resumes the wait.
+    """
     check_no_outbox(workflow)
     context = context_for_wait("wait for a task")
     if context is None:
@@ -88,14 +92,18 @@ def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[
     if operation.has_outcome:
         return operation.replay()
     if operation.has_ended:
-        return (yield from _fetch_again(operation, restore_handle(operation, workflow)))
+        return (yield from _fetch_unstored_result(operation, restore_handle(operation, workflow)))
     return (yield from operation.perform(_submit_child(operation, workflow, timeout, is_recorded=is_recorded)))
 
 
 def _submit_child(
     operation: DurableOperation, workflow: Workflow[Any], timeout: float | None, *, is_recorded: bool
 ) -> Effects[Any]:
-    """Submit a workflow unless an earlier run did, wait for its result and record it."""
+    """Submit a workflow from a running task unless an earlier run did, then wait for its result and record it.
+
+    While this runs, a newly submitted workflow is cancelled if the calling task is. The submission is repeated during a
+    broker outage, and the calling task is not suspended until the submission is recorded.
+    """
     waits, child_ids = operation.step_log.waits, owned_ids(operation, workflow)
     with waits.owning(*child_ids):
         if is_recorded:
@@ -103,7 +111,7 @@ def _submit_child(
         else:
             submit = partial(submit_and_record, operation, workflow, timeout_ms=to_timeout_ms(timeout), is_awaited=True)
             with waits.working():
-                handle = yield from despite_outages(operation.step_log, submit)
+                handle = yield from retry_during_outages(operation.step_log, submit)
         value = yield from _wait_durably(operation, handle, timeout, is_own=to_bytes("id", handle.id) in child_ids)
         return _record_result(operation, handle, value)
 
@@ -131,14 +139,18 @@ async def await_handle(context: Context, handle: TaskHandle[Any], timeout: float
 
 
 def await_result(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Effects[Any]:
-    """Return a handle's result, either by replaying the recorded outcome or by recording a wait and waiting."""
+    """Return the result of an already submitted task or group from inside a durable task.
+
+    A replay returns the result that is stored in the step history. If the wait ended but its result could not be
+    stored, the result is fetched from the broker again. Otherwise, this records the start of the wait and waits.
+    """
     name, *hint = _name_and_result_hint(handle)
     operation = DurableOperation(context, name, digest(b"handle\0", to_bytes("id", handle.id)), *hint)
     is_recorded = yield from operation.begin()
     if operation.has_outcome:
         return operation.replay()
     if operation.has_ended:
-        return (yield from _fetch_again(operation, handle))
+        return (yield from _fetch_unstored_result(operation, handle))
 
     def wait() -> Effects[Any]:
         if not is_recorded:
@@ -165,16 +177,17 @@ def _wait_durably(
     """Wait for the handle's result until it arrives, the timeout elapses or the calling task is suspended.
 
     The timeout counts from when the wait was first recorded, so it survives replays. If the awaited task's failure
-    failed an earlier attempt of the caller, the awaited task is retried and the timeout restarts. A new failure is
-    noted in ``waits.failures``, or in ``waits.undelivered`` until the function receives it, so that a later retry of
-    the caller knows which tasks to retry.
+    failed an earlier attempt of the caller, the awaited task is retried and the timeout restarts.
+
+    A later retry of the caller must know which awaited tasks to retry. A failure is therefore noted in
+    ``waits.undelivered`` until the task function receives it, and in ``waits.failures`` afterwards.
 
     ``is_own`` marks a task that the caller submitted, which is cancelled with the caller.
     """
     step_log, id, timeout_ms = operation.step_log, to_bytes("id", handle.id), to_timeout_ms(timeout)
     with step_log.waits.working():
         is_retried = operation.has_failed and (
-            yield from despite_outages(step_log, partial(_retry_awaited_task, operation, handle))
+            yield from retry_during_outages(step_log, partial(_retry_awaited_task, operation, handle))
         )
         if is_retried:
             _record_open_wait(operation, handle, timeout)
@@ -191,6 +204,7 @@ def _wait_durably(
         )
 
     def finish(winner: int | None) -> Effects[Any]:
+        """Return the awaited task's result or raise its error. ``winner`` is None if the timeout came first."""
         step_log.waits.undelivered.pop(operation.key, None)
         # A timeout that failed an earlier attempt does not apply to the retry, which can use a late result.
         if winner is None and not (
@@ -220,23 +234,27 @@ def _wait_durably(
     try:
         return (
             yield from watch(
-                operation, [source], deadline_ms, lambda winner: despite_outages(step_log, partial(finish, winner))
+                operation, [source], deadline_ms, lambda winner: retry_during_outages(step_log, partial(finish, winner))
             )
         )
     finally:
-        # Another wait's failure may have cancelled this one. A retry must then restart both tasks.
+        # If another wait failed meanwhile, that failure may have cancelled this wait before it could raise its own
+        # task's failure. The entry is then kept, so that a retry of the caller restarts both failed tasks.
         if len(waits.failures) == failures_before or not has_failed():
             waits.undelivered.pop(operation.key, None)
 
 
-def _fetch_again(operation: DurableOperation, handle: TaskHandle[Any]) -> Effects[Any]:
-    """Fetch the result of a wait that ended in an earlier run, but whose result could not be recorded."""
+def _fetch_unstored_result(operation: DurableOperation, handle: TaskHandle[Any]) -> Effects[Any]:
+    """Fetch a result from the broker again in a replay, because it could not be serialized into the step history.
+
+    The calling task is not suspended during the request, which is repeated until a broker responds.
+    """
 
     def fetch() -> Effects[Any]:
         return (yield from handle.result_from((yield client_call(handle.app, "wait", handle.id))))
 
     with operation.step_log.waits.working():
-        return (yield from despite_outages(operation.step_log, fetch))
+        return (yield from retry_during_outages(operation.step_log, fetch))
 
 
 def _record_open_wait(operation: DurableOperation, handle: TaskHandle[Any], timeout: float | None) -> None:
@@ -248,8 +266,9 @@ def _record_open_wait(operation: DurableOperation, handle: TaskHandle[Any], time
 def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: Any, *, is_typed: bool = True) -> Any:
     """Record that a wait has finished, together with its result if possible, and return the result.
 
-    Some results cannot be serialized, such as the errors in a group whose result type is not declared. In that case
-    only the end of the wait is recorded, and each replay fetches the result again.
+    A result is not stored if the handle has no declared result type (``is_typed`` is False), or if serializing it
+    raises ``StepFailed``. For example, a group's results may contain errors. In that case only the end of the wait is
+    recorded, unless the history already shows it, and each replay fetches the result again.
     """
     if is_typed:
         try:
@@ -264,7 +283,8 @@ def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: 
 def _is_definitive(error: TqError) -> bool:
     """Return whether the awaited task's failure is meant to be final: a cancellation, ``Fatal`` or a deadline.
 
-    Other failures, such as running out of attempts, can still be fixed and retried.
+    Other failures can still be fixed and retried. They include running out of attempts, and permanent errors that tq
+    raised itself without the application choosing to give up (``is_futile``).
     """
     if isinstance(error, TaskCancelled):
         return True
@@ -297,9 +317,12 @@ def _has_failed_since(operation: DurableOperation, handle: TaskHandle[Any], sinc
 
 
 def _runtime_result_hint(hint: Any) -> Any:
-    """Replace the ``GroupResults`` placeholder in a type hint with the list type that the caller receives."""
+    """Convert a workflow's declared result type to the type of the value that the caller receives.
+
+    A group's result is declared as ``GroupResults[A, B]``, but it arrives as a ``list[A | B]``.
+    """
     if get_origin(hint) is not GroupResults:
         return hint
     types = distinct(_runtime_result_hint(part) for part in get_args(hint) if part is not Ellipsis)
-    # The members are computed.
+    # Type checkers reject a union whose members are only known at run time.
     return list[Union[tuple(types)]] if types else list  # type: ignore[misc]  # noqa: UP007

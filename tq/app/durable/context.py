@@ -23,7 +23,8 @@ def context_outside_step() -> Context | None:
 def context_for_wait(action: str) -> Context | None:
     """Return the context in which to record a wait, or None if no worker is running this code.
 
-    Raises ``InvalidState`` inside a step. ``action`` names the wait in that error's message.
+    Only a context that a worker created has a ``channel``. Raises ``InvalidState`` inside a step. ``action`` names the
+    wait in that error's message.
     """
     context = CURRENT.get(None)
     if CURRENT_STEP.get() is not None and context is not None and context.channel is not None:

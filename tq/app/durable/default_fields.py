@@ -15,7 +15,10 @@ _PURE_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, fl
 
 
 def without_default_fields(value: Any, data: Any) -> Any:
-    """Return ``data``, the JSON form of ``value``, without the fields that equal their defaults, at any depth."""
+    """Return ``data``, the JSON form of ``value``, without the fields that equal their defaults, at any depth.
+
+    Both forms are traversed together, because only the original objects know their fields' defaults.
+    """
     if isinstance(data, list):
         if isinstance(value, (list, tuple)) and len(value) == len(data):
             return list(map(without_default_fields, value, data))
@@ -23,6 +26,7 @@ def without_default_fields(value: Any, data: Any) -> Any:
     if not isinstance(data, dict):
         return data
     if isinstance(value, Mapping):
+        # JSON keys are strings, and an enum key is serialized as its value.
         values = {str(getattr(key, "value", key)): item for key, item in value.items()}
         return {key: without_default_fields(values.get(key), item) for key, item in data.items()}
     fields = _fields_of(type(value))  # type: ignore[arg-type]
@@ -30,6 +34,7 @@ def without_default_fields(value: Any, data: Any) -> Any:
     for key, item in data.items():
         attribute, default = fields.get(key, ("", _NO_DEFAULT))
         field_value = getattr(value, attribute, None)
+        # `==` does not always return a bool. For example, NumPy arrays return an array.
         if type(field_value) is not type(default) or (field_value == default) is not True:
             reduced[key] = without_default_fields(field_value, item)
     return reduced

@@ -13,14 +13,22 @@ from tq.worker.context import Context
 
 
 def note_submission(context: Context, submission: EarlySubmission) -> None:
-    """Note a submission in the context, and record it immediately if the task has gained a step log meanwhile."""
+    """Remember a submission in memory, so that the task's first step can record it.
+
+    Concurrent code may have called the first step while the submission was in flight. The submission is then recorded
+    immediately.
+    """
     context.has_submitted(submission)
     if context.step_log is not None:
         record_early_submissions(context)
 
 
 def record_early_submissions(context: Context) -> None:
-    """Append all noted submissions to the task's step log, so that a replay does not submit them again."""
+    """Record the submissions that the task made before its first step, so that a replay does not repeat them.
+
+    Each submission has either its step key, or a 1-tuple with the task's payload, from which the key is computed now.
+    Equal submissions are numbered, so that each gets a key of its own.
+    """
     step_log = context.ensure_step_log()
     for name, key_or_payload, ids in context.take_early_submissions():
         key = key_or_payload if isinstance(key_or_payload, bytes) else submit_key([task_key(name, key_or_payload[0])])

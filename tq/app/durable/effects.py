@@ -23,7 +23,7 @@ def pause(step_log: StepLog, seconds: float) -> Effect:
 
 
 class Alarm:
-    """An interruptible sleep for one branch. Other branches on the same event loop can end it early."""
+    """An interruptible sleep, which other coroutines on the same event loop can end early."""
 
     def __init__(self) -> None:
         self._event: Any = None

@@ -50,16 +50,17 @@ class First(NamedTuple):
 
 
 class Contender(NamedTuple):
-    """How a candidate other than a timer takes part in a race.
+    """A task or signal that ``first()`` waits for.
 
     Attributes:
-        key: Identifies the candidate in the race's step key.
-        take: The candidate's ordinary durable wait. It is performed for the winner, in the first run and in replays.
+        key: Identifies the candidate in the step key of the ``first()`` call.
+        source: Reports when the task has finished or the signal has arrived, without consuming anything.
+        read_value: The candidate's ordinary durable wait. It runs only for the winner, in the first run and in replays.
     """
 
     key: bytes
     source: Source
-    take: Callable[[], Effects[Any]]
+    read_value: Callable[[], Effects[Any]]
 
 
 @runtime_checkable
@@ -73,10 +74,13 @@ Candidate = Workflow[Any] | TaskHandle[Any] | Contending | float | timedelta | d
 
 
 class _Timers(NamedTuple):
-    """The shortest duration and the earliest time among a race's timers, each with the index of its argument."""
+    """The timers of a ``first()`` call that can win: the shortest duration and the earliest absolute time.
+
+    Each is ``(milliseconds, argument index)``, or None if the call has no such timer.
+    """
 
     duration: tuple[int, int] | None
-    moment: tuple[int, int] | None
+    absolute: tuple[int, int] | None
 
 
 def first(*candidates: Candidate) -> First:
@@ -127,7 +131,7 @@ def _parse_timers(candidates: Sequence[object]) -> _Timers:
     """Validate the candidates before any of them is submitted, and return the timers that can win."""
     if not candidates:
         raise InvalidRequest("first() needs at least one promise, task, signal or timer")
-    durations, moments = [], []
+    durations, absolute_times = [], []
     for index, candidate in enumerate(candidates):
         if isinstance(candidate, (Workflow, TaskHandle, Contending)):
             continue
@@ -142,15 +146,18 @@ def _parse_timers(candidates: Sequence[object]) -> _Timers:
         if until_ms is None:
             durations.append((for_ms or 0, index))
         else:
-            moments.append((until_ms, index))
-    return _Timers(min(durations, default=None), min(moments, default=None))
+            absolute_times.append((until_ms, index))
+    return _Timers(min(durations, default=None), min(absolute_times, default=None))
 
 
 def _race(context: Context, candidates: Sequence[Candidate], timers: _Timers) -> Effects[First]:
     """Return the index and value of the earliest candidate of a ``first()`` call, in this run or in its replay.
 
-    Prepared calls are submitted first. Only the winner's index is recorded. Its value is then read by an ordinary
-    durable wait, so the losers consume nothing. Timers are not in ``contenders`` and have no value.
+    Candidates that are not submitted yet, such as ``approval.task(...)``, are submitted first. The tasks that this
+    creates are cancelled if the caller is cancelled during the wait.
+
+    Only the winner's index is recorded. Its value is then read by an ordinary durable wait, so the losers consume
+    nothing. Timers are not in ``contenders`` and have no value.
     """
     step_log = context.ensure_step_log()
     contenders: dict[int, Contender] = {}
@@ -169,10 +176,10 @@ def _race(context: Context, candidates: Sequence[Candidate], timers: _Timers) ->
     if operation.has_outcome:
         winner: int = operation.replay()
     else:
-        tasks = [source for _key, source, _take in contenders.values() if isinstance(source, TaskSource)]
+        tasks = [source for _key, source, _read_value in contenders.values() if isinstance(source, TaskSource)]
         with step_log.waits.owning(*[task.id for task in tasks if task.is_own]):
             winner = yield from operation.perform(_find_winner(operation, contenders, timers, is_recorded=is_recorded))
-    return First(winner, (yield from contenders[winner].take()) if winner in contenders else None)
+    return First(winner, (yield from contenders[winner].read_value()) if winner in contenders else None)
 
 
 def _task_contender(context: Context, handle: TaskHandle[Any], *, is_own: bool) -> Contender:
@@ -186,7 +193,8 @@ def _task_contender(context: Context, handle: TaskHandle[Any], *, is_own: bool) 
 def _is_new_child(context: Context, workflow: Workflow[Any], handle: TaskHandle[Any]) -> bool:
     """Return whether the submission created a new child of the running task, instead of finding an existing task.
 
-    A child's derived ID has the same timestamp as its parent's ID.
+    Unless the user chose an ID, tq gives a new child an ID with the same timestamp as its parent's ID. A handle with
+    another timestamp therefore refers to an existing task.
     """
     id = to_bytes("id", handle.id)
     return not workflow.has_own_id and id_with_same_time(context.id_bytes, id) == id
@@ -195,14 +203,14 @@ def _is_new_child(context: Context, workflow: Workflow[Any], handle: TaskHandle[
 def _find_winner(
     operation: DurableOperation, contenders: dict[int, Contender], timers: _Timers, *, is_recorded: bool
 ) -> Effects[int]:
-    """Wait for the earliest candidate of a race, and record and return its argument index.
+    """Wait for the earliest candidate of a ``first()`` call, and record and return its argument index.
 
-    The first run records the start time and the timers of the ``first()`` call. A replay uses the recorded values, so
-    the timers do not restart. ``timers.duration`` and ``timers.moment`` are each ``(milliseconds, argument index)`` or
-    None.
+    The first run records the start time and the timers. A replay uses the recorded values, so the timers do not
+    restart.
     """
     step_log, sources = operation.step_log, [contender.source for contender in contenders.values()]
-    for_ms, until_ms = timers.duration and timers.duration[0], timers.moment and timers.moment[0]
+    for_ms = None if timers.duration is None else timers.duration[0]
+    until_ms = None if timers.absolute is None else timers.absolute[0]
     if is_recorded:
         started_ms, for_ms, until_ms = operation.recorded_ms, operation.record.for_ms, operation.record.until_ms
     else:
@@ -217,12 +225,15 @@ def _find_winner(
         if timers.duration is None
         else [(started_ms + (timers.duration[0] if for_ms is None else for_ms), timers.duration[1])]
     )
-    if timers.moment is not None:
-        deadlines.append((timers.moment[0] if until_ms is None else until_ms, timers.moment[1]))
+    if timers.absolute is not None:
+        deadlines.append((timers.absolute[0] if until_ms is None else until_ms, timers.absolute[1]))
 
-    def record_winner(position: int | None) -> Effects[int]:
-        yield from ()
-        winner: int = operation.record_result(min(deadlines)[1] if position is None else list(contenders)[position])
+    def record_winner(source_index: int | None) -> Effects[int]:
+        """Record and return the winner's argument index. ``source_index`` is None if a timer won."""
+        yield from ()  # `watch` requires a generator.
+        winner: int = operation.record_result(
+            min(deadlines)[1] if source_index is None else list(contenders)[source_index]
+        )
         return winner
 
     return (yield from watch(operation, sources, min(deadlines)[0] if deadlines else None, record_winner))

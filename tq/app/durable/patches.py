@@ -39,7 +39,7 @@ def patched(name: str) -> bool:
     if not isinstance(name, str) or not name or not name.isprintable():
         raise InvalidRequest.of("name", name, "must be a non-empty string of printable characters")
     context = CURRENT.get(None)
-    if context is None or context.channel is None:
+    if context is None or context.channel is None:  # No worker is running this code.
         return True
     if CURRENT_STEP.get() is not None:
         raise InvalidState(
@@ -50,17 +50,20 @@ def patched(name: str) -> bool:
     with step_log.writer.lock:
         step_log.check_open()
         key = digest(b"patch\0", name.encode())
-        step_log.look_up(key)
+        step_log.look_up(key)  # This marks the patch's record as replayed, if there is one.
         if name not in step_log.patches:
-            step_log.patches[name] = name in step_log.history.patches or _adopt(step_log, key, name)
+            step_log.patches[name] = name in step_log.history.patches or _decide_new_patch(step_log, key, name)
         return step_log.patches[name]
 
 
-def _adopt(step_log: StepLog, key: bytes, name: str) -> bool:
-    """Record that the task takes a patch's new code path, and return whether it does.
+def _decide_new_patch(step_log: StepLog, key: bytes, name: str) -> bool:
+    """Decide whether the task runs the new code of a patch that it reaches for the first time, and record a yes.
 
-    It does not while it is replaying, or while a failed attempt has unused results, because that work was done by the
-    old code.
+    The task must stay on the old code if it has already passed this point. That is the case while recorded steps are
+    still being replayed, and while a failed attempt has completed steps that this run has not reused yet.
+
+    The record does not count as progress, so it does not reset the attempt count. A plain ``@app.task`` stores the
+    patch's name in an otherwise empty record.
     """
     spare = step_log.sequencer.matcher.unused_spare.values()
     if step_log.is_rerun or any(entry.has_effect for entry in spare):

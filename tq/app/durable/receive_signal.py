@@ -2,8 +2,9 @@
 
 Receiving has two phases, so that a call that is cancelled never takes a signal with it:
 
-1. The call waits until the mailbox has a signal, and *claims* it, which hides it from the run's other branches. The end
-   of this wait is delivered in order like any other outcome. A cancellation until then only gives up the claim.
+1. The call waits until the mailbox has a signal, and reserves it, which hides it from the task's other coroutines and
+   threads. The end of this wait is delivered in order like any other outcome. A cancellation until then only gives up
+   the reservation.
 2. Without yielding to the event loop again, the call records the signal and returns its value. Storing that record
    removes the signal from the mailbox (``tq/model/signal_record.py``).
 
@@ -44,7 +45,11 @@ class _Arrival(NamedTuple):
 
 
 def receive(signal: Signal[Any], timeout: float | None) -> Effects[Any]:
-    """Return the value that this call received in an earlier run, or else wait for the next signal."""
+    """Return the value that this call received in an earlier run, or else wait for the next signal.
+
+    The signal is only reserved during the wait, so it stays in the mailbox if the call is cancelled. Recording its
+    value in the step history consumes it.
+    """
     context = context_for_wait("receive a signal")
     if context is None:
         raise NotInHandler(f"cannot receive signal {signal.name!r} outside a running task, because it has no mailbox.")
@@ -64,7 +69,7 @@ def receive(signal: Signal[Any], timeout: float | None) -> Effects[Any]:
 
 
 def contend(signal: Signal[Any], context: Context) -> Contender:
-    """Return the object through which ``first`` waits for a signal. The signal is consumed only if it wins."""
+    """Prepare a signal as a candidate of ``first()``. The signal is consumed only if it wins."""
     source = SignalSource(signal, context)
     return Contender(source.key, source, partial(receive, signal, None))
 
@@ -74,8 +79,11 @@ def _wait(
 ) -> Effects[_Arrival]:
     """Wait for the next signal and reserve it for this call. Raises ``WaitTimeout``.
 
-    The start of the wait is recorded unless an earlier run did that, so that the timeout survives replays. If the
-    earlier run's wait had already ended, the signal is still in the mailbox and no deadline applies.
+    The start of the wait is recorded, as a wait for no tasks, unless an earlier run did that. The timeout counts from
+    when that record was stored, so it survives replays. If the earlier run's wait had already ended, the signal is
+    still in the mailbox and no deadline applies.
+
+    The end of the wait has no record of its own. The task's next record notes it, which fixes its order in replays.
     """
     step_log = operation.step_log
     if is_recorded:
@@ -85,7 +93,7 @@ def _wait(
             operation.append(step_record.encode_tasks(operation.key, operation.name, [], timeout_ms, is_open=True))
             yield flush_step_log(step_log)
         deadline_ms = None if timeout_ms is None else step_log.stored_ms + timeout_ms
-    arrival = yield from source.wait_and_claim(operation, deadline_ms)
+    arrival = yield from source.wait_and_reserve(operation, deadline_ms)
     step_log.list_end(operation.key)
     return arrival
 
@@ -96,24 +104,24 @@ def _encode_receipt(key: bytes, name: str, signal: Signal[Any], unread: UnreadSi
 
 
 class SignalSource:
-    """The signals with one name, as a ``Source`` of one wait."""
+    """Looks in the running task's mailbox for signals with one name, on behalf of one ``receive()`` or ``first()``."""
 
     def __init__(self, signal: Signal[Any], context: Context) -> None:
         self.app = signal.app
         self.signal_name = signal.name
-        self.name = f"receive {signal.name}"
+        self.name = f"receive {signal.name}"  # The name and key of the call's step record.
         self.key = digest(b"signal\0", signal.name.encode())
         self._signal = signal
         self._context = context
         self._step_log = context.ensure_step_log()
         self._deadline_ms: int | None = None
-        self._found: _Arrival | None = None
-        self._claimed: int | None = None
+        self._peeked: _Arrival | None = None  # The signal that `peek` found last.
+        self._reserved_number: int | None = None  # The mailbox number of the signal that this call has reserved.
 
     def peek(self, wait_s: float) -> Effects[int | None]:
-        """Return the log time of the oldest signal that no branch has reserved, or None if none arrives in time.
+        """Return the log time of the oldest signal that no other call has reserved, or None if none arrives in time.
 
-        The signal stays in the mailbox, and is kept in ``_found`` with its decoded value. Signals that cannot be
+        The signal stays in the mailbox, and is kept in ``_peeked`` with its decoded value. Signals that cannot be
         decoded are discarded on the way.
         """
         after = 0
@@ -128,41 +136,45 @@ class SignalSource:
             except Exception as error:  # noqa: BLE001 - a custom codec can raise anything
                 self._discard(unread, error)
             else:
-                self._found = _Arrival(unread, value)
+                self._peeked = _Arrival(unread, value)
                 return unread.time_ms
         return None
 
-    def wait_and_claim(self, operation: DurableOperation, deadline_ms: int | None) -> Effects[_Arrival]:
-        """Claim the next signal that arrives by the log time ``deadline_ms``. Raises ``WaitTimeout``."""
+    def wait_and_reserve(self, operation: DurableOperation, deadline_ms: int | None) -> Effects[_Arrival]:
+        """Wait for the next signal, reserve it for this call and return it.
+
+        Raises ``WaitTimeout`` if none arrives by the log time ``deadline_ms``.
+        """
         self._deadline_ms = deadline_ms
         arrival = None
-        while arrival is None:  # A branch in another thread can claim the signal first.
+        while arrival is None:  # Another thread can reserve the signal first.
             arrival = yield from watch(operation, [self], deadline_ms, self._finish)
         return arrival
 
     def release(self) -> None:
-        """Give up the claim of a call that will not return its signal."""
-        if self._claimed is not None:
-            self._step_log.waits.claimed_signals.discard(self._claimed)
+        """Make the reserved signal available to other calls again, because this call was cancelled or has failed."""
+        if self._reserved_number is not None:
+            self._step_log.waits.claimed_signals.discard(self._reserved_number)
 
-    def _finish(self, winner: int | None) -> Effects[_Arrival | None]:
-        """Reserve and return the signal that ended the wait, or return None if another branch reserved it first.
+    def _finish(self, source_index: int | None) -> Effects[_Arrival | None]:
+        """Reserve and return the signal that ended the wait, or return None if a concurrent call reserved it first.
 
-        ``winner`` is None if the deadline came first, which raises ``WaitTimeout``.
+        ``watch`` calls this and requires a generator. ``source_index`` is None if the deadline came first, which raises
+        ``WaitTimeout``.
         """
         yield from ()
-        if winner is None:
+        if source_index is None:
             raise WaitTimeout(
                 f"timed out waiting for signal {self.signal_name!r}. A later signal stays in the mailbox."
             )
-        assert self._found is not None
-        if not self._claim(self._found.unread.number):
+        assert self._peeked is not None
+        if not self._reserve(self._peeked.unread.number):
             return None
-        self._claimed = self._found.unread.number
-        return self._found
+        self._reserved_number = self._peeked.unread.number
+        return self._peeked
 
-    def _claim(self, number: int) -> bool:
-        """Hide a signal from the other branches. Return False if one of them has already claimed it."""
+    def _reserve(self, number: int) -> bool:
+        """Reserve a signal, which hides it from the task's concurrent calls. Return False if it is already reserved."""
         claimed = self._step_log.waits.claimed_signals
         with self._step_log.writer.lock:
             is_free = number not in claimed
@@ -188,10 +200,13 @@ class SignalSource:
         return value
 
     def _discard(self, unread: UnreadSignal, error: Exception) -> None:
-        """Remove a signal of the wrong type from the mailbox, keep its value in the step history, and log a warning."""
+        """Remove a signal of the wrong type from the mailbox, keep its value in the step history, and log a warning.
+
+        The signal is reserved first, so that only one of several concurrent calls discards it.
+        """
         from tq.worker.log import warn_invalid_signal  # Submit-only installations lack structlog.
 
-        if self._claim(unread.number):
+        if self._reserve(unread.number):
             key = digest(b"discard\0", unread.number.to_bytes(8))
             self._step_log.append(_encode_receipt(key, f"discard {self.signal_name}", self._signal, unread))
             warn_invalid_signal(self._context, self.signal_name, str(error))

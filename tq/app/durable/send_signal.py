@@ -54,8 +54,8 @@ def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | N
         return id
 
     is_recorded = yield from operation.begin(is_step=False)
-    if operation.has_outcome:  # The task handled an error, such as a receiver that had finished.
-        operation.replay()
+    if operation.has_outcome:  # An earlier run recorded an error, for example because the receiver had finished.
+        operation.replay()  # This raises the error.
     return to_text(operation.ids[0] if is_recorded else (yield from operation.perform(send_and_record())))
 
 

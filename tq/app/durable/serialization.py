@@ -114,9 +114,10 @@ def pack_error(codec: Codec, error: BaseException) -> list[Any]:
     packed, missing = {}, []
     for name, value in attributes.items():
         packed_value = _pack_value(codec, value)
-        packed[error_message(name)] = packed_value or _pack_text(codec, value)
+        stored_name = error_message(name)  # This makes any name valid UTF-8 text.
+        packed[stored_name] = packed_value or _pack_text(codec, value)
         if packed_value is None:
-            missing.append(error_message(name))
+            missing.append(stored_name)
     if missing:
         packed[_NOT_STORED] = _pack_text(codec, " ".join(missing))
     return [_class_path(type(error)), [_pack_value(codec, value) or _pack_text(codec, value) for value in args], packed]
@@ -160,7 +161,11 @@ def _unpack_error(codec: Codec, packed: list[Any]) -> BaseException | None:
 
 
 def _find_local_error_class(class_path: str) -> Any:
-    """Return the newest exception class with this path that was defined inside a function, or None."""
+    """Return the newest exception class with this path that was defined inside a function, or None.
+
+    Such a class cannot be looked up by name, so all exception classes are searched breadth-first. The list grows during
+    the loop. Python lists subclasses in the order of their definition, so the last match is the newest.
+    """
     found, classes = None, [BaseException]
     for cls in classes:
         classes += type.__subclasses__(cls)

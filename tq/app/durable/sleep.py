@@ -55,6 +55,7 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
         seconds = ((for_ms or 0) if until_ms is None else max(0, until_ms - RealClock().wall_ms())) / 1000
         if current_loop_library():
             return async_sleep(seconds)
+        # A placeholder context is never cancelled, so this simply blocks for the duration.
         Context(bytes(16), "sleep", "", 1, 0, 0, None, {}).wait_cancelled(seconds)
         return _CompletedAwaitable()
     if current_loop_library():
@@ -67,8 +68,10 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
 def _sleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -> Effects[None]:
     """Sleep inside a task, unless the step history shows that this sleep has already ended.
 
-    If the code has changed, the sleep can still match a record with another duration at the same place, or one with the
-    same duration after another step. A recorded error is raised again.
+    If the code has changed, the sleep can still match a record that follows the same step but has another duration, or
+    a record that has the same duration but follows another step.
+
+    A sleep has no result, so the only outcome that can be stored is an error, which is raised again.
     """
     previous_key = DurableOperation.previous_key()
     operation = DurableOperation(
@@ -86,7 +89,11 @@ def _sleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -
 
 
 def _follows(previous_key: bytes, record: StepRecord) -> bool:
-    """Return whether the record is a sleep, of any duration, that directly followed the step with this key."""
+    """Return whether the record is a sleep, of any duration, that directly followed the step with this key.
+
+    A sleep's key is computed from the previous step's key, so that is checked first. Records of an
+    ``@app.durable_task`` also name the previous step in ``after``.
+    """
     if record.kind is not Kind.SLEEP:
         return False
     return record.key == _sleep_key(record.for_ms, previous_key) or (
@@ -101,7 +108,8 @@ def _wait_for_timer(
     step_log = operation.step_log
     if is_recorded:
         wake_ms = operation.ends_ms or 0
-        # Release 0.3.0 did not record the end of a sleep. If later records exist, the sleep must not be extended.
+        # If the code now sleeps longer, the sleep is extended, but not while later records remain to be replayed. Those
+        # records show that the sleep has ended, which release 0.3.0 did not record.
         if for_ms is not None and not step_log.is_rerun:
             wake_ms = max(wake_ms, operation.recorded_ms + for_ms)
     else:

@@ -1,4 +1,4 @@
-"""The things that a durable wait can wait for, and the handling of broker outages while it does."""
+"""The tasks and signals that a durable task can wait for, and the handling of broker outages during a wait."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OUTAGE_PAUSE_S: Final = 0.25
 
 
 class Source(Protocol):
-    """Something that becomes ready at a log time, such as a task that finishes or a signal that arrives."""
+    """An awaited task or signal, which becomes ready at the log time at which it finishes or arrives."""
 
     @property
     def app(self) -> App:
@@ -40,21 +40,15 @@ class Source(Protocol):
 
 
 class TaskSource:
-    """A task, group or promise, which is ready when it has finished.
-
-    Attributes:
-        id: The ID of the task, or of the task that replaced it through ``Debounce``.
-        is_own: Whether the waiting task submitted it, so that they are cancelled together.
-        info: The finished task. None if it is unfinished or does not exist.
-    """
+    """An awaited task, group or promise, which is ready when it has finished."""
 
     signal_name = None
 
     def __init__(self, app: App, id: bytes, *, is_own: bool = False) -> None:
         self.app = app
-        self.id = id
-        self.is_own = is_own
-        self.info: TaskInfo | None = None
+        self.id = id  # This changes to the replacement's ID if `Debounce` replaces the task.
+        self.is_own = is_own  # The waiting task submitted this task, so they are cancelled together.
+        self.info: TaskInfo | None = None  # The finished task. None if it is unfinished or does not exist.
 
     def peek(self, wait_s: float) -> Effects[int | None]:
         """Return the log time at which the task finished, or None if it is still unfinished after ``wait_s``.
@@ -79,7 +73,7 @@ class TaskSource:
         return round((self.info.ended_at or 0) * 1000)
 
 
-def despite_outages(step_log: StepLog, request: Callable[[], Effects[T]]) -> Effects[T]:
+def retry_during_outages(step_log: StepLog, request: Callable[[], Effects[T]]) -> Effects[T]:
     """Perform an idempotent request, and repeat it for as long as no broker responds."""
     while True:
         try:

@@ -36,11 +36,7 @@ R = TypeVar("R")
 
 
 class _BaseStep(Generic[P, R]):
-    """The base class of ``Step`` and ``AsyncStep``.
-
-    A step that is created inside a task keeps that task's branch and context variables. This lets threads that the task
-    starts call the step, although they do not inherit the context.
-    """
+    """The base class of ``Step`` and ``AsyncStep``, which wrap a function whose results are stored."""
 
     def __init__(
         self,
@@ -53,7 +49,10 @@ class _BaseStep(Generic[P, R]):
         retry: Retry | None = None,
         timeout: float | None = None,
     ) -> None:
-        """``second_key`` identifies a call if its name and its arguments or ``key`` match no record."""
+        """Wrap ``function``. The options are those of ``step``.
+
+        ``second_key`` is a fallback that identifies a call whose name and arguments (or ``key``) match no record.
+        """
         wrapper: Any = self
         functools.update_wrapper(wrapper, function)
         self.function = function
@@ -61,7 +60,9 @@ class _BaseStep(Generic[P, R]):
         self.undo = undo
         self.identity = StepIdentity(function, _step_name(function, key, name), key, second_key)
         self._options: dict[str, Any] = {"name": name, "retry": retry, "timeout": timeout}
-        self._policy = TryPolicy.from_options(retry, timeout)
+        self._try_policy = TryPolicy.from_options(retry, timeout)  # None without `retry` and `timeout`.
+        # Threads that a task starts do not inherit its context. A step that is created inside a task therefore keeps
+        # the creating coroutine or thread and its context variables, so that such threads can call the step.
         self._creator_branch: Branch | None = None
         self._creator_variables: Variables | None = None
         if CURRENT.get(None) is not None:
@@ -80,7 +81,8 @@ class _BaseStep(Generic[P, R]):
     def _recording_context(self) -> Context | None:
         """Return the context of the task that records this call, or None if the call is not recorded.
 
-        Calls outside a worker and calls inside another step are ordinary function calls.
+        Calls outside a worker and calls inside another step are ordinary function calls. A call in a worker process
+        without a task context raises ``NotInHandler``. A call after the task function has returned logs a warning.
         """
         context = CURRENT.get(None)
         if context is None and is_worker():
@@ -104,16 +106,17 @@ class _BaseStep(Generic[P, R]):
         """Return the coroutine for an async step call, and warn if the calling task discards it without ``await``."""
         if (context := CURRENT.get(None)) is not None:
             check_awaited(context, self.identity.name, sys._getframe(2))
-            # Register the caller's branch now, so that an asyncio or trio task created from this coroutine finds its
-            # parent.
+            # Register the calling coroutine now. If the returned coroutine is run as a separate asyncio or trio task,
+            # that task can then find its parent.
             current_branch()
         return self._run(args, kwargs)
 
     async def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         """Return an async step's recorded outcome, or else await its function and record the result or error.
 
-        All earlier records, including the step's compensation, are stored before the function starts. The outcome is
-        then *delivered*: it waits for its turn among concurrent branches, so that a replay sees the same order.
+        All earlier records, including the step's compensation, are stored before the function starts. When steps run
+        concurrently, each one returns only after the outcomes that were recorded before it, so that a replay sees the
+        same order.
         """
         context = self._recording_context()
         if context is None:
@@ -130,11 +133,11 @@ class _BaseStep(Generic[P, R]):
                 call.record_undo(self.undo, args, kwargs)
             await aflush(call.step_log)
             check_not_dropped(context, call.name)
-            if self._policy is None:
+            if self._try_policy is None:
                 with call:
                     value: R = call.record_result(await self.function(*args, **kwargs))
             else:
-                value = await arun_effects(run_tries(call, self._policy, lambda: self.function(*args, **kwargs)))
+                value = await arun_effects(run_tries(call, self._try_policy, lambda: self.function(*args, **kwargs)))
         except BaseException as error:
             delivered = await arun_effects(call.deliver_error(error))
             if delivered is error:
@@ -162,13 +165,14 @@ class _BaseStep(Generic[P, R]):
             )
         if context.compensated_steps is None:
             context.compensated_steps = run_effects(find_compensated_step(self.undo.app, context))
-        for step_info in context.compensated_steps:
-            hint = self.identity.definition.result_hint
-            value: R = decode(
-                context.codec or JSON_CODEC, step_info.result_content_type or "", step_info.result or b"", hint
-            )
-            return value
-        return None
+        if not context.compensated_steps:
+            return None
+        step_info = context.compensated_steps[0]
+        hint = self.identity.definition.result_hint
+        value: R = decode(
+            context.codec or JSON_CODEC, step_info.result_content_type or "", step_info.result or b"", hint
+        )
+        return value
 
 
 class Step(_BaseStep[P, R]):
@@ -177,10 +181,11 @@ class Step(_BaseStep[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the step's recorded outcome, or else call its function and record the result or error.
 
-        All earlier records, including the step's compensation, are stored before the function starts. Outside a worker
-        or inside another step, this is an ordinary call.
+        All earlier records, including the step's compensation, are stored before the function starts. Steps in
+        concurrent threads return in the order in which their outcomes were recorded. Outside a worker or inside another
+        step, this is an ordinary call.
         """
-        # The task started this thread without passing on its context.
+        # The task started this thread without passing on its context, so use the context in which the step was created.
         if self._creator_variables is not None and CURRENT.get(None) is None:
             return self._creator_variables.copy().run(self._call_from_thread, *args, **kwargs)
         if current_loop_library() and is_async_callable(inspect.unwrap(self.function)):
@@ -208,11 +213,11 @@ class Step(_BaseStep[P, R]):
             if self.undo is not None:
                 call.record_undo(self.undo, args, kwargs)
             flush(call.step_log)
-            if self._policy is None:
+            if self._try_policy is None:
                 with call:
                     value: R = call.record_result(self.function(*args, **kwargs))
             else:
-                value = run_effects(run_tries(call, self._policy, lambda: self.function(*args, **kwargs)))
+                value = run_effects(run_tries(call, self._try_policy, lambda: self.function(*args, **kwargs)))
         except BaseException as error:
             delivered = run_effects(call.deliver_error(error))
             if delivered is error:
@@ -222,7 +227,7 @@ class Step(_BaseStep[P, R]):
         return value
 
     def _call_from_thread(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the step as a new branch of the task that created it."""
+        """Register this thread as a concurrent part of the task that created the step, and call the step."""
         enter_thread(self._creator_branch)
         return self(*args, **kwargs)
 

@@ -1,4 +1,8 @@
-"""One durable operation in one run of a task: finding its record, replaying it, or recording its outcome."""
+"""One durable operation in one run of a task: finding its record, replaying it, or recording its outcome.
+
+A *branch* is one of the coroutines or threads that run the task function concurrently. Branches receive their outcomes
+one at a time, in the order in which the outcomes were recorded, so that a replay behaves like the first run.
+"""
 
 from __future__ import annotations
 
@@ -66,13 +70,13 @@ class DurableOperation(Call):
 
     is_step = False
     has_ended = False
-    """Whether the history shows that the operation has ended, and its turn has come."""
+    """Whether an earlier run ended the operation, with or without a stored result. ``begin`` sets this."""
     _is_matched = False
     _started_ms: int | None = None
-    _is_sleeping = False  # The latest record starts a sleep, whose end has no row.
-    _has_row_of_end = False
+    _is_sleeping = False  # The latest record starts a sleep, whose end gets no record of its own.
+    _is_end_recorded = False  # The history already has a record of the operation's result or error.
     _failure: bytes | None = None  # The record of the error or cancellation that the operation is raising.
-    _timeout_depth: int | None = None
+    _timeout_depth: int | None = None  # Which of the enclosing timeouts cancelled the operation.
 
     def __init__(
         self,
@@ -90,16 +94,20 @@ class DurableOperation(Call):
         """Create the operation, and start the task's step log if this is its first one.
 
         Args:
+            key: Identifies the operation in the step history. Equal calls in one run are numbered.
             hint: The type of the result.
             owner: The function's module or instance, used to detect different functions with the same key.
-            creator_branch: The branch that created the step, if it was created inside a task.
-            second_key: See ``Call``, also for the remaining arguments.
+            creator_branch: The coroutine or thread that created the step, if it was created inside a task.
+            second_key: A fallback key for finding the record if ``key`` matches none.
+            same_place: Accepts a record of a changed call that was made at the same point in the function.
+            same_call: Accepts a record of the same call that was made at another point in the function.
         """
         self.step_log = step_log = context.ensure_step_log()
         self._sequencer, self._errors = step_log.sequencer, step_log.errors
+        # This code may belong to a finished comparison of the function with a failed attempt's history.
         if (check := CHECK.get()) is not None and check.is_stopped:
             raise create_stop_error()
-        if context.early_submissions is not None:
+        if context.early_submissions is not None:  # The task submitted tasks before its first step.
             record_early_submissions(context)
         for names in STARTED_OPERATIONS.get():
             names.append(name)
@@ -109,9 +117,9 @@ class DurableOperation(Call):
         self._context = context
         self._codec = context.codec or JSON_CODEC
         self._branch = current_branch(creator_branch)
-        self.after = PREVIOUS_STEP_KEY.get()
+        self.after = PREVIOUS_STEP_KEY.get()  # The key of the previous step in this coroutine or thread.
         self.same_place, self.same_call = same_place, same_call
-        self._first_key = key
+        self._first_key = key  # The key of the first of several equal calls.
         self.key = occurrence_key(key, step_log.count_call(key, owner))
         if second_key:
             self.second_key = occurrence_key(second_key, step_log.count_call(second_key, None))
@@ -130,12 +138,15 @@ class DurableOperation(Call):
     def begin(self, *, is_step: bool = True) -> Effects[bool]:
         """Look the operation up in the history, wait until it may continue, and return whether an earlier run did it.
 
-        A recorded outcome waits for its turn in the recorded order, and a recorded cancellation is repeated. In an
-        ``@app.durable_task``, a new operation waits until the whole history has been replayed. Step errors that this
-        branch has caught become final, because it is continuing past them.
+        A recorded operation waits until the outcomes that were recorded before it have been replayed. A recorded
+        cancellation is repeated. In an ``@app.durable_task``, a new operation waits until the whole history has been
+        replayed. Step errors that the calling code has caught become final, because the code is continuing past them.
 
-        With ``is_step``, the next step records this operation as its predecessor. A plain submission must not do that,
-        because it can happen before the task is known to be durable.
+        A step for which only the start was recorded (``BEGUN``) counts as not done.
+
+        Args:
+            is_step: Whether the next step names this operation as the one before it. Pass False for a plain submission,
+                which can happen before the task is known to be durable.
         """
         if not self._is_matched:
             self._match(is_step=is_step)
@@ -154,7 +165,8 @@ class DurableOperation(Call):
     def begin_immediately(self) -> bool:
         """Look a step up in the history, and return whether it can start now. Otherwise the caller must run ``begin``.
 
-        This is the fast path for a new step when there are no unhandled step errors and no replay is in progress.
+        This is the fast path. It applies if the step has no record, no step error is still unhandled, and new steps do
+        not have to wait for a replay to finish.
         """
         self._match(is_step=True)
         if self.entry is not None or self._errors.pending or self._sequencer.is_holding:
@@ -174,17 +186,19 @@ class DurableOperation(Call):
         step_log = self.step_log
         step_log.check_open()
         step_log.match(self)
-        while self.entry is None and self._sequencer.matcher.is_taken(self.key):  # A looser rule gave this key away.
+        # A changed call was matched to this key's record.
+        while self.entry is None and self._sequencer.matcher.is_taken(self.key):
             self.key = occurrence_key(self._first_key, step_log.count_call(self._first_key, None))
             step_log.match(self)
         if is_step:
             PREVIOUS_STEP_KEY.set(self.key)
 
     def _await_start(self, *, is_step: bool) -> Effects[None]:
-        """Wait until the operation's recorded outcome is due, or until the operation may start if it has none.
+        """Wait until the operation's recorded outcome is next to be replayed, or until it may start if it has none.
 
-        A replay delivers outcomes in their recorded order, and can hold back a call that has no record until the replay
-        ends. A held call may be matched to a history entry while it waits, so the loop then checks the call again.
+        An entry's ``order`` is the position of its outcome among all recorded outcomes, or None if it never ended. A
+        call without an outcome may have to wait until the replay ends. It can be matched to a history entry during that
+        wait, so the loop then checks the call again.
 
         A ``CUT`` record means that an earlier run cancelled this call. If the cancellation does not happen again, the
         call continues from the record before the ``CUT``.
@@ -207,18 +221,21 @@ class DurableOperation(Call):
             self._check_open()
             if self.entry is entry:
                 return
-            if is_step:  # The call was bound to an entry while it was held.
+            if is_step:  # The call was matched to an entry during the wait, which can change its key.
                 PREVIOUS_STEP_KEY.set(self.key)
 
     def _cancel_start(self, error: BaseException) -> Effects[None]:
         """Handle a cancellation that arrived while the operation was waiting to start.
 
-        If an earlier run recorded a cancellation here too (``CUT``), this cancellation is delayed until its recorded
-        position among the outcomes, so that the replay keeps the same order.
+        There are three cases:
 
-        Any other cancellation during a replay is not recorded.
+        - An earlier run recorded a cancellation here too (``CUT``). This cancellation is then delayed until the
+          outcomes before it have been replayed, so that the replay keeps the same order.
+        - A replay is in progress, but the history has no such cancellation. The cancellation is not recorded.
+        - The replay has ended. The cancellation is a new outcome, and is recorded.
 
-        A cancellation after the replay is a new outcome, and is recorded.
+        In the first two cases, an ``@app.durable_task`` tracks the cancellation until the function handles it, unless
+        an earlier run has already handled it.
         """
         entry = self.entry
         if entry is not None and entry.step.kind is Kind.CUT:
@@ -226,12 +243,12 @@ class DurableOperation(Call):
                 ticket = self._sequencer.await_recorded(self)
                 yield from self._wait_cancelled(ticket)
             if self.step_log.is_durable and not entry.is_final:
-                self._add_pending(error, b"")
+                self._add_pending(error)
         elif self._sequencer.is_replaying or (entry is not None and entry.order is not None and entry.attempt is None):
             if self.step_log.is_durable:  # An earlier run crashed before it recorded this cancellation.
-                self._add_pending(error, b"")
+                self._add_pending(error)
         else:
-            self._has_row_of_end = entry is not None and entry.order is not None
+            self._is_end_recorded = entry is not None and entry.order is not None
             yield from self.deliver_error(error)
 
     def _wait(self, ticket: Ticket | None) -> Effects[None]:
@@ -244,7 +261,11 @@ class DurableOperation(Call):
                 sequencer.withdraw(ticket)
 
     def _wait_cancelled(self, ticket: Ticket | None) -> Effects[None]:
-        """Delay a cancellation until its turn in the order of outcomes. A second cancellation ends the wait."""
+        """Delay raising a cancellation until all earlier outcomes have been passed to the task function.
+
+        ``ticket`` is the operation's place in that order, or None if it need not wait. A second cancellation ends the
+        wait.
+        """
         if ticket is not None:
             ticket.is_cancelled = True
             yield from self._wait(ticket)
@@ -319,12 +340,14 @@ class DurableOperation(Call):
                 return self._decode_result(record.content_type, record.result)
             except InvalidRequest as mismatch:
                 raise unreadable_result_error(self.name, mismatch) from mismatch
+        # In a thread pool, the error could cancel items that have not started yet, such as those of `pool.map`. Their
+        # steps ran in the failed attempt, so a run that compares the code with that attempt lets them start first.
         is_retried = self._sequencer.is_check and self.key in self.step_log.history.timelines[-1].retried
         if is_retried and self._branch.task is None and not self.step_log.is_main_branch():
             self._sequencer.let_threads_catch_up()
         error = restore_error(self._codec, record)
         if self.step_log.is_durable and not self.entry.is_final:
-            self._add_pending(error, b"")
+            self._add_pending(error)
         else:
             self._errors.add_final(error, self.name)
         raise error
@@ -332,10 +355,11 @@ class DurableOperation(Call):
     # ---- New outcomes --------------------------------------------------------------------------------
 
     def perform(self, effects: Effects[T]) -> Effects[T]:
-        """Run the operation, record its error if it raises one, and return its value when its turn comes.
+        """Run the operation, and return its value once all earlier outcomes have been passed to the task function.
 
-        Concurrent branches receive outcomes in recorded order, so that a replay sees the same order. The end of a sleep
-        has no history record of its own. It is noted in the next record that the task writes.
+        That order is recorded, so that a replay of concurrent operations behaves the same. If the operation raises an
+        error, the error is recorded. The end of a sleep has no record of its own. It is noted in the next record that
+        the task writes.
         """
         self._started_ms = self.step_log.now_ms
         try:
@@ -343,7 +367,7 @@ class DurableOperation(Call):
         except BaseException as error:
             yield from self.deliver_error(error)
             raise
-        if not self._has_row_of_end and (self._is_sleeping or self.kind is Kind.SLEEP):
+        if not self._is_end_recorded and (self._is_sleeping or self.kind is Kind.SLEEP):
             self.step_log.list_end(self.key)
         yield from self.deliver()
         return value
@@ -357,8 +381,12 @@ class DurableOperation(Call):
     def _extras(self) -> dict[str, Any]:
         """Return the optional fields of this operation's records, which help a replay to match and order it.
 
-        They include the previous step's key, the call's number in the run, an operator's permission to run it as new,
-        and which enclosing timeout cancelled it. ``is_late`` marks a failure that follows an already recorded end.
+        - ``after`` and ``ordinal``: the previous step's key, and the call's number in the run.
+        - ``is_bare``: the step has neither arguments nor an explicit key.
+        - ``resolution``: an operator allowed the call to run as a new one.
+        - ``second_key``: the fallback key for finding the record.
+        - ``timeout_depth``: which enclosing timeout cancelled the call.
+        - ``is_late``: this failure follows an end that is already recorded.
         """
         extras: dict[str, Any] = {}
         if self.step_log.is_durable:
@@ -371,7 +399,7 @@ class DurableOperation(Call):
             extras["second_key"] = self.second_key
         if self._timeout_depth is not None:
             extras["timeout_depth"] = self._timeout_depth
-        if self._has_row_of_end and self._failure is not None:
+        if self._is_end_recorded and self._failure is not None:
             extras["is_late"] = True
         return extras
 
@@ -381,28 +409,29 @@ class DurableOperation(Call):
         return self._sequencer.is_unopposed()
 
     def deliver(self) -> Effects[None]:
-        """Wait until the function may receive the outcome that was just recorded.
+        """Wait until the task function may receive the outcome that was just recorded.
 
-        Concurrent branches receive outcomes one at a time, in recorded order. A cancellation during this wait is
-        recorded in place of the outcome.
+        Concurrent operations return one at a time, in recorded order. A cancellation during this wait is recorded in
+        place of the outcome.
         """
         try:
             yield from self._wait(self._sequencer.await_new(self))
         except BaseException as error:
             if is_cancellation(error):  # The function never sees the outcome, so a replay must not deliver it either.
-                self._has_row_of_end |= self._failure is not None and self.step_log.is_durable
+                if self._failure is not None and self.step_log.is_durable:
+                    self._is_end_recorded = True  # A durable task stores an error as soon as it occurs.
                 self._failure = None
                 yield from self.deliver_error(error)
             raise
 
     def deliver_error(self, error: BaseException) -> Effects[BaseException]:
-        """Record an error or cancellation, wait for its turn among concurrent outcomes, and return what to raise.
+        """Record an error or cancellation, wait until earlier outcomes have been delivered, and return what to raise.
 
         In an ``@app.durable_task``, a step's error is replaced with a copy restored from the record, so that the first
         run and its replays see the same exception.
 
         The error is then tracked until the task function catches it and continues. A plain ``@app.task`` stores the
-        record only at that point.
+        record only at that point. An exception that is not the operation's own outcome is returned immediately.
         """
         record = self._failure or self._record_failure(error)
         if record is None:
@@ -425,11 +454,14 @@ class DurableOperation(Call):
         return not (self._context.cancelled or self._sequencer.is_stopped or self.step_log.is_stopping)
 
     def _record_failure(self, error: BaseException) -> bytes | None:
-        """Encode the record of an error or cancellation, fix its place in the order of outcomes, and return it.
+        """Encode the record of an error or cancellation, and return it.
 
-        A durable task stores the record now. A plain task stores it only if the function handles the error. Return None
-        for an exception that is not the operation's own outcome, such as the worker stopping the task or a failed write
-        to the history.
+        An ``@app.durable_task`` stores the record now, without counting it as progress. A plain ``@app.task`` stores it
+        only if the function handles the error, and for now only notes that the operation has ended. Either way, this
+        determines the failure's order relative to concurrent outcomes.
+
+        Return None for an exception that is not the operation's own outcome, such as the worker stopping the task or a
+        failed write to the history.
         """
         step_log = self.step_log
         if not self._is_recording or error is step_log.writer.failure:
@@ -455,10 +487,10 @@ class DurableOperation(Call):
             step_log.list_end(self.key, has_failed=True)
         return record
 
-    def _add_pending(self, error: BaseException, record: bytes) -> None:
-        """Track a raised error until the function handles it by continuing to another operation.
+    def _add_pending(self, error: BaseException, record: bytes = b"") -> None:
+        """Track a raised error until the task function handles it by continuing to another operation.
 
-        ``record`` is then appended to the history. It is empty if there is nothing more to store.
+        At that point, ``record`` is appended to the history. Omit ``record`` if there is nothing more to store.
         """
         with self.step_log.writer.lock:
             errors = self._errors
@@ -497,7 +529,7 @@ class DurableOperation(Call):
 
     def _write_result(self, content_type: str, data: bytes | None) -> None:
         self.append(step_record.encode_result(self.key, self.name, self.elapsed_ms, content_type, data))
-        self._has_row_of_end = True
+        self._is_end_recorded = True
 
     def _decode_result(self, content_type: str, data: bytes | None) -> Any:
         return None if data is None else decode(self._codec, content_type, data, self._hint)
@@ -505,12 +537,15 @@ class DurableOperation(Call):
     def record_start(self, key: bytes, name: str, step_id: str, undo: TaskSpec) -> None:
         """Record that an action with a compensation is starting, together with the ``undo`` task to submit for it.
 
-        The compensation sees ``step_id`` as its ``current().step_id``.
+        The action is either this step, or one task of the workflow that this operation submits. Such a task has its own
+        ``key``, and its record names this operation as its parent. The compensation sees ``step_id`` as its
+        ``current().step_id``.
         """
         headers = {**(undo.headers or {}), STEP_HEADER: step_id}
         undo_id = id_with_same_time(self._context.id_bytes, digest(self._context.id_seed, key, b"undo"))
-        parent_key = b"" if key == self.key else self.key
-        append = self.append if key == self.key else self.step_log.append
+        is_this_step = key == self.key
+        parent_key = b"" if is_this_step else self.key
+        append = self.append if is_this_step else self.step_log.append  # Only a step's record is matched to a call.
         append(
             step_record.encode_begun(key, name, undo_id, parent_key),
             specs.encode(attrs.evolve(undo, headers=headers), undo_id),
@@ -535,9 +570,11 @@ class StepCall(DurableOperation):
         kwargs: dict[str, Any],
         creator_branch: Branch | None = None,
     ) -> None:
+        """Identify the call by its step and arguments, and track it to detect equal calls that run concurrently."""
         key, second_key, self.is_bare = identity.keys_for(args, kwargs, PREVIOUS_STEP_KEY.get())
         definition = identity.definition
         uses_json = context.codec is None or isinstance(context.codec, JsonCodec)
+        # `identity.result_hint` also checks that JSON can represent the type, which other codecs do not require.
         hint = identity.result_hint if uses_json else definition.result_hint
         super().__init__(context, identity.name, key, hint, identity.owner, creator_branch, second_key=second_key)
         self.arguments = (args, kwargs)
@@ -547,9 +584,10 @@ class StepCall(DurableOperation):
         self._tracked_call = self.step_log.ambiguous_calls.record_call(key, self._branch)
 
     def _check_owner(self, identity: StepIdentity) -> None:
-        """Reject a step method without arguments that is called on a second object. A plain task only logs a warning.
+        """Reject a step method without arguments that is called on a second object.
 
-        Nothing but their order tells such calls apart, so a replay could swap their results.
+        Nothing but their order tells such calls apart, so a replay could swap their results. An ``@app.durable_task``
+        raises an error. A plain ``@app.task`` only logs a warning, once per method.
         """
         if not self.step_log.has_other_owner(identity.name.encode(), identity.owner):
             return

@@ -34,7 +34,13 @@ StepKey = Callable[..., object] | str | int
 
 
 class CallKeys(NamedTuple):
-    """The identity of one call. See ``tq.worker.durable.matching.Call``."""
+    """The hashes that identify one step call in the task's history.
+
+    Attributes:
+        key: The main key.
+        second_key: A fallback for finding the record if the main key matches none. It is empty if there is no fallback.
+        is_bare: Whether the call has neither arguments nor an explicit key.
+    """
 
     key: bytes
     second_key: bytes = b""
@@ -54,7 +60,8 @@ class StepIdentity:
         except ValueError:  # Many built-in functions have no signature.
             self.definition = Definition(name, _any_arguments, JSON_CODEC)
         self._function = function
-        self._second_key = digest(b"second\0", second_key) if second_key else b""
+        # The fallback key for every call, if the step was given one. It is used when the main key matches no record.
+        self._fixed_second_key = digest(b"second\0", second_key) if second_key else b""
         self._key = key
         self._prefix = name.encode() + b"\0"
 
@@ -83,8 +90,8 @@ class StepIdentity:
         The main key covers the step's name and its explicit ``key`` or its arguments. If the call has neither, it is
         marked ``is_bare`` and the previous step's key is hashed instead.
 
-        The second key is a fallback that omits argument fields that equal their defaults. It lets a call match its
-        record after an argument's class has gained fields.
+        The second key is a fallback. Unless the step was given a fixed one, it omits argument fields that equal their
+        defaults. The call then still matches its record after a field with a default is added to an argument's class.
 
         Raises ``InvalidRequest`` if the arguments are invalid or not serializable.
         """
@@ -95,20 +102,21 @@ class StepIdentity:
                 else self._key
             )
             data = _to_canonical_json(key, f"the key of step {self.name}")
-            reduced = data if type(key) in _SCALARS else _reduce(key, data)
-            second_key = b"" if reduced == data else digest(self._prefix, b"key\0", reduced)
-            return CallKeys(digest(self._prefix, b"key\0", data), self._second_key or second_key)
-        arguments, reduced = self._encode_arguments(args, dict(kwargs)) if args or kwargs else (b"{}", b"{}")
+            without_defaults = data if type(key) in _SCALARS else _reduce(key, data)
+            second_key = b"" if without_defaults == data else digest(self._prefix, b"key\0", without_defaults)
+            return CallKeys(digest(self._prefix, b"key\0", data), self._fixed_second_key or second_key)
+        arguments, without_defaults = self._encode_arguments(args, dict(kwargs)) if args or kwargs else (b"{}", b"{}")
         if arguments == b"{}":
-            return CallKeys(digest(self._prefix, previous_key), self._second_key, is_bare=True)
-        second_key = b"" if reduced == arguments else digest(self._prefix, reduced)
-        return CallKeys(digest(self._prefix, arguments), self._second_key or second_key)
+            return CallKeys(digest(self._prefix, previous_key), self._fixed_second_key, is_bare=True)
+        second_key = b"" if without_defaults == arguments else digest(self._prefix, without_defaults)
+        return CallKeys(digest(self._prefix, arguments), self._fixed_second_key or second_key)
 
     def _encode_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, bytes]:
         """Serialize the arguments as canonical JSON, leaving out those that equal their defaults.
 
         Return two versions: that JSON, and one that also omits default-valued fields inside the arguments. The second
-        version still matches after an argument's class has gained a field.
+        version stays the same when a field with a default is added to an argument's class. A payload that is not JSON
+        cannot be normalized, so it serves as both versions.
         """
         definition = self.definition
         try:

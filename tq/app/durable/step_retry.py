@@ -48,8 +48,9 @@ class TryPolicy:
         if retry is None and timeout is None:
             return None
         if retry is not None:
-            encode_retry(retry)
-        return cls(retry or Retry(max_attempts=1), None if timeout is None else duration_ms("timeout", timeout, 1))
+            encode_retry(retry)  # This validates the policy.
+        timeout_ms = None if timeout is None else duration_ms("timeout", timeout, 1)  # The minimum is 1 ms.
+        return cls(retry or Retry(max_attempts=1), timeout_ms)
 
     def backoff_ms(self, failed_tries: int, step_id: bytes) -> int:
         """Return the delay before a step's next try, after ``failed_tries`` failures.
@@ -66,13 +67,13 @@ class TryPolicy:
 
 
 def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) -> Effects[Any]:
-    """Call a step's function until it succeeds, and record and return its result. Raises the last try's error.
+    """Call a step's function until it succeeds, and record and return its result. Raises the last call's error.
 
-    Each failed try is stored before its backoff, so a later run resumes with the same count and wake-up time. The task
-    may be suspended during a backoff.
+    Each failed call (a *try*) is stored before its backoff, which counts from the time at which the record was stored.
+    A later run therefore resumes with the same count and wake-up time. The task may be suspended during a backoff.
     """
     step_log = call.step_log
-    one_try = Effect(function, function)
+    one_try = Effect(function, function)  # It is called for a `def` step, and awaited for an `async def` step.
     if policy.timeout_ms is not None:
         one_try = Effect(
             partial(call_with_timeout, function, call.name, policy.timeout_ms, lambda: step_log.now_ms),
@@ -100,10 +101,11 @@ def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) ->
 
 
 def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, error: Exception) -> int | None:
-    """Record a step's failed try, and return the backoff in milliseconds, or None if no further try follows.
+    """Record that one call of a step's function failed, and return the backoff in milliseconds, or None to give up.
 
-    When the step gives up after several tries, a record resets the stored count of tries to 0. The task's next attempt
-    can then use the full number of tries.
+    When the step gives up after several calls, a record resets the stored count of tries to 0. The task's next attempt
+    can then use the full number of tries. These records do not count as progress (``continues=False``), because
+    progress resets the task's attempt count.
     """
     context = call.step_log.context
     if context.cancelled:

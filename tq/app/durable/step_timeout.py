@@ -1,4 +1,4 @@
-"""The time limit for one try of a step.
+"""The time limit for one call of a step's function.
 
 A coroutine is cancelled. A blocking call cannot be, so a ``def`` step with a time limit runs in a thread of its own.
 When the limit expires, that thread is abandoned, and receives ``Stopped`` as soon as it runs Python code again.
@@ -57,6 +57,7 @@ def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, n
     finally:
         is_abandoned = thread.abandon()
     if is_abandoned or thread.elapsed_ms > timeout_ms:
+        # If too many abandoned threads are still blocked, wait, so that retries cannot start ever more threads.
         while thread in _abandoned and len(_abandoned) > ABANDONED_THREADS_MAX:
             thread.finished.wait(POLL_S)
         raise _timeout_error(name, timeout_ms)
@@ -66,7 +67,7 @@ def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, n
 
 
 class _StepThread(threading.Thread):
-    """Runs one try with the caller's context variables."""
+    """A thread that calls a step's function once, with the caller's context variables."""
 
     def __init__(self, function: Callable[[], Any], now_ms: Callable[[], int]) -> None:
         super().__init__(name="tq-step", daemon=True)
@@ -77,12 +78,18 @@ class _StepThread(threading.Thread):
         self._function = function
         self._now_ms = now_ms
         self._variables = copy_context()
-        self._exit_lock = threading.Lock()  # Keeps the thread alive while it is interrupted, because IDs are reused.
+        # This keeps the thread alive while it is being interrupted. Otherwise a new thread could get its thread ID, and
+        # receive the interrupt.
+        self._exit_lock = threading.Lock()
         self._has_returned = False
 
     def run(self) -> None:
-        """Call the function and signal its end, even if ``abandon`` raises ``Stopped`` in this thread at any point."""
-        with suppress(Stopped):  # The interrupt arrives at most once, but at any point.
+        """Call the function and signal its end, even if ``abandon`` raises ``Stopped`` in this thread at any point.
+
+        ``Stopped`` can interrupt the first ``_finish`` or prevent it from starting. It arrives at most once, so the
+        second ``_finish`` always completes.
+        """
+        with suppress(Stopped):
             self._call()
             self._finish()
             return
@@ -104,7 +111,11 @@ class _StepThread(threading.Thread):
         self.finished.set()
 
     def abandon(self) -> bool:
-        """Interrupt the function unless it has returned, and return whether it was interrupted."""
+        """Interrupt the function unless it has returned, and return whether it was unfinished.
+
+        The thread is listed in ``_abandoned`` until it exits, which limits the number of blocked threads. A thread that
+        never started has no ``ident`` and needs no interrupt.
+        """
         from tq.worker.executors.interrupt import interrupt  # Only workers need ctypes.
 
         with self._exit_lock:

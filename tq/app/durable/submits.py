@@ -20,7 +20,7 @@ from tq import limits
 from tq.app.durable.context import context_outside_step
 from tq.app.durable.early_submits import note_submission
 from tq.app.durable.effects import flush_step_log
-from tq.app.durable.sources import despite_outages
+from tq.app.durable.sources import retry_during_outages
 from tq.app.durable.step_call import DurableOperation, id_with_same_time
 from tq.app.durable.step_keys import batch_key, digest, group_key, submit_key, task_key
 from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
@@ -61,18 +61,21 @@ def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[
 
     Outside a task or inside a step, nothing is recorded.
 
-    A task that has no step history yet may still call a step later. Its submission is therefore kept in memory, and the
-    first step stores it.
+    A task that has no step history yet may still call a step later. Its submission is therefore kept in memory as a
+    name, a step key and the submitted IDs, and the first step stores it.
 
     If the task has a step history, or the workflow has a compensation, the submission is recorded. A replay then gets
     the same handle back.
+
+    ``by`` is the running attempt whose group the workflow joins, if any.
     """
     context = context_outside_step()
     if context is None:
         _check_no_undo_in_step(workflow)
         return (yield _send_workflow(workflow, workflow.new_ids(), by))
     if context.step_log is None and not any(map(_get_undo, workflow.nodes)):
-        ids, keys = workflow.new_ids(), list[bytes]()
+        ids = workflow.new_ids()
+        keys: list[bytes] = []  # The submission fills this with one hash per node.
         handle = yield _send_workflow(workflow, ids, by, keys)
         note_submission(
             context,
@@ -83,18 +86,26 @@ def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[
 
 
 def submit_to_await(context: Context, workflow: Workflow[Any]) -> Effects[Any]:
-    """Submit a workflow that the durable task is about to wait for, and return its handle. This outlasts outages."""
+    """Submit a workflow that the durable task is about to wait for, and return its handle.
+
+    During a broker outage, the request is repeated until a broker responds.
+    """
     check_no_outbox(workflow)
-    return (yield from _submit_durably(context, workflow, None, outlasts_outages=True))
+    return (yield from _submit_durably(context, workflow, by=None, retries_during_outages=True))
 
 
 def _submit_durably(
-    context: Context, workflow: Workflow[Any], by: AttemptRef | None, *, outlasts_outages: bool = False
+    context: Context, workflow: Workflow[Any], by: AttemptRef | None, *, retries_during_outages: bool = False
 ) -> Effects[Any]:
     """Submit a workflow from a task with a step history, unless an earlier run did, and return its handle.
 
-    A submission into a transactional outbox is written again on every replay, because its transaction may have been
-    rolled back. With ``outlasts_outages``, the request is repeated until a broker responds.
+    A recorded error is raised again. A submission into a transactional outbox is written again on every replay, because
+    its transaction may have been rolled back. A dry run, which only compares the code with the history, does not write
+    it again.
+
+    Args:
+        by: The running attempt whose group the workflow joins, if any.
+        retries_during_outages: Whether to repeat the request until a broker responds.
     """
     operation = DurableOperation(context, workflow.name, submit_key(task_keys(workflow)))
     step_log = operation.step_log
@@ -105,28 +116,40 @@ def _submit_durably(
         return restore_handle(operation, workflow)
     if current_outbox() is not None:
         write = _write_to_outbox(operation, workflow, by, is_recorded=is_recorded)
-        return (yield from write if is_recorded else _perform_submission(operation, write))
+        if is_recorded:
+            return (yield from write)
+        return (yield from _perform_submission(operation, write))
     send = partial(submit_and_record, operation, workflow, by)
-    return (yield from _perform_submission(operation, despite_outages(step_log, send) if outlasts_outages else send()))
+    request = retry_during_outages(step_log, send) if retries_during_outages else send()
+    return (yield from _perform_submission(operation, request))
 
 
 def _write_to_outbox(
     operation: DurableOperation, workflow: Workflow[Any], by: AttemptRef | None, *, is_recorded: bool
 ) -> Effects[Any]:
-    """Write a workflow to the active transactional outbox under IDs that every replay reuses, and return its handle."""
+    """Write a workflow to the active transactional outbox under IDs that every replay reuses, and return its handle.
+
+    ``by`` is the running attempt whose group the workflow joins. ``is_recorded`` means that an earlier run made this
+    call.
+    """
     ids = _stored_ids(operation, workflow) if is_recorded else _derive_ids(operation, workflow)
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
     handle = yield _send_workflow(workflow, ids, by)
-    if operation.step_log.is_durable and not is_recorded:  # Otherwise a replay would hold this call as a new one.
+    # Without a record, a replay would treat this call as new, and delay it until the whole history is replayed.
+    if operation.step_log.is_durable and not is_recorded:
         operation.append(step_record.encode_tasks(operation.key, workflow.name, _handle_ids(workflow, handle, ids)))
     return handle
 
 
 def begin_submission(operation: DurableOperation, workflow: Workflow[Any], *, is_step: bool) -> Effects[bool]:
-    """Begin the operation, record the workflow's compensations, and return whether an earlier run submitted it."""
+    """Begin the operation, record the workflow's compensations, and return whether an earlier run submitted it.
+
+    A new operation can wait until all records have been replayed. The records of its compensations are therefore marked
+    as replayed first. See ``DurableOperation.begin`` for ``is_step``.
+    """
     for index, node in enumerate(workflow.nodes):
-        if _get_undo(node) is not None:  # The operation may be held until these records are matched.
+        if _get_undo(node) is not None:
             operation.step_log.look_up(_undo_key(operation, index))
     is_recorded = yield from operation.begin(is_step=is_step)
     _record_undos(operation, workflow, is_recorded=is_recorded)
@@ -134,9 +157,10 @@ def begin_submission(operation: DurableOperation, workflow: Workflow[Any], *, is
 
 
 def _perform_submission(operation: DurableOperation, effects: Effects[T]) -> Effects[T]:
-    """Run a new submission without letting the task be suspended, and return its value when its turn comes.
+    """Run a new submission without letting the task be suspended, and return its value.
 
-    Concurrent branches receive outcomes in recorded order. Only an ``@app.durable_task`` records a submission's errors.
+    The value is returned only after the outcomes that concurrent operations recorded earlier, so that a replay sees the
+    same order. Only an ``@app.durable_task`` also records a submission's errors, which ``perform`` does.
     """
 
     def work() -> Effects[T]:
@@ -160,7 +184,11 @@ def check_no_outbox(workflow: Workflow[Any]) -> None:
 
 
 def _send_workflow(workflow: Workflow[Any], *args: Any) -> Effect:
-    """Return an effect that calls ``Workflow.submit_as``. An active outbox gets either all of the requests or none."""
+    """Return an effect that submits a workflow under given IDs. ``args`` are the arguments of ``Workflow.submit_as``.
+
+    An active outbox gets either all of the workflow's requests or none. In a coroutine, the effect also waits for the
+    outbox's writes.
+    """
 
     def send() -> Any:
         with all_or_nothing():
@@ -181,9 +209,14 @@ def submit_and_record(
     *,
     is_awaited: bool = False,
 ) -> Effects[Any]:
-    """Submit a workflow under IDs that every replay derives alike, record the submission, and return its handle.
+    """Submit a workflow, record the IDs that restore its handle, and return the handle.
 
-    With ``is_awaited``, the record also opens a wait that times out after ``timeout_ms``.
+    The task IDs are computed from the step ID. If a crash prevents the record, the replay therefore submits the same
+    IDs, and the broker deduplicates them.
+
+    Args:
+        by: The running attempt whose group the workflow joins, if any.
+        is_awaited: Whether the record also starts a wait, which times out after ``timeout_ms``.
     """
     ids = _derive_ids(operation, workflow)
     yield flush_step_log(operation.step_log)
@@ -206,8 +239,9 @@ def _was_submitted_before(
 
     - No task: True if the batch's first new group exists or was recently purged.
     - A task outside this workflow, such as one with the same idempotency key: False.
-    - A promise, or a node whose ID tq derived: True.
-    - A task whose ID the user chose: True if the existing task has the same type and payload.
+    - A promise, or a node whose ID tq derived: True, without comparing the content.
+    - A task whose ID the user chose (``chosen`` holds the user's options): True if the existing task has the same type
+      and payload.
     """
     existing_id = conflict.detail.get("id")
     if existing_id is None:
@@ -232,7 +266,11 @@ def _has_group_existed(app: App, group_id: str) -> Effects[bool]:
 
 
 def _record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_recorded: bool) -> None:
-    """Record the compensations of a workflow's tasks before the tasks are submitted. Raises ``InvalidRequest``."""
+    """Record the compensations of a workflow's tasks before the tasks are submitted. Raises ``InvalidRequest``.
+
+    A compensation is skipped if it has a record, or if an earlier run made the whole submission (``is_recorded``).
+    Looking up its record also marks that record as replayed.
+    """
     for index, node in enumerate(workflow.nodes):
         undo = _get_undo(node)
         if undo is None or not isinstance(node, TaskNode):
@@ -256,7 +294,11 @@ def _undo_key(operation: DurableOperation, index: int) -> bytes:
 
 
 def _check_no_undo_in_step(workflow: Workflow[Any]) -> None:
-    """Raise ``InvalidState`` if a step submits a task with an ``undo``, because nothing would record it."""
+    """Raise ``InvalidState`` if a step submits a task with an ``undo``, because nothing would record it.
+
+    Only call this outside a task or inside a step. A context that a worker created (it has a ``channel``) then implies
+    a step.
+    """
     context = CURRENT.get(None)
     if context is not None and context.channel is not None and any(map(_get_undo, workflow.nodes)):
         raise InvalidState(
@@ -289,13 +331,13 @@ def _stored_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[st
 
 
 def _random_member_ids(workflow: Workflow[Any], ids: list[str]) -> list[bytes]:
-    """Return the IDs of a workflow's group members if a replay needs them to write the same outbox row again.
+    """Return the randomly generated IDs of a workflow's group members if a replay needs them for the outbox.
 
     A replay writes a submission to the transactional outbox again, and must use the same IDs to avoid duplicates.
     Without an outbox, no IDs are needed and the list is empty.
 
     The list is also empty for a workflow that is too large for one outbox row, because its IDs would not fit into the
-    step history. If a replay writes such a workflow again, the repeated rows are rejected and reported.
+    step history. A replay then writes rows with other member IDs, which are rejected and reported as errors.
     """
     if current_outbox() is None or len(ids) > limits.BATCH_TASKS_MAX:
         return []
@@ -309,8 +351,8 @@ def _member_indexes(workflow: Workflow[Any]) -> list[int]:
 def owned_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[bytes]:
     """Return the ID of the workflow's last task in a list if the calling task owns it, otherwise an empty list.
 
-    Owned tasks are cancelled with their caller. A task with a user-chosen ID may be shared, so it is not owned. If the
-    submission is deduplicated by a unique key, no task has the returned ID.
+    Owned tasks are cancelled with their caller. A task with a user-chosen ID may be shared, so it is not owned. If a
+    unique key deduplicates the submission, the existing task has a different ID, so it is not cancelled either.
     """
     return [] if workflow.has_own_id else [to_bytes("id", _derive_ids(operation, workflow)[workflow.last])]
 
@@ -332,11 +374,16 @@ def _other_handle_indexes(workflow: Workflow[Any]) -> list[int]:
 
 
 def task_keys(workflow: Workflow[Any]) -> list[bytes]:
-    """Return one key per node, computed from a task's type, arguments and dependency, or from a group's name."""
+    """Return one hash per node of a workflow. Together, they identify its submission in the step history.
+
+    A task's hash covers its type, its arguments and its dependency. A group's hash covers its name.
+    """
     keys = []
     for node in workflow.nodes:
         if isinstance(node, TaskNode):
-            spec = node.task.call(node.args, node.kwargs, (node.result_to or "").lstrip(GROUP_MARKERS) or None)
+            # The parameter that receives the previous node's result. A prefix marks a parameter for a group's results.
+            result_parameter = (node.result_to or "").lstrip(GROUP_MARKERS) or None
+            spec = node.task.call(node.args, node.kwargs, result_parameter)
             keys.append(task_key(spec.type, spec.payload, str(node.after or "")))
         else:
             keys.append(group_key(node.name))
@@ -372,8 +419,11 @@ async def asubmit_many(app: App, specs: list[TaskSpec], *, atomic: bool) -> list
 def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list[Submitted]]:
     """Submit a batch and return each task's outcome.
 
-    A durable task records the batch only if every task was accepted. Otherwise a replay submits the whole batch again
-    under the same IDs, and the broker deduplicates the tasks that it already has.
+    A task without a step history only remembers the batch in memory, until its first step records it.
+
+    A durable task records the batch only if every task was accepted. A replay then returns the stored IDs with an empty
+    outcome. Otherwise a replay submits the whole batch again under the same IDs, and the broker deduplicates the tasks
+    that it already has.
     """
     context = context_outside_step() if specs else None
     if context is None or context.step_log is None:
@@ -416,6 +466,9 @@ def _send_batch(
 ) -> Effects[list[Submitted]]:
     """Submit a batch under IDs that are the same on every replay, and return each task's outcome.
 
+    The IDs are ``stored_ids`` if an earlier run recorded some, and are otherwise computed from the step ID. IDs that
+    the user chose are kept. With an outbox, the tasks are only written to it, so no conflicts can be reported yet.
+
     Tasks that an earlier run has already submitted are reported as duplicates. If only such tasks caused an atomic
     batch to be rejected, its other tasks (``not_done``) are submitted again without them.
     """
@@ -440,16 +493,19 @@ def _send_batch(
 
 
 def _as_child(spec: TaskSpec, id: str, parent_id: str) -> TaskSpec:
-    """Return a batch's task spec with the replay-stable ``id``, and with its result retained for the parent task.
+    """Return a batch's task spec with an ``id`` that is the same in every replay, and with its result retained.
+
+    ``kept_for`` makes the broker retain the result for the parent task.
 
     A spec that already has an ID is returned unchanged. A spec with an idempotency key gets only the ID. Other callers
     may submit those same tasks, and different content would cause a conflict.
     """
     if spec.id:
         return spec
-    # An outbox may have the row already, written by an earlier release or before the task's first step.
-    may_change = spec.idempotency_key is None and current_outbox() is None
-    return attrs.evolve(spec, id=id, kept_for=parent_id if may_change else None)
+    # An outbox may already have this row without `kept_for`, so the spec must not differ. An earlier release may have
+    # written the row, or a run that had not reached its first step.
+    may_set_kept_for = spec.idempotency_key is None and current_outbox() is None
+    return attrs.evolve(spec, id=id, kept_for=parent_id if may_set_kept_for else None)
 
 
 def _key_for_batch(specs: list[TaskSpec]) -> bytes:

@@ -24,7 +24,7 @@ CACHED_TASKS_MAX: Final = 8
 CACHED_MS: Final = limits.MINUTE_MS  # Much less than the time after which a purged task's ID can be reused.
 
 
-class _Index(NamedTuple):
+class _CachedSteps(NamedTuple):
     """The result of ``_index_steps``, with the client that read it, because a process can use several clusters."""
 
     client: object
@@ -32,7 +32,7 @@ class _Index(NamedTuple):
     steps: dict[str, StepInfo]
 
 
-_indexes: Final[dict[bytes, _Index]] = {}  # By task ID, oldest first.
+_cached_steps: Final[dict[bytes, _CachedSteps]] = {}  # By task ID, oldest first.
 _lock: Final = threading.Lock()
 
 
@@ -44,14 +44,14 @@ def is_undo(context: Context) -> bool:
 def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]:
     """Return a list with the step that the running task compensates, or an empty list if that step has no result.
 
-    The step is read from the parent task's history. A long history is cached briefly, because each of its compensations
-    would otherwise read all of it.
+    The step is read from the parent task's history, where it names either this compensation or an earlier one that this
+    task reruns. A long history is cached briefly, because each of its compensations would otherwise read all of it.
     """
     assert context.inputs is not None
     _parameter, parent_id, *_ = context.inputs.rows[0]
     undo_ids = yield from _find_undo_ids(app, context)
     now_ms = 0 if context.channel is None else context.channel.now_ms()
-    cached = _indexes.get(parent_id)
+    cached = _cached_steps.get(parent_id)
     if cached is not None and cached.client is app.client and now_ms < cached.expires_ms:
         steps = cached.steps
     else:
@@ -61,10 +61,10 @@ def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]
             and sum(len(step.result or b"") for step in steps.values()) <= CACHED_BYTES_MAX
         ):
             with _lock:
-                _indexes.pop(parent_id, None)
-                _indexes[parent_id] = _Index(app.client, now_ms + CACHED_MS, steps)
-                if len(_indexes) > CACHED_TASKS_MAX:
-                    del _indexes[next(iter(_indexes))]
+                _cached_steps.pop(parent_id, None)
+                _cached_steps[parent_id] = _CachedSteps(app.client, now_ms + CACHED_MS, steps)
+                if len(_cached_steps) > CACHED_TASKS_MAX:
+                    del _cached_steps[next(iter(_cached_steps))]
     return [steps[id] for id in undo_ids if id in steps][:1]
 
 
@@ -86,7 +86,10 @@ def _index_steps(app: App, task_id: bytes) -> Effects[dict[str, StepInfo]]:
 
 
 def _find_undo_ids(app: App, context: Context) -> Effects[set[str]]:
-    """Return the IDs of this compensation and of the earlier ones that it reruns. The step refers to the earliest."""
+    """Return the ID of the running compensation, and the IDs of the earlier compensations that it reruns.
+
+    ``run_again`` gives a compensation a new ID, but the step's record still names the original one.
+    """
     ids, previous_id = {context.id}, context.headers.get(RUN_AGAIN_HEADER)
     while previous_id is not None and previous_id not in ids:
         ids.add(previous_id)

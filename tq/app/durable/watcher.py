@@ -1,14 +1,15 @@
-"""Ends the durable waits of a run in the order of their log times.
+"""Polls the broker for the tasks, signals and timers that a durable task awaits, and ends the waits in time order.
 
-A wait has *sources* (``sources.py``) and an optional deadline, and ends at the earliest of them. The waits on one event
-loop share a watcher. One of them, the *poller*, queries the broker for all, so the number of threads and requests does
-not grow with the number of waits. A thread has a watcher of its own, so threads are not ordered against each other.
+A wait has awaited tasks or signals, its *sources* (``sources.py``), and an optional deadline. It ends at the earliest
+of their log times. The waits on one event loop share a watcher. One of them, the *polling wait*, queries the broker for
+all, so the number of threads and requests does not grow with the number of waits. A thread has a watcher of its own, so
+threads are not ordered against each other.
 
 Invariants:
 
-- One wait is *released* at a time, and only while the function is blocked. On a replay, every open wait has therefore
-  been registered before the first one ends.
-- A deadline is released only after a read that reflects its log time. A source that was ready by then wins, however
+- One wait ends at a time, and only while the task function is blocked. On a replay, every open wait has therefore been
+  registered before the first one ends.
+- A deadline ends a wait only after a read that reflects its log time. A source that was ready by then wins, however
   late the worker looks at it, and a source that became ready later loses.
 - The task is suspended only after the broker has reported on each source. Otherwise a task that was woken could be
   suspended again without reading what woke it. During an outage, the broker does that check when it returns.
@@ -52,8 +53,8 @@ def watch(
 ) -> Effects[T]:
     """Wait until one of the awaited tasks or signals (``sources``) is ready, or until a deadline.
 
-    The calling task may be suspended during the wait. All waits on one event loop share a watcher, which polls the
-    broker for them. A wait outside an event loop gets its own watcher.
+    The calling task may be suspended during the wait, but not while ``finish`` runs. All waits on one event loop share
+    a watcher, which polls the broker for them. A wait outside an event loop gets its own watcher.
 
     Args:
         until_ms: The deadline on the broker's clock, or None for no deadline.
@@ -70,7 +71,7 @@ def watch(
     watcher.add(wait)
     try:
         with step_log.waits.awaiting(wait.active), waiting_for_tasks() if wait.active.ids else nullcontext():
-            yield from watcher.take_turn(wait)
+            yield from watcher.wait_until_next(wait)
         with step_log.waits.working():
             return (yield from finish(wait.winner))
     finally:
@@ -80,25 +81,25 @@ def watch(
 
 
 class _Wait:
-    """One registered wait.
-
-    Attributes:
-        pending: The indexes of the sources that were not ready when they were last read.
-        winner: Once the wait is released, the index of its earliest source, or None for its deadline.
-    """
+    """One call that is waiting for tasks, signals or a deadline."""
 
     def __init__(self, operation: DurableOperation, sources: Sequence[Source], until_ms: int | None) -> None:
         self.operation = operation
-        self.sources = sources
-        self.pending = set(range(len(sources)))
-        self.winner: int | None = None
-        self.alarm = Alarm()
+        self.sources = sources  # The awaited tasks and signals.
+        self.pending = set(range(len(sources)))  # The indexes of the sources that are not known to be ready.
+        self.winner: int | None = None  # The index of the source that ended the wait, or None for the deadline.
+        self.alarm = Alarm()  # Wakes the wait when it may end or must poll.
         signals = frozenset(source.signal_name for source in sources if source.signal_name is not None)
+        # What the worker reports to the broker if it suspends the task.
         self.active = ActiveWait({}, until_ms, has_scope_deadline(), signals)
-        self.update_ids()
+        self.update_awaited_ids()
 
-    def update_ids(self) -> None:
-        """List the tasks that wake the suspended task. They change if a debounced task is replaced."""
+    def update_awaited_ids(self) -> None:
+        """List the awaited tasks that must wake this task if it is suspended, each with whether it is cancelled with
+        it.
+
+        The IDs change if an awaited task is replaced through debouncing.
+        """
         self.active.ids.clear()
         self.active.ids.update({task.id: task.is_own for task in self.sources if isinstance(task, TaskSource)})
 
@@ -112,64 +113,71 @@ class _Watcher:
     def __init__(self, step_log: StepLog) -> None:
         self._step_log = step_log
         self._waits: OrderedDict[_Wait, None] = OrderedDict()
-        self._unresolved: dict[_Wait, None] = {}  # The waits that have pending sources.
-        self._unread: dict[_Wait, None] = {}  # The waits whose sources have not been read yet.
-        # A heap of (log time, is deadline, order of the wait, index of the source, wait), including removed waits.
-        self._ready: list[tuple[int, bool, int, int, _Wait]] = []
-        self._order: dict[_Wait, int] = {}
+        self._waits_with_pending_sources: dict[_Wait, None] = {}  # They await a task or signal that is not ready.
+        self._unchecked_waits: dict[_Wait, None] = {}  # The broker has not reported on their sources yet.
+        # The deadlines and the ready tasks and signals, as a heap of (log time, is deadline, order of the wait, index
+        # of the source, wait). It can include removed waits.
+        self._end_candidates: list[tuple[int, bool, int, int, _Wait]] = []
+        self._order: dict[_Wait, int] = {}  # The order of registration, which breaks ties.
         self._numbers = count()
-        self._poller: _Wait | None = None
-        self._released: _Wait | None = None
+        self._polling_wait: _Wait | None = None  # It queries the broker for all waits.
+        self._ending_wait: _Wait | None = None  # No other wait ends until this one is removed.
         self._is_long_polling = False
-        self._has_just_read = False
-        self._is_offline = False
-        self._read_through_ms = 0  # Every source that was ready by this log time has been found.
-        self._scanned_ms = step_log.now_ms
+        self._has_just_checked = False  # The previous polling round got a response from the broker.
+        self._is_offline = False  # The last request failed with a retryable error.
+        self._checked_through_ms = 0  # Every source that was ready by this log time has been found.
+        self._last_scan_ms = step_log.now_ms  # When all sources were last checked, on the worker's clock.
 
     @property
     def is_empty(self) -> bool:
         return not self._waits
 
     def add(self, wait: _Wait) -> None:
-        """Register a wait and its deadline, and make sure that the polling wait notices it."""
+        """Register a wait and its deadline, and make sure that the wait that polls the broker for all notices it."""
         self._waits[wait] = None
         self._order[wait] = next(self._numbers)
         if wait.sources:
-            self._unresolved[wait] = self._unread[wait] = None
+            self._waits_with_pending_sources[wait] = self._unchecked_waits[wait] = None
         if wait.active.until_ms is not None:
-            heapq.heappush(self._ready, (wait.active.until_ms, True, self._order[wait], 0, wait))
-        if self._is_long_polling:  # That request cannot be interrupted, so the new wait takes over.
-            self._poller, self._is_long_polling = None, False
-        elif self._poller is not None:
-            self._poller.alarm.ring()
+            is_deadline, unused_index = True, 0
+            heapq.heappush(
+                self._end_candidates, (wait.active.until_ms, is_deadline, self._order[wait], unused_index, wait)
+            )
+        if self._is_long_polling:  # A long poll cannot be interrupted, so the new wait takes over the polling.
+            self._polling_wait, self._is_long_polling = None, False
+        elif self._polling_wait is not None:
+            self._polling_wait.alarm.ring()
 
     def remove(self, wait: _Wait) -> None:
-        """Unregister a wait that has ended or was interrupted, and wake another one if nothing is polling now."""
-        for waits in (self._waits, self._unresolved, self._unread):
+        """Unregister a wait that has ended or was interrupted.
+
+        If no other wait is polling the broker or ending now, the newest one is woken to take over the polling.
+        """
+        for waits in (self._waits, self._waits_with_pending_sources, self._unchecked_waits):
             waits.pop(wait, None)
         del self._order[wait]
-        if self._released is wait:
-            self._released = None
-        if self._poller is wait:
-            self._poller, self._is_long_polling = None, False
-        if self._waits and self._poller is None and self._released is None:
+        if self._ending_wait is wait:
+            self._ending_wait = None
+        if self._polling_wait is wait:
+            self._polling_wait, self._is_long_polling = None, False
+        if self._waits and self._polling_wait is None and self._ending_wait is None:
             next(reversed(self._waits)).alarm.ring()
 
-    def take_turn(self, wait: _Wait) -> Effects[None]:
-        """Return when this wait may end. Raises ``Stopped`` if the task is suspended.
+    def wait_until_next(self, wait: _Wait) -> Effects[None]:
+        """Return when this wait is the next to end. Raises ``Stopped`` if the task is suspended.
 
         One wait at a time polls the broker for all, while the others sleep. Retryable errors, such as an outage, only
-        pause the polling.
+        pause the polling. A warning is logged if the wait outlives the task function.
         """
         while True:
             check_not_dropped(self._step_log.context, wait.operation.name)
             self._step_log.check_open()
-            if self._released is wait:
+            if self._ending_wait is wait:
                 return
-            if self._released is not None or self._poller not in (None, wait):
+            if self._ending_wait is not None or self._polling_wait not in (None, wait):
                 yield wait.alarm.sleep(self._step_log, None)
                 continue
-            self._poller = wait
+            self._polling_wait = wait
             try:
                 yield from self._poll(wait)
             except TqError as error:
@@ -178,7 +186,7 @@ class _Watcher:
                 self._is_offline = True
                 yield wait.alarm.sleep(self._step_log, max(OUTAGE_PAUSE_S, error.retry_after or 0))
 
-    # ---- The poller -----------------------------------------------------------------------------------
+    # ---- Polling --------------------------------------------------------------------------------------
 
     def _poll(self, poller: _Wait) -> Effects[None]:
         """Do one round of polling on behalf of all waits, once the function has nothing else to run.
@@ -192,77 +200,87 @@ class _Watcher:
         yield from poller.operation.until_blocked()
         if self._step_log.is_closed or self._step_log.is_stopping:
             return
-        # Waits that were added during the last read do not delay a release, or a stream of them would do so forever.
-        may_release, self._has_just_read = self._has_just_read or not self._unread, False
-        if may_release and (yield from self._release_earliest()):
+        # A wait may end once every wait has been checked. It may also end directly after a check, because a steady
+        # stream of new waits would otherwise delay it forever.
+        may_end_wait, self._has_just_checked = self._has_just_checked or not self._unchecked_waits, False
+        if may_end_wait and (yield from self._end_earliest_wait()):
             return
         deadline_ms = self._earliest_ms()
-        left_ms = POLL_MS_MAX if deadline_ms is None else deadline_ms - self._step_log.log_ms
-        if self._is_offline or (not self._unread and left_ms > 0):
+        until_earliest_ms = POLL_MS_MAX if deadline_ms is None else deadline_ms - self._step_log.log_ms
+        if self._is_offline or (not self._unchecked_waits and until_earliest_ms > 0):
             self._step_log.waits.suspend_if_idle()
         interval_ms = min(max(POLL_MS_MIN, self._step_log.waits.idle_ms), POLL_MS_MAX)
-        wait_ms = max(0, min(left_ms, self._step_log.waits.next_check_ms(interval_ms)))
-        if not self._unresolved:
+        wait_ms = max(0, min(until_earliest_ms, self._step_log.waits.next_check_ms(interval_ms)))
+        if not self._waits_with_pending_sources:
             yield poller.alarm.sleep(self._step_log, wait_ms / 1000)
-        elif len(self._waits) == 1 and len(poller.sources) == 1 and left_ms > 0:
+        elif len(self._waits) == 1 and len(poller.sources) == 1 and until_earliest_ms > 0:
             yield from self._long_poll(poller, wait_ms)
-        elif (scan_in_ms := self._scan_in_ms(is_urgent=left_ms <= 0)) <= 0:
-            yield from self._scan(is_fresh=left_ms <= 0)
-        elif self._unread:
-            yield from self._read(list(self._unread))
+        elif (scan_in_ms := self._scan_in_ms(is_urgent=until_earliest_ms <= 0)) <= 0:
+            yield from self._scan(is_linearizable=until_earliest_ms <= 0)
+        elif self._unchecked_waits:
+            yield from self._check_sources(list(self._unchecked_waits))
         else:
-            yield poller.alarm.sleep(self._step_log, (min(wait_ms, scan_in_ms) if left_ms > 0 else scan_in_ms) / 1000)
+            yield poller.alarm.sleep(
+                self._step_log, (min(wait_ms, scan_in_ms) if until_earliest_ms > 0 else scan_in_ms) / 1000
+            )
 
     def _earliest_ms(self) -> int | None:
-        """Return the earliest deadline or time of a ready source, and discard the entries of removed waits."""
-        while self._ready:
-            time_ms, *_, wait = self._ready[0]
+        """Return the earliest log time at which a wait can end, or None if no such time is known.
+
+        That is a deadline, or the time at which an awaited task finished or a signal arrived. Heap entries of removed
+        waits are discarded on the way.
+        """
+        while self._end_candidates:
+            time_ms, *_, wait = self._end_candidates[0]
             if wait in self._waits:
                 return time_ms
-            heapq.heappop(self._ready)
+            heapq.heappop(self._end_candidates)
         return None
 
-    def _release_earliest(self) -> Effects[bool]:
+    def _end_earliest_wait(self) -> Effects[bool]:
         """End the wait whose awaited task, signal or deadline became ready first.
 
         A deadline ends its wait only after all awaited tasks and signals have been checked up to the deadline's time,
-        because one of them may have been ready earlier. A signal is checked again, because another branch of the task
-        function may have received it.
+        because one of them may have been ready earlier. A signal is checked again, because a concurrent call may have
+        received it.
 
         Return True if a wait ended or the candidates changed, so that the caller starts a new polling round. Return
         False if no wait can end yet.
         """
         if self._earliest_ms() is None:
             return False
-        time_ms, is_deadline, _order, index, wait = self._ready[0]
-        if is_deadline and time_ms > (self._read_through_ms if self._unresolved else self._step_log.log_ms):
+        time_ms, is_deadline, _order, index, wait = self._end_candidates[0]
+        if is_deadline and time_ms > (
+            self._checked_through_ms if self._waits_with_pending_sources else self._step_log.log_ms
+        ):
             return False
         if not is_deadline and wait.sources[index].signal_name is not None:
-            entry = self._ready[0]
+            entry = self._end_candidates[0]
             is_unchanged = (yield from wait.sources[index].peek(0)) == time_ms
-            if wait not in self._waits or self._ready[0] is not entry:
+            if wait not in self._waits or self._end_candidates[0] is not entry:
                 return True
-            if not is_unchanged:  # Another branch has received that signal.
-                heapq.heappop(self._ready)
+            if not is_unchanged:  # A concurrent call has received that signal.
+                heapq.heappop(self._end_candidates)
                 wait.pending.add(index)
-                self._unresolved[wait] = self._unread[wait] = None
+                self._waits_with_pending_sources[wait] = self._unchecked_waits[wait] = None
                 return True
-        heapq.heappop(self._ready)
+        heapq.heappop(self._end_candidates)
         wait.winner = None if is_deadline else index
-        self._released, self._poller = wait, None
+        self._ending_wait, self._polling_wait = wait, None
         wait.alarm.ring()
         return True
 
     def _scan_in_ms(self, *, is_urgent: bool) -> int:
         """Return the milliseconds until the broker may be asked about all awaited tasks and signals again.
 
-        The pause between these scans grows with the number of waits. It also grows with the time that the task has been
-        idle, unless ``is_urgent`` indicates that a deadline is due.
+        The pause between these scans grows with the number of waits, which bounds the cost per second. Unless
+        ``is_urgent`` indicates that a deadline is due, the pause is also at least a quarter of the time that the task
+        has been idle, up to ``POLL_MS_MAX``.
         """
-        pause_ms = SCAN_MS_MIN + len(self._unresolved) // SOURCES_PER_SCAN_MS
+        pause_ms = SCAN_MS_MIN + len(self._waits_with_pending_sources) // SOURCES_PER_SCAN_MS
         if not is_urgent:
             pause_ms = max(pause_ms, min(self._step_log.waits.idle_ms // 4, POLL_MS_MAX))
-        return self._scanned_ms + pause_ms - self._step_log.now_ms
+        return self._last_scan_ms + pause_ms - self._step_log.now_ms
 
     def _long_poll(self, wait: _Wait, wait_ms: int) -> Effects[None]:
         """Wait up to ``wait_ms`` for the only awaited task or signal, using a request that the broker holds open.
@@ -272,66 +290,75 @@ class _Watcher:
         """
         self._is_long_polling = True
         try:
-            self._note(wait, 0, (yield from wait.sources[0].peek(wait_ms / 1000)))
+            self._store_ready_time(wait, 0, (yield from wait.sources[0].peek(wait_ms / 1000)))
         finally:
-            if self._poller is wait:
+            if self._polling_wait is wait:
                 self._is_long_polling = False
-            elif self._poller is not None:
-                self._poller.alarm.ring()
-        self._mark_read([wait])
+            elif self._polling_wait is not None:
+                self._polling_wait.alarm.ring()
+        self._mark_checked([wait])
 
-    def _scan(self, *, is_fresh: bool) -> Effects[None]:
+    def _scan(self, *, is_linearizable: bool) -> Effects[None]:
         """Ask the broker about every task and signal that is still awaited.
 
-        With ``is_fresh``, a linearizable read comes first, so that the answers reflect everything up to the current log
-        time. That is required before a deadline may end a wait.
+        With ``is_linearizable``, each app's client first makes a linearizable read, so that the answers reflect
+        everything up to the current log time. That is required before a deadline may end a wait.
         """
-        started_ms, waits = self._step_log.log_ms, list(self._unresolved)
-        if is_fresh:
+        started_ms, waits = self._step_log.log_ms, list(self._waits_with_pending_sources)
+        if is_linearizable:
             for app in {id(source.app): source.app for wait in waits for source in wait.sources}.values():
                 with suppress(NotFound):  # A client's later reads are at least as recent as this one.
                     yield client_call(app, "get", self._step_log.context.id, parts=0, linearizable=True)
-        yield from self._read(waits)
-        self._scanned_ms = self._step_log.now_ms
-        if is_fresh:
-            self._read_through_ms = started_ms
+        yield from self._check_sources(waits)
+        self._last_scan_ms = self._step_log.now_ms
+        if is_linearizable:
+            self._checked_through_ms = started_ms
 
-    def _read(self, waits: Sequence[_Wait]) -> Effects[None]:
+    def _check_sources(self, waits: Sequence[_Wait]) -> Effects[None]:
         """Check which of the tasks and signals that these waits are waiting for have become ready.
 
         A batched request first returns only the states of the tasks. Each task that is not reported as unfinished, and
-        each signal, is then checked with a request of its own.
+        each signal, is then checked with a request of its own. Waits that are removed during the requests are skipped.
         """
         pending = [(wait, index, wait.sources[index]) for wait in waits for index in sorted(wait.pending)]
         unfinished = yield from _find_unfinished(source for _wait, _index, source in pending)
         for wait, index, source in pending:
             if source not in unfinished and wait in self._waits:
-                self._note(wait, index, (yield from source.peek(0)))
-        self._mark_read(waits)
+                self._store_ready_time(wait, index, (yield from source.peek(0)))
+        self._mark_checked(waits)
 
-    def _note(self, wait: _Wait, index: int, ready_ms: int | None) -> None:
-        """Store the result of checking a wait's awaited task or signal: the log time at which it became ready, or None.
+    def _store_ready_time(self, wait: _Wait, source_index: int, ready_ms: int | None) -> None:
+        """Store the result of checking one of a wait's awaited tasks or signals.
 
-        An unfinished task may have been replaced through debouncing, so the awaited IDs are then refreshed.
+        ``ready_ms`` is the log time at which the task finished or the signal arrived, which makes the wait a candidate
+        for ending. If it is None, the awaited IDs are refreshed, because the task may have been replaced through
+        debouncing.
         """
         if ready_ms is None:
-            wait.update_ids()
-        elif wait in self._waits and index in wait.pending:
-            wait.pending.remove(index)
+            wait.update_awaited_ids()
+        elif wait in self._waits and source_index in wait.pending:
+            wait.pending.remove(source_index)
             if not wait.pending:
-                del self._unresolved[wait]
-                self._unread.pop(wait, None)
-            heapq.heappush(self._ready, (ready_ms, False, self._order[wait], index, wait))
+                del self._waits_with_pending_sources[wait]
+                self._unchecked_waits.pop(wait, None)
+            is_deadline = False
+            heapq.heappush(self._end_candidates, (ready_ms, is_deadline, self._order[wait], source_index, wait))
 
-    def _mark_read(self, waits: Iterable[_Wait]) -> None:
-        """Note that the broker has responded about these waits, which allows ending one or suspending the task."""
+    def _mark_checked(self, waits: Iterable[_Wait]) -> None:
+        """Note that the broker has responded about these waits.
+
+        The next polling round may then end a wait. Once every wait has been checked, the task may also be suspended.
+        """
         for wait in waits:
-            self._unread.pop(wait, None)
-        self._has_just_read, self._is_offline = True, False
+            self._unchecked_waits.pop(wait, None)
+        self._has_just_checked, self._is_offline = True, False
 
 
 def _find_unfinished(sources: Iterable[Source]) -> Effects[set[Source]]:
-    """Return the sources that are unfinished tasks, using one request per app and 1,000 tasks."""
+    """Return the awaited tasks among ``sources`` that are unfinished, using one request per app and 1,000 tasks.
+
+    A task that does not exist has no state, and does not count as unfinished.
+    """
     by_app: dict[int, list[TaskSource]] = {}
     for source in sources:
         if isinstance(source, TaskSource):
