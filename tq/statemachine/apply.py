@@ -64,6 +64,7 @@ def encode_entry(time_ms: int, commands: Iterable[c.Command], format_: int | Non
     commands = list(commands)
     return b"".join(
         (
+            # The last byte encodes the placeholder None. Dropping it leaves room for the array of commands.
             cbor.dumps([format_ or required_format(commands), time_ms, None])[:-1],
             cbor.array_header(len(commands)),
             *map(encode, commands),
@@ -76,8 +77,6 @@ class StateMachine:
 
     Attributes:
         settings: The cluster-wide settings. The constructor's value applies until the log sets others.
-        ready_counts: The number of tasks in READY, by ``(queue number, lane)``.
-        cron_changes: A counter that increases whenever a schedule is added or removed.
     """
 
     def __init__(self, txn: Txn, settings: Settings = _SETTINGS_DEFAULT) -> None:
@@ -86,17 +85,18 @@ class StateMachine:
         self.index = 0  # The last entry that this object applied.
         self.time_ms = keys.unpack_u64(txn.get(Table.META, keys.LOG_TIME))
         self._txn = txn
-        sweep = interning_gc.current_sweep(txn)
+        sweep = interning_gc.current_sweep(txn)  # The garbage collection of unused names that is running, or 0.
         self._queues = NameTable(txn, keys.KIND_QUEUE, sweep)
         self._types = NameTable(txn, keys.KIND_TYPE, sweep)
         self._queue_settings = QueueSettingsIndex(txn)
         self._counts = TaskCounts(txn)
         self._ready_index = ReadyIndex(txn, self._counts)
         self._sessions = load_sessions(txn)
+        # The number of claimable tasks by (queue, lane). A lane is a task type plus the worker features it requires.
         self.ready_counts = self._ready_index.counts_by_lane
         self.keyring = Keyring(txn)
         self._queue_limits = QueueLimits(txn, self._queue_settings, self._counts)
-        self.cron_changes = 0
+        self.cron_changes = 0  # Increases whenever a schedule is added or removed.
 
     @property
     def format(self) -> int:
@@ -142,13 +142,21 @@ class StateMachine:
         return feature_queues.format_name(number, self._types.name_of(feature_queues.type_of(number)))
 
     def lane_number(self, name: str) -> int | None:
-        """Return the lane for a result of ``lane_name`` or a plain type name, or None if the type is not interned."""
+        """Return the number of the lane with this name, or None if its task type is not interned.
+
+        A lane holds the ready tasks of one type that require the same worker features. Its name is the type's name,
+        preceded by any such features.
+        """
         type_, feature_bits = feature_queues.parse_name(name)
         number = self._types.numbers.get(type_)
         return None if number is None else number | feature_bits
 
     def has_ready(self, queues: Iterable[str], types: Iterable[str], features: Collection[str] = ()) -> bool:
-        """Return whether a worker with these queues, task types and features could claim a task now."""
+        """Return whether a worker with these queues, task types and features could claim a task now.
+
+        Paused queues and queues at their limit do not count. Neither do tasks that need a feature that the worker
+        lacks, such as replaying steps.
+        """
         if not self.ready_counts:
             return False
         queue_numbers = [

@@ -107,19 +107,19 @@ class ApplyContext:
         self.dirty_groups: list[bytes] = []  # A heap of the groups whose state must be re-evaluated.
         self.key_limits: dict[bytes, KeyLimit] = {}  # Loaded or created limits, written at the end of the entry.
         self.submitted_spec: Spec | None = None  # The task being submitted, to avoid parsing it again.
-        # The first position added to READY since a claim reset this. It is empty if a blocked task was removed from
-        # READY.
+        # Tells a running claim that its selection of tasks may be outdated. This is the earliest position at which a
+        # task became claimable since the claim reset it. It is empty if a key limit made a task unclaimable.
         self.first_ready_change = b""
-        self.read_bytes = 0  # What this entry has spent of its read budget.
+        self.read_bytes = 0  # The data read so far, which is limited to bound the time that one entry takes.
         # Results of ``retention_refs.find_referrer``, valid for one command.
         self.referrer_cache: dict[bytes, bytes | None] = {}
         self.crons_changed = False  # Whether a schedule was added or removed.
         self.events = EventBatch()
         # The remaining attributes are returned in the ``ApplyResult``.
-        self.newly_ready: dict[tuple[int, int], int] = {}
-        self.grant_runs: list[tuple[bytes, int, Sequence[bytes]]] = []
-        self.released: list[tuple[bytes, int]] = []
-        self.cancels: list[tuple[bytes, int, bytes, int]] = []
+        self.newly_ready: dict[tuple[int, int], int] = {}  # Tasks that became claimable, by (queue, lane).
+        self.grant_runs: list[tuple[bytes, int, Sequence[bytes]]] = []  # New leases: (session, first fence, task IDs).
+        self.released: list[tuple[bytes, int]] = []  # Ended leases: (task ID, fence).
+        self.cancels: list[tuple[bytes, int, bytes, int]] = []  # Tasks to stop: (ID, fence, session, grace_ms).
         self.sessions_opened: list[bytes] = []
         self.sessions_ended: list[bytes] = []
         self.api_keys_changed: list[str] = []
@@ -132,7 +132,10 @@ class ApplyContext:
         return self.index, ordinal
 
     def load_spec(self, id: bytes) -> Spec:
-        """Return a task's spec without charging the entry's read budget."""
+        """Return a task's spec, without counting its size toward ``read_bytes``, which limits the work of one entry.
+
+        The spec of the task that is being submitted is already parsed, so it is not read from the store.
+        """
         if self.submitted_spec is None or self.submitted_spec.id != id:
             raw = self.txn.get(Table.SPECS, id)
             assert raw is not None, f"task {id.hex()} has no spec"

@@ -237,7 +237,13 @@ class Report(Command):
             return DURABLE_FORMAT
         if WAIT in outcomes and any(is_signal_wait(*item[ITEM_OUTCOME:]) for item in items):
             return DURABLE_FORMAT
-        outcome_format = 4 if WAIT in outcomes else 3 if not outcomes.isdisjoint({UNSTARTED, FOLLOW}) else 1
+        if WAIT in outcomes:  # Format 4 added the suspension of durable tasks.
+            outcome_format = 4
+        elif not outcomes.isdisjoint({UNSTARTED, FOLLOW}):  # Format 3 added prefetching and delegation to other tasks.
+            outcome_format = 3
+        else:
+            outcome_format = 1
+        # A failure's body gained an optional field, so its length also determines the format.
         return max(
             [
                 outcome_format,
@@ -247,7 +253,11 @@ class Report(Command):
 
     @property
     def preferred_format(self) -> int:
-        """The log format to use once all voters support it. Delegation (FOLLOW) has better rules in a newer one."""
+        """The log format to use once all voters support it.
+
+        If a task delegates its result to other tasks (FOLLOW), this is the format that introduced the newer workflow
+        rules.
+        """
         has_follow = FOLLOW in [item[ITEM_OUTCOME] for item in self.items]
         return max(self.format, WORKFLOW_RULES_FORMAT if has_follow else 1)
 

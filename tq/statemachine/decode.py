@@ -43,6 +43,7 @@ def decode(array: Any, format_: int = FORMAT) -> Command | TqError:
         if not check(value):
             return InvalidRequest.of(f"{cls.__name__}.{field}", value, constraint)
     command = cls(*array[1:])
+    # These commands gained options in later formats: more filter fields, and a rank that orders competing writes.
     if cls is JobStart and command.format > format_:
         return InvalidRequest.of("filter", array[3], f"log entry format {format_} does not support this filter")
     if cls is NotesChange and command.format > format_:
@@ -188,15 +189,15 @@ def _is_outcome_body(outcome: Any, body: Any) -> bool:
             and f.is_error(body[FAIL_ERROR])
             and body[FAIL_IS_PERMANENT].__class__ is bool
             and (body[FAIL_RETRY_AFTER_MS] is None or f.is_duration(body[FAIL_RETRY_AFTER_MS]))
-            and all(map(f.is_boolean, body[FAIL_IS_UNMET:]))
+            and all(map(f.is_boolean, body[FAIL_IS_UNMET:]))  # The last flag is optional.
         )  # fmt: skip
     if outcome == Outcome.SNOOZE:
         return f.is_duration(body)
-    if outcome == Outcome.FOLLOW:
+    if outcome == Outcome.FOLLOW:  # The task delegates to another one: [its ID, the parameter for its result].
         return body.__class__ is list and len(body) == 2 and f.is_id(body[0]) and f.is_string(body[1])
     if outcome == Outcome.PAUSE:
         return is_divergence(body)
-    if outcome == Outcome.CONTINUE:
+    if outcome == Outcome.CONTINUE:  # The next run's arguments: [content type, payload].
         return f.is_named_value(body) and f.is_bytes(body[1])
     if outcome == Outcome.WAIT:
         return f.is_wait(body)

@@ -31,6 +31,7 @@ from tq.store.txn import ReadTxn, Txn
 
 Row = list[Any]
 """A stored note as ``[expiry time, log index, value]``, followed by its rank if it has one."""
+VALUE_INDEX: Final = 2
 RANK_INDEX: Final = 3
 
 
@@ -48,6 +49,7 @@ def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: i
     until_ms = ctx.time_ms + ttl_ms
     key_hash = keys.hash_key(key)
     existing = _read(ctx.txn, key_hash)
+    # Both ranks are lists of at most one item. An empty list means no rank, and sorts first.
     if rank and existing is not None and existing[RANK_INDEX:] > list(rank):
         return NOTE_UNCHANGED
     ctx.values_changed.append(key)
@@ -59,7 +61,7 @@ def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: i
                 _remove(ctx.txn, key_hash, existing)
         case NoteAction.KEEP:
             if existing is not None:
-                _write(ctx, key_hash, existing, until_ms, *existing[2:])
+                _write(ctx, key_hash, existing, until_ms, *existing[VALUE_INDEX:])
         case _:
             return _count_member(ctx, key_hash, existing, until_ms, body)
     return int(existing is not None)
@@ -68,14 +70,14 @@ def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: i
 def _count_member(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: int, member: str) -> int:
     """Increment a key's counter once per distinct member, and return the member's position in arrival order (from 1).
 
-    A repeated member gets its original position, or 0 if the counter no longer exists. Index 2 of a row holds the count
-    or position.
+    A repeated member gets its original position, or 0 if the counter no longer exists.
     """
     member_hash = key_hash + keys.hash_key(member)
     member_row = _read(ctx.txn, member_hash)
     if member_row is not None:
-        return 0 if existing is None else int(member_row[2])
-    position = 1 + (existing[2] if existing is not None and existing[2].__class__ is int else 0)
+        return 0 if existing is None else int(member_row[VALUE_INDEX])
+    value = None if existing is None else existing[VALUE_INDEX]
+    position = 1 + (value if isinstance(value, int) else 0)  # A key that holds bytes starts a new count.
     _write(ctx, key_hash, existing, until_ms, position)
     _write(ctx, member_hash, None, until_ms, position)
     return int(position)
@@ -96,7 +98,8 @@ def read(txn: ReadTxn, key: str) -> tuple[int, bytes] | None:
     row = _read(txn, keys.hash_key(key))
     if row is None:
         return None
-    return row[1], row[2] if row[2].__class__ is bytes else b"%d" % row[2]
+    _expiry_ms, log_index, value, *_rank = row
+    return log_index, value if value.__class__ is bytes else b"%d" % value
 
 
 def next_expiry_ms(txn: ReadTxn) -> int | None:

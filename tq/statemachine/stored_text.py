@@ -24,6 +24,7 @@ _REWORDINGS: Final[list[tuple[re.Pattern[str], str]]] = []
 
 def _define(stored: str, displayed: str) -> str:
     """Register the displayed wording of a stored template, and return the stored template."""
+    # Build a regular expression that matches the stored text: each escaped `{field}` becomes a named group.
     pattern = re.sub(
         r"\\\{(\w+)\\\}", lambda field: f"(?P<{field[1]}>{_FIELD_PATTERNS.get(field[1], '.+')})", re.escape(stored)
     )
@@ -178,6 +179,7 @@ def reword_error(error: list[str], timeout_ms: int) -> list[str]:
         timeout_ms: The task's timeout, or 0 if it has none.
     """
     error_type, message, traceback = error
+    # The errors that the broker creates never have a traceback.
     if traceback or error_type not in _BROKER_ERROR_TYPES:
         return error
     if message == TIMED_OUT and timeout_ms:
@@ -187,5 +189,6 @@ def reword_error(error: list[str], timeout_ms: int) -> list[str]:
             f"the attempt exceeded its timeout of {limit}. Raise `timeout` if it needs more time",
             "",
         ]
+    # A deadlock message ends with a second stored template, which describes the deadlock and is reworded separately.
     context, separator, deadlock = reword(message).partition("deadlock: ")
     return [error_type, context + separator + reword(deadlock), ""]

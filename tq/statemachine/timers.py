@@ -35,7 +35,7 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
     if not 1 <= command.limit <= limits.ENTRY_OPERATIONS_MAX:
         return InvalidRequest.of("limit", command.limit, f"must be between 1 and {limits.ENTRY_OPERATIONS_MAX}")
     kind = command.kind
-    ctx.referrer_cache = {}
+    ctx.referrer_cache = {}  # Earlier commands may have changed which finished tasks are still needed.
     if kind == Timer.RETENTION:
         return retention.enforce_retention(ctx, command.limit)
     if kind == Timer.CRON:
@@ -47,6 +47,7 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
         if ctx.is_read_budget_spent:
             return fired  # A later entry continues.
         id = key[9:]
+        # Only one-shot timers are deleted here. All other handlers delete or move their own timer.
         if kind in _ONE_SHOT_HANDLERS:
             txn.delete(Table.TIMERS, key)
             _ONE_SHOT_HANDLERS[kind](ctx, id)
@@ -54,7 +55,7 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
             _ID_HANDLERS[kind](ctx, id)
         else:
             task = must_load(ctx, id)
-            if kind == Timer.TIMEOUT:
+            if kind == Timer.TIMEOUT:  # `draw` holds the random bits for the jitter of the retry's backoff.
                 fail(ctx, task, history.TIMED_OUT, None, _TIMED_OUT_ERROR, command.draw, fired)
             else:
                 _TASK_HANDLERS[kind](ctx, task)

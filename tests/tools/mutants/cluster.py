@@ -380,8 +380,8 @@ MUTANTS = (
         "the effects of resuming a queue have a node-dependent order",
         (
             "statemachine/queues/update_settings.py",
-            "in sorted(ctx.ready_index.types_by_queue.get(number, ())):",
-            "in ctx.ready_index.types_by_queue.get(number, ()):",
+            "in sorted(ctx.ready_index.lanes_by_queue.get(number, ())):",
+            "in ctx.ready_index.lanes_by_queue.get(number, ()):",
         ),
     ),
     # ---- step histories -------------------------------------------------------------------------------
@@ -443,7 +443,7 @@ MUTANTS = (
         "an earlier dependency ends a later wait",
         (
             "statemachine/durable/suspend.py",
-            "        txn.delete(Table.KEYS, keys.child(id, ENDED, suspension.position, task.id, ON_DONE))\n",
+            "        txn.delete(Table.KEYS, keys.child(id, PARENT_ENDED, suspension.position, task.id, ON_DONE))\n",
             "",
         ),
         (

@@ -285,7 +285,7 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/tasks/submit.py",
-                "        holder = _find_unique_holder(ctx.txn, overlay, spec.unique[0])\n",
+                "        holder = _find_unique_holder(ctx.txn, batch, unique_key)\n",
                 "        holder = None\n",
             ),
         ),

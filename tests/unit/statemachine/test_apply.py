@@ -56,7 +56,7 @@ def test_restarted_machine_restores_its_indexes() -> None:
     d.restart()
     new = d.machine
     assert new.ready_counts == old.ready_counts == {(0, 1): 1, (1, 0): 2, (1, 1): 2}
-    assert new._ready_index.types_by_queue == old._ready_index.types_by_queue
+    assert new._ready_index.lanes_by_queue == old._ready_index.lanes_by_queue
     assert new._counts._values == old._counts._values
     assert [
         (s.id, s.name, s.types, s.queues, s.held_count, s.seq, s.first_fence, s.grant_count, s.header_suffix)

@@ -88,7 +88,11 @@ class AuditFilter:
 def read_page(
     txn: ReadTxn, now_ms: int, before: int | None = None, audit_filter: AuditFilter = AuditFilter()
 ) -> tuple[list[Facts], int | None]:
-    """Return the matching rows numbered below ``before``, newest first, and the next page's ``before`` or None."""
+    """Return the matching rows numbered below ``before``, newest first, and the next page's ``before`` or None.
+
+    A later row can amend an earlier one, which is then hidden. In a row, ``by`` is the caller and ``what`` is the
+    action.
+    """
     stop = _KEY_RANGE_END if before is None else keys.AUDIT + keys.pack_u64(before)
     since_ms = max(audit_filter.since_ms, now_ms - limits.AUDIT_KEEP_MS + 1)
     page: list[Facts] = []
@@ -99,7 +103,7 @@ def read_page(
         if before is None
         else txn.scan(Table.META, keys.AUDIT + keys.pack_u64(before), _KEY_RANGE_END, _AMENDMENT_SCAN_ROWS)
     )
-    # Collect the corrections from the previous (newer) page, because they can hide rows on this page.
+    # Amendments on the previous (newer) page can hide rows on this page. `_is_replaced` adds them to `amendments`.
     for _key, raw in reversed(newer_rows):
         _is_replaced(_decode_row(raw), amendments)
     for key, raw in stored_rows:

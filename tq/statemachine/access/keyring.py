@@ -94,9 +94,9 @@ class Keyring:
         self.keys: dict[str, ApiKey] = {}
         self.active: dict[str, ApiKey] = {}
         for _, raw in scan(txn, Table.META, keys.API_KEY):
-            id, name, secrets, *other_fields = cbor.loads(raw)
-            other_fields[0], other_fields[1] = tuple(other_fields[0]), tuple(other_fields[1])
-            self._index(ApiKey(id, name, tuple([tuple(secret) for secret in secrets]), *other_fields))
+            id, name, secrets, permission_names, queues, *other_fields = cbor.loads(raw)
+            secrets = tuple([tuple(secret) for secret in secrets])
+            self._index(ApiKey(id, name, secrets, tuple(permission_names), tuple(queues), *other_fields))
 
     def find(self, id_or_name: str) -> ApiKey | None:
         """Look up a key by ID or name. If the name is shared, prefer the active one, then the one that ended last."""
@@ -201,7 +201,7 @@ def _check_repeated_create(existing: ApiKey, requested: ApiKey) -> dict[str, Any
     if existing.ended_ms is not None:
         status = "was revoked" if existing.is_revoked else "has expired"
         return InvalidState(f"API key {existing.id} {status} and cannot be created again. Create a new key instead")
-    if requested.secrets[0][:2] not in [secret[:2] for secret in existing.secrets]:
+    if not any(_has_same_hash(requested.secrets[0], secret) for secret in existing.secrets):
         return Conflict(f"API key {existing.id} already exists with a different secret. It may have been rotated")
     expected = attrs.evolve(requested, secrets=existing.secrets, by=existing.by, created_ms=existing.created_ms)
     if existing != expected:
@@ -232,8 +232,9 @@ def rotate_key(ctx: ApplyContext, command: KeyRotate) -> dict[str, Any] | TqErro
     if key.ended_ms is not None:
         return InvalidState(f"cannot rotate API key {key.id}: it has expired or was revoked. Create a new key instead")
     current = key.secrets[0]
-    if current[:2] != secret[:2]:
-        previous = (current[0], current[1], ctx.time_ms + command.keep_ms)
+    if not _has_same_hash(current, secret):
+        scheme, secret_hash, _until_ms = current
+        previous = (scheme, secret_hash, ctx.time_ms + command.keep_ms)
         key = attrs.evolve(key, secrets=(secret, previous) if command.keep_ms else (secret,))
         ctx.keyring.put(ctx.txn, key)
         ctx.api_keys_changed.append(key.id)
@@ -242,11 +243,17 @@ def rotate_key(ctx: ApplyContext, command: KeyRotate) -> dict[str, Any] | TqErro
 
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
     """Deactivate an expired key, or drop its expired previous secret."""
-    key = ctx.keyring.keys[id.rstrip(b"\0").decode()]
+    key = ctx.keyring.keys[id.rstrip(b"\0").decode()]  # Timers pad their IDs with zeros.
     if key.expires_ms is not None and key.expires_ms <= ctx.time_ms:
         _deactivate(ctx, key, is_revoked=False)
         return
-    secrets = tuple([secret for secret in key.secrets if secret[2] is None or secret[2] > ctx.time_ms])
+    secrets = tuple(
+        [
+            (scheme, secret_hash, until_ms)
+            for scheme, secret_hash, until_ms in key.secrets
+            if until_ms is None or until_ms > ctx.time_ms
+        ]
+    )
     ctx.keyring.put(ctx.txn, attrs.evolve(key, secrets=secrets))
     ctx.api_keys_changed.append(key.id)
 
@@ -256,6 +263,11 @@ def _deactivate(ctx: ApplyContext, key: ApiKey, *, is_revoked: bool) -> ApiKey:
     ctx.keyring.put(ctx.txn, key)
     ctx.api_keys_changed.append(key.id)
     return key
+
+
+def _has_same_hash(first: Secret, second: Secret) -> bool:
+    """Return whether two secrets have the same scheme and hash, regardless of how long they are valid."""
+    return first[:2] == second[:2]
 
 
 def _new_secret(fields: list[Any]) -> Secret:

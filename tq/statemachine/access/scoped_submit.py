@@ -20,13 +20,22 @@ from tq.statemachine.views import queries
 
 
 def is_needed(specs: Sequence[bytes], *, has_groups: bool) -> bool:
-    """Return whether a submission has a task with a unique key that another of its tasks or groups could refer to."""
+    """Return whether a restricted API key's submission must be sent as SUBMIT_SCOPED.
+
+    That is the case if a task has a unique key, and another task or group of the submission could refer to that task.
+    If the key is already held, the reference goes to the holder, which may be in a queue that the API key cannot
+    access.
+    """
     tasks = list(_parse_valid(specs))
     return any(task.unique for task in tasks) and (has_groups or any(task.depends_on for task in tasks))
 
 
 def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:
-    """Submit the tasks and groups, unless a task outside the command's queues holds one of their unique keys."""
+    """Submit the tasks and groups, unless a task outside the command's queues holds one of their unique keys.
+
+    Such a holder was submitted after the leader's own check. The error is retryable, so the client sends the request
+    again, and the leader's check then gives the precise response.
+    """
     scope = QueueScope(tuple(command.queues))
     for task in _parse_valid(command.specs):
         holder = queries.unique_holder(ctx.txn, task, ctx.time_ms)

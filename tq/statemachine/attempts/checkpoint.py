@@ -49,12 +49,12 @@ def _save_checkpoint(ctx: ApplyContext, id: bytes, fence: int, number: int, data
     if task.state is not State.RUNNING or task.fence != fence:
         return [_STALE, int(task.state)]
     key = keys.checkpoint(id)
-    if task.flags & t.HAS_CHECKPOINT:
+    if task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         stored = txn.get(Table.HISTORY, key)
         if stored is not None and _HEADER.unpack_from(stored)[:2] >= (fence, number):
             return _ALREADY
     else:
-        task.flags |= t.HAS_CHECKPOINT
+        task.flags |= t.HAS_CHECKPOINT_OR_STEPS
         txn.put(Table.TASKS, id, task.pack())
     txn.put(Table.HISTORY, key, _HEADER.pack(fence, number, data is not None) + (data or b""))
     return _APPLIED
@@ -62,16 +62,19 @@ def _save_checkpoint(ctx: ApplyContext, id: bytes, fence: int, number: int, data
 
 def load(txn: ReadTxn, task: t.Task) -> bytes | None:
     """Return the data of a task's latest checkpoint, or None."""
-    if not task.flags & t.HAS_CHECKPOINT:
+    if not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         return None
     raw = txn.get(Table.HISTORY, keys.checkpoint(task.id))
-    return raw[_HEADER.size :] if raw is not None and _HEADER.unpack_from(raw)[2] else None
+    if raw is None:
+        return None
+    _fence, _number, has_data = _HEADER.unpack_from(raw)
+    return raw[_HEADER.size :] if has_data else None
 
 
 def delete(txn: Txn, task: t.Task) -> None:
     """Delete a finished task's checkpoint. The caller saves the task."""
-    if task.flags & t.HAS_CHECKPOINT:
+    if task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         txn.delete(Table.HISTORY, keys.checkpoint(task.id))
         # The flag also marks a task that has step records, so it stays set while any exist.
         if not step_log.count_records(txn, task):
-            task.flags &= ~t.HAS_CHECKPOINT
+            task.flags &= ~t.HAS_CHECKPOINT_OR_STEPS

@@ -40,7 +40,7 @@ from tq.store.tables import Table
 from tq.store.txn import Pair, ReadTxn
 
 Grant = list[Any]  # See results.py.
-_Heads = Iterator[tuple[bytes, int]]
+_FirstTasks = Iterator[tuple[bytes, int]]
 
 _CHUNK_ROWS: Final = 64
 _SMALL_BATCH_ROWS: Final = 8
@@ -68,6 +68,9 @@ def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqErr
 
     ``slots`` is how many tasks the worker can start now. Any further tasks are prefetched. ``command.seq`` makes the
     claim idempotent: a repeat returns the same grants, and an older claim gets nothing.
+
+    Tasks are granted in batches until the claim is full or nothing is left. They come from the session's *lanes*, which
+    are the combinations of task type and required features that its worker can run.
     """
     session = ctx.sessions.get(command.session)
     if session is None:
@@ -93,10 +96,10 @@ def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqErr
     queue_names = dict.fromkeys(command.queues or session.queues)
     queues = [queue_numbers[name] for name in queue_names if name in queue_numbers]
     lanes = session.claimable_lanes(ctx.types)
-    response, heads = _ClaimResponse(), priority_aging.HeadCache(lanes)
+    response, aging_cache = _ClaimResponse(), priority_aging.FirstTaskCache(lanes)
     batch_rows = max_count  # Later batches are small, because each grant may change which task is next.
     while (remaining := max_count - len(response.grants)) and _grant_batch(
-        ctx, session, command.seq, queues, lanes, min(remaining, batch_rows), slots, response, heads
+        ctx, session, command.seq, queues, lanes, min(remaining, batch_rows), slots, response, aging_cache
     ):
         batch_rows = _SMALL_BATCH_ROWS
     return response.grants
@@ -111,15 +114,21 @@ def _grant_batch(
     max_count: int,
     slots: int,
     response: _ClaimResponse,
-    heads: priority_aging.HeadCache,
+    aging_cache: priority_aging.FirstTaskCache,
 ) -> bool:
     """Select up to ``max_count`` more tasks, lease them to the session, and add their grants to ``response``.
 
     Paused queues and queues at their limit are skipped. While a task has waited longer than its queue's ``wait_max``,
     tasks are granted one at a time, so that priority aging can choose the overdue task.
 
-    Returns whether another batch might find more. A batch can end early at a task with a key limit, because granting
-    that task can change which tasks are ready.
+    Args:
+        seq: The claim's number within the session.
+        lanes: The combinations of task type and required features that the worker can run.
+        slots: How many tasks the worker can start now. Further tasks must be safe to prefetch.
+
+    Returns:
+        Whether another batch might find more. A batch can end early at a task with a key limit, because granting that
+            task can change which tasks are ready.
     """
     settings, queue_capacity = ctx.queue_settings, {}
     if settings.paused or settings.limited:
@@ -128,7 +137,7 @@ def _grant_batch(
     ranked_queues = ctx.ready_index.find_candidates(queues, lanes)
     if not ranked_queues:
         return False
-    aging = priority_aging.AgingDecision(ctx, queues, heads) if settings.wait_max_ms else None
+    aging = priority_aging.AgingDecision(ctx, queues, aging_cache) if settings.wait_max_ms else None
     if aging is not None and aging.has_overdue_task:
         max_count = 1
     if aging is not None and aging.aged_row is not None:
@@ -139,6 +148,7 @@ def _grant_batch(
     slots = max(0, slots - earlier_grants)
     if settings.limited:
         ready_rows = queue_limits.limit_prefetch(ctx, ready_rows, slots)
+    # With a single queue, the selected rows include every candidate up to the last row's position.
     last_position = ready_rows[-1][0][_PAIR_BYTES:] if len(ranked_queues) == 1 and ready_rows else _LAST_POSITION
     is_limited = _grant_rows(ctx, session, seq, ready_rows, last_position, slots, response)
     granted_count = len(response.grants) - earlier_grants
@@ -147,8 +157,8 @@ def _grant_batch(
     if aging is not None:
         if granted_count:
             aging.record_grant(ctx)
-        heads.record_grants(ctx, ready_rows[:granted_count], is_limited=is_limited)
-    if settings.fair_ordinals:
+        aging_cache.record_grants(ctx, ready_rows[:granted_count], is_limited=is_limited)
+    if settings.fair_ordinals:  # Some queue uses round-robin order by fair key.
         fairness.record_grants(ctx, ready_rows[:granted_count])
     return is_limited or granted_count == max_count
 
@@ -170,10 +180,10 @@ def _select_rows(
     """
     if len(ranked_queues) == 1:
         queue = ranked_queues[0][1]
-        type_ = ctx.ready_index.find_only_type(queue, lanes)
-        if type_ is not None:
+        lane = ctx.ready_index.find_only_lane(queue, lanes)
+        if lane is not None:
             return _scan_lane(
-                ctx.txn, keys.READY_PAIR.pack(queue, type_), b"", min(max_count, queue_capacity.get(queue, max_count))
+                ctx.txn, keys.READY_PAIR.pack(queue, lane), b"", min(max_count, queue_capacity.get(queue, max_count))
             )
     return _merge_lanes(ctx, ranked_queues, lanes, max_count, queue_capacity)
 
@@ -185,35 +195,40 @@ def _merge_lanes(
     max_count: int,
     queue_capacity: dict[int, int],
 ) -> list[Pair]:
-    """Merge the READY rows of several lanes into grant order, reading each lane only when its turn comes.
+    """Return the next ``max_count`` rows of the READY table in grant order, by merging several sorted lanes.
 
-    The heap holds ``(priority, queue rank, position, lane key, heads)``. It has the next task of each lane that has
-    been read, with ``heads`` set to None. For each queue it also has the first task of the next unread lane, with
-    ``heads`` iterating over the lanes after that.
+    A lane holds a queue's ready tasks of one type that require the same worker features. A lane is read only when its
+    first task is next, so the cost does not depend on the number of lanes.
+
+    The heap holds ``(priority, queue rank, position, lane key, first_tasks)``. The priority is the first byte of a
+    position. The heap has two kinds of entries:
+
+    - The next task of each lane that has been read. ``first_tasks`` is None.
+    - For each queue, the first task of its next unread lane. ``first_tasks`` iterates over the lanes after that.
     """
     txn = ctx.txn
-    heap: list[tuple[int, int, bytes, bytes, _Heads | None]] = []
+    heap: list[tuple[int, int, bytes, bytes, _FirstTasks | None]] = []
 
-    def push_next_lane(rank: int, queue: int, heads: _Heads) -> None:
-        head = next(heads, None)
-        if head is not None:
-            position, type_ = head
-            heapq.heappush(heap, (position[0], rank, position[1:], keys.READY_PAIR.pack(queue, type_), heads))
+    def push_next_lane(rank: int, queue: int, first_tasks: _FirstTasks) -> None:
+        first_task = next(first_tasks, None)
+        if first_task is not None:
+            position, lane = first_task
+            heapq.heappush(heap, (position[0], rank, position[1:], keys.READY_PAIR.pack(queue, lane), first_tasks))
 
     for rank, queue in ranked_queues:
         push_next_lane(rank, queue, ctx.ready_index.heads_in_order(txn, queue, lanes))
-    # The rows of each lane that were read but not selected yet, in reverse order.
+    # The rows of each lane that were read but not selected yet. They are reversed, so that `pop` returns the next one.
     buffers: dict[bytes, list[Pair]] = {}
     selected: list[Pair] = []
     while heap and len(selected) < max_count:
-        _, rank, _, lane_key, heads = heapq.heappop(heap)
+        _, rank, _, lane_key, first_tasks = heapq.heappop(heap)
         queue = int.from_bytes(lane_key[:4], "big")
         if queue_capacity:
             if not queue_capacity[queue]:
                 continue
             queue_capacity[queue] -= 1
-        if heads is not None:
-            push_next_lane(rank, queue, heads)
+        if first_tasks is not None:
+            push_next_lane(rank, queue, first_tasks)
             buffers[lane_key] = _scan_lane(txn, lane_key, b"", min(max_count, _CHUNK_ROWS))[::-1]
         rows = buffers[lane_key]
         row = rows.pop()
@@ -243,8 +258,8 @@ class _ClaimResponse:
 
     def __init__(self) -> None:
         self.grants: list[Grant] = []
-        self._counted_grants = 0
-        self._bytes = 0
+        self._counted_grants = 0  # How many of the grants `count_bytes` has already measured.
+        self._bytes = 0  # The size of those grants.
 
     def count_bytes(self) -> int:
         """Return an upper bound on the size of the grants' specs and checkpoints."""
@@ -267,11 +282,14 @@ def _grant_rows(
 ) -> bool:
     """Start a lease for each of ``ready_rows`` in order, and add the grants to ``response``.
 
-    This is the hot loop of a claim. For a task without special options, it patches the packed header and writes the
-    rows in bulk afterwards. Other tasks (``header_class`` is None) are unpacked and go through ``to_running``.
+    This is the hot loop of a claim. Tasks whose packed headers start with the same bytes have the same queue, type,
+    priority and flags, and share a ``HeaderClass``. For a task without special options, the loop patches the packed
+    header. The rows are written in bulk afterwards, and the task counters are updated once per class. Other tasks
+    (``header_class`` is None) are unpacked and go through ``to_running``.
 
     ``ready_rows`` contains every candidate up to ``last_position``. Granting a task with a key limit can add another
-    task to READY before that position, or remove one. The loop then stops, so that the caller selects the rows again.
+    task to READY before that position, or remove one, which ``ctx.first_ready_change`` reports. The loop then stops, so
+    that the caller selects the rows again.
 
     Returns:
         Whether any of the tasks had a key limit.
@@ -375,7 +393,8 @@ def _grant_rows(
 def _parse_header_class(prefix: bytes, id: bytes) -> HeaderClass | None:
     """Parse the first bytes of a pending task's header into the data needed to start similar tasks in bulk.
 
-    Returns None if the task has options, such as a timeout, that require it to be started individually.
+    The result includes the replacement for those bytes, in which the state is RUNNING. Returns None if the task has
+    options, such as a timeout, that require it to be started individually.
     """
     version, state, flags, _, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
     assert (version, state) == (RECORD_VERSION, _PENDING), f"task {id.hex()} is in the ready index but is not pending"
@@ -388,7 +407,11 @@ def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
 
 
 def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int) -> list[bytes]:
-    """Keep one task per free worker slot, and cut the rest at the first task that cannot be prefetched."""
+    """Return the leading task IDs that may be sent to a worker with ``slots`` free slots.
+
+    Tasks beyond the free slots must wait at the worker. The list ends before the first of those whose start time
+    matters, such as a task with a deadline or a key limit.
+    """
     for index, id in enumerate(ids[slots:], slots):
         if not t.is_prefetchable(headers[id]):
             return ids[:index]
@@ -403,7 +426,7 @@ def _limit_bytes(ids: list[bytes], headers: dict[bytes, bytes], response: _Claim
     """
     total_bytes = response.count_bytes()
     unpack_u32 = keys.U32.unpack_from
-    size_offset = FRONT_BYTES - 4
+    size_offset = FRONT_BYTES - 4  # The spec's size is the last 32-bit field in the front of the header.
     for index, id in enumerate(ids):
         raw = headers[id]
         total_bytes += unpack_u32(raw, size_offset)[0]

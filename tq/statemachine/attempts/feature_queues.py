@@ -37,7 +37,10 @@ def lanes_of(type_: int) -> list[int]:
 
 
 def claimable_lanes(types: Iterable[int], features: Collection[str]) -> set[int]:
-    """Return the lanes from which a worker with these task types and features can claim."""
+    """Return the lanes from which a worker with these task types and features can claim.
+
+    A lane's number is a task type's number, plus one high bit for each worker feature that its tasks require.
+    """
     missing = sum([bit for feature, bit in _FEATURE_BITS if feature not in features])
     return {type_ | bits for type_ in types for bits in _BIT_COMBINATIONS if not bits & missing}
 
@@ -47,14 +50,20 @@ def required_features(lane: int) -> list[Feature]:
 
 
 def format_name(lane: int, type_name: str) -> str:
-    """Return a lane's name, given the name of its task type."""
+    """Return the name of a lane, which holds the ready tasks of one type that require the same worker features.
+
+    The name is the type's name, preceded by those features. Their bits lie above ``_TYPE_MASK`` in the lane's number.
+    """
     return (
         "".join([f"{feature} " for feature in required_features(lane)]) + type_name if lane > _TYPE_MASK else type_name
     )
 
 
 def parse_name(name: str) -> tuple[str, int]:
-    """Split a lane's name into its task type's name and its feature bits."""
+    """Split a name from ``format_name`` into the task type's name and the bits of the required worker features.
+
+    The features come first. Each feature's name starts with a space, which a task type's name cannot.
+    """
     bits = 0
     if name.startswith(" "):
         for feature, bit in _FEATURE_BITS:

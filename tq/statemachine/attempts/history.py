@@ -47,8 +47,13 @@ _PAGE_ROWS: Final = 4
 
 
 def record(ctx: ApplyContext, task: Task, kind: str, outcome: int | None, error: list[str] | None) -> None:
-    """Append the row for the attempt that is ending now. The caller saves the task."""
-    row = [kind, task.fence, task.attempt, task.started_ms, ctx.time_ms, task.worker, outcome, error, 1]
+    """Append the row for the attempt that is ending now. The caller saves the task.
+
+    ``kind`` is how the attempt ended, such as FAILED. ``outcome`` is what the worker reported, or None if the broker
+    ended the attempt.
+    """
+    times = 1  # Only the row of a stale outcome counts repeats.
+    row = [kind, task.fence, task.attempt, task.started_ms, ctx.time_ms, task.worker, outcome, error, times]
     _append(ctx.txn, task, row)
 
 

@@ -19,65 +19,74 @@ if TYPE_CHECKING:
     from tq.statemachine.apply_context import ApplyContext
 
 AGED_GRANT_INTERVAL: Final = 10
+_PENDING_SINCE_MS: Final = 0  # An index into `_FirstTask`.
 _PREFIX_BYTES: Final = keys.READY_PAIR.size + 1  # The queue, lane and priority at the start of a READY key.
-_Head = tuple[int, bytes, Pair]
+_FirstTask = tuple[int, bytes, Pair]
 """The first task of a lane and priority, as ``(pending since, position, READY row)``."""
 
 
-class HeadCache:
-    """The first task of each lane and priority, cached for the duration of one claim.
+class FirstTaskCache:
+    """The first ready task of each task type and priority that a worker can run, cached during one claim.
 
-    A grant normally invalidates only its own entry. Granting a task with a key limit can add tasks to any lane, so it
+    Tasks of one type that require different worker features are in separate *lanes*, and each lane has its own entry. A
+    grant normally invalidates only its own entry. Granting a task with a key limit can add tasks to any lane, so it
     clears the cache.
     """
 
     def __init__(self, lanes: set[int]) -> None:
-        self._types = lanes
-        self._by_queue: dict[int, dict[bytes, _Head]] = {}
+        self._lanes = lanes
+        self._by_queue: dict[int, dict[bytes, _FirstTask]] = {}
 
-    def find_oldest(self, ctx: ApplyContext, queue: int) -> _Head | None:
+    def find_oldest(self, ctx: ApplyContext, queue: int) -> _FirstTask | None:
         """Return ``(pending since, position, READY row)`` for the queue's longest-waiting candidate, or None.
 
         The candidates are the first task of each task type and priority that the worker can run.
         """
-        heads = self._by_queue.get(queue)
-        if heads is None:
-            heads = self._by_queue[queue] = dict(self._read(ctx, queue))
-        return min(heads.values(), default=None)
+        first_tasks = self._by_queue.get(queue)
+        if first_tasks is None:
+            first_tasks = self._by_queue[queue] = dict(self._read(ctx, queue))
+        return min(first_tasks.values(), default=None)
 
     def record_grants(self, ctx: ApplyContext, rows: list[Pair], *, is_limited: bool) -> None:
-        """Re-read the first task of each lane and priority from which one of these READY rows was granted.
+        """Replace the cached tasks that were just granted with the next ready tasks of the same type and priority.
 
-        ``is_limited`` means that a granted task had a key limit. That can change any lane, so the whole cache is
-        cleared.
+        ``rows`` are the granted rows of the READY table. ``is_limited`` means that a granted task had a concurrency,
+        rate or order key. That can make any other task ready or blocked, so the whole cache is cleared.
         """
         if is_limited:
             self._by_queue.clear()
         for prefix in sorted({key[:_PREFIX_BYTES] for key, _ in rows}):
-            heads = self._by_queue.get(keys.U32.unpack_from(prefix)[0])
-            if heads is not None:
-                del heads[prefix]
-                heads.update(_read_head(ctx, prefix, keys.prefix_end(prefix) or b""))
+            first_tasks = self._by_queue.get(keys.U32.unpack_from(prefix)[0])
+            if first_tasks is not None:
+                del first_tasks[prefix]
+                first_tasks.update(_read_first_task(ctx, prefix, keys.prefix_end(prefix) or b""))
 
-    def _read(self, ctx: ApplyContext, queue: int) -> Iterator[tuple[bytes, _Head]]:
-        """Yield ``(key prefix, head)`` for each lane and priority of the queue that has ready tasks."""
-        for type_ in self._types.intersection(ctx.ready_index.types_by_queue.get(queue, ())):
-            lane_key = keys.READY_PAIR.pack(queue, type_)
+    def _read(self, ctx: ApplyContext, queue: int) -> Iterator[tuple[bytes, _FirstTask]]:
+        """Yield ``(key prefix, first task)`` for each task type and priority of the queue that the worker can run.
+
+        The prefix identifies the type and the priority, so each read skips all other tasks with the same prefix.
+        """
+        for lane in self._lanes.intersection(ctx.ready_index.lanes_by_queue.get(queue, ())):
+            lane_key = keys.READY_PAIR.pack(queue, lane)
             start, stop = lane_key, keys.prefix_end(lane_key) or b""
-            while start < stop and (head := _read_head(ctx, start, stop)):
-                yield from head
-                start = keys.prefix_end(head[0][0]) or b""
+            while start < stop and (found := _read_first_task(ctx, start, stop)):
+                [(prefix, first_task)] = found
+                yield prefix, first_task
+                start = keys.prefix_end(prefix) or b""
 
 
-def _read_head(ctx: ApplyContext, start: bytes, stop: bytes) -> list[tuple[bytes, _Head]]:
-    """Return the first ready task in a key range as ``[(key prefix, (pending since, position, row))]``, or an empty
-    list.
+def _read_first_task(ctx: ApplyContext, start: bytes, stop: bytes) -> list[tuple[bytes, _FirstTask]]:
+    """Read the first ready task in a key range, together with the time since which it has been pending.
+
+    Returns ``[(key prefix, (pending since, position, row))]``, or an empty list. That form can update a dictionary.
     """
     row = ctx.txn.first(Table.READY, start, stop)
     if row is None:
         return []
-    since_ms = int(keys.U64.unpack_from(ctx.txn.get(Table.TASKS, row[1]) or b"", t.DUE_OFFSET)[0])
-    return [(row[0][:_PREFIX_BYTES], (since_ms, row[0][_PREFIX_BYTES:], row))]
+    key, id = row
+    # The due time in the header of a pending task is the time at which it became pending.
+    since_ms = int(keys.U64.unpack_from(ctx.txn.get(Table.TASKS, id) or b"", t.DUE_OFFSET)[0])
+    return [(key[:_PREFIX_BYTES], (since_ms, key[_PREFIX_BYTES:], row))]
 
 
 class AgingDecision:
@@ -88,31 +97,35 @@ class AgingDecision:
         has_overdue_task: Whether any queue is overdue. The claim must then grant one task at a time.
     """
 
-    def __init__(self, ctx: ApplyContext, queues: list[int], heads: HeadCache) -> None:
-        """Choose the oldest task of an overdue queue if AGED_GRANT_INTERVAL grants have passed while it was overdue.
+    def __init__(self, ctx: ApplyContext, queues: list[int], first_tasks: FirstTaskCache) -> None:
+        """Decide whether the next grant goes to the oldest task of an overdue queue, regardless of its priority.
 
-        A queue is overdue if its oldest task has been pending for longer than ``wait_max``.
+        A queue is overdue if its oldest task has been pending for longer than ``wait_max``. A stored counter
+        (``keys.late``) counts the grants while that is so. When it reaches AGED_GRANT_INTERVAL, the oldest task is
+        chosen and the counter restarts.
         """
         self.aged_row: Pair | None = None
         self.has_overdue_task = False
-        self._counts: dict[int, int] = {}  # Each queue's counter after the next grant.
+        self._grants_while_overdue: dict[int, int] = {}  # Each queue's counter after the next grant.
         for queue in queues:
             wait_max_ms = ctx.queue_settings.wait_max_ms.get(queue)
             if wait_max_ms is None:
                 continue
-            oldest = heads.find_oldest(ctx, queue)
-            if oldest is None or ctx.time_ms - oldest[0] <= wait_max_ms:
-                self._counts[queue] = 0
+            oldest = first_tasks.find_oldest(ctx, queue)
+            if oldest is None or ctx.time_ms - oldest[_PENDING_SINCE_MS] <= wait_max_ms:
+                self._grants_while_overdue[queue] = 0
                 continue
             self.has_overdue_task = True
-            count = self._counts[queue] = 1 + int.from_bytes(ctx.txn.get(Table.KEYS, keys.late(queue)) or b"", "big")
+            count = self._grants_while_overdue[queue] = 1 + int.from_bytes(
+                ctx.txn.get(Table.KEYS, keys.late(queue)) or b"", "big"
+            )
             if count >= AGED_GRANT_INTERVAL and self.aged_row is None:
-                self.aged_row = oldest[2]
-                self._counts[queue] = 0
+                _pending_since_ms, _position, self.aged_row = oldest
+                self._grants_while_overdue[queue] = 0
 
     def record_grant(self, ctx: ApplyContext) -> None:
-        """Store the queues' grant counters after the grant has been made."""
-        for queue, count in self._counts.items():
+        """Store, for each queue, how many grants were made while it was overdue. Call this after the grant."""
+        for queue, count in self._grants_while_overdue.items():
             if count:
                 ctx.txn.put(Table.KEYS, keys.late(queue), keys.U32.pack(count))
             else:

@@ -1,10 +1,10 @@
-"""An in-memory index of which queues and lanes have ready tasks, so that a claim reads only what it needs.
+"""An in-memory index of the ready tasks in each queue, so that a claim reads only what it needs.
 
-The READY table holds the order of the tasks. This index holds the number of tasks in each queue and lane. For a queue
-that is claimed from for several lanes at once, it also holds the sorted *heads*, which are the first task of each lane.
-A claim's cost therefore depends on what it takes, not on how many tasks or task types are waiting. The index is derived
-from the store and is rebuilt with the state machine. In this module, ``type_`` is a lane number
-(``feature_queues.py``).
+A *lane* holds a queue's ready tasks of one type that require the same worker features (``feature_queues.py``). The
+READY table holds the order of the tasks. This index holds the number of tasks in each queue and lane, which it loads
+from the store's counters. If a claim takes from several lanes of a queue, the index also holds the sorted *heads*,
+which are the first task of each lane. A claim's cost therefore depends on what it takes, not on how many tasks or task
+types are waiting.
 
 Heads are maintained lazily: removing a task marks its lane as stale, and the next claim that needs the head reads it.
 
@@ -26,149 +26,155 @@ from tq.store.txn import ReadTxn
 QueueLane = tuple[int, int]
 Position = bytes  # A keys.READY_POSITION: 255 - priority, log index and ordinal.
 
-FEW_TYPES_RATIO = 4  # If a queue has this many times more lanes than a session runs, read only the session's lanes.
+FEW_LANES_RATIO = 4  # If a queue has this many times more lanes than a session runs, read only the session's lanes.
 
 
 class _QueueHeads:
-    """The first ready task of each lane in one queue.
-
-    Attributes:
-        heads: The position of each lane's first task.
-        order: ``(position, lane)`` for each entry of ``heads``, sorted.
-        stale: The lanes whose first task must be read from the store.
-    """
+    """A cache of the first ready task in each of one queue's lanes (a task type plus the worker features it needs)."""
 
     __slots__ = ("heads", "order", "stale")
 
-    def __init__(self, types: dict[int, None]) -> None:
-        self.heads: dict[int, Position] = {}
-        self.order: SortedList = SortedList()
-        self.stale: dict[int, None] = dict(types)
+    def __init__(self, lanes: dict[int, None]) -> None:
+        self.heads: dict[int, Position] = {}  # The position of each lane's first task.
+        self.order: SortedList = SortedList()  # `(position, lane)` for each entry of `heads`.
+        self.stale: dict[int, None] = dict(lanes)  # The lanes whose first task must be read from the store.
 
-    def put(self, type_: int, position: Position) -> None:
-        """Update the cached first task of a lane (``type_``) if a task added at ``position`` sorts before it.
+    def put(self, lane: int, position: Position) -> None:
+        """Update a lane's cached first task if a task that was added at ``position`` sorts before it.
 
         A lane that is marked as stale is skipped, because its first task will be read from the store anyway.
         """
-        if type_ in self.stale:
+        if lane in self.stale:
             return
-        head = self.heads.get(type_)
+        head = self.heads.get(lane)
         if head is None or position < head:
             if head is not None:
-                self.order.remove((head, type_))
-            self.heads[type_] = position
-            self.order.add((position, type_))
+                self.order.remove((head, lane))
+            self.heads[lane] = position
+            self.order.add((position, lane))
 
-    def drop(self, type_: int, has_more: bool) -> None:
-        """Forget the cached first task of a lane (``type_``) from which tasks were removed.
+    def drop(self, lane: int, has_more: bool) -> None:
+        """Forget the cached first task of a lane from which tasks were removed.
 
         If the lane still has tasks (``has_more``), it is marked as stale, so that the next claim reads its new first
         task.
         """
-        head = self.heads.pop(type_, None)
+        head = self.heads.pop(lane, None)
         if head is not None:
-            self.order.remove((head, type_))
+            self.order.remove((head, lane))
         if has_more:
-            self.stale[type_] = None
+            self.stale[lane] = None
         else:
-            self.stale.pop(type_, None)
+            self.stale.pop(lane, None)
 
 
 class ReadyIndex:
-    """The number of ready tasks in each queue and lane, and the cached heads of the queues."""
+    """The number of ready tasks in each queue and lane, and a cache of each lane's first task.
+
+    A lane holds the ready tasks of one type that require the same worker features.
+    """
 
     def __init__(self, txn: ReadTxn, counts: TaskCounts) -> None:
-        self.counts_by_lane: dict[QueueLane, int] = {}
-        self.types_by_queue: dict[int, dict[int, None]] = {}
+        self.counts_by_lane: dict[QueueLane, int] = {}  # The number of ready tasks, by (queue, lane).
+        self.lanes_by_queue: dict[int, dict[int, None]] = {}  # The lanes that have ready tasks.
         self._counts = counts
-        self._heads_by_queue: dict[int, _QueueHeads] = {}
-        for key, value in scan(txn, Table.COUNTS, b"r"):
-            _, queue, type_ = keys.COUNT_READY.unpack(key)
-            self.counts_by_lane[queue, type_] = keys.unpack_u64(value)
-            self.types_by_queue.setdefault(queue, {})[type_] = None
+        self._heads_by_queue: dict[int, _QueueHeads] = {}  # Only for queues whose lanes a claim has merged.
+        for key, value in scan(txn, Table.COUNTS, b"r"):  # The prefix of the `keys.count_ready` counters.
+            _, queue, lane = keys.COUNT_READY.unpack(key)
+            self.counts_by_lane[queue, lane] = keys.unpack_u64(value)
+            self.lanes_by_queue.setdefault(queue, {})[lane] = None
 
     def add(self, queue_lane: QueueLane, count: int, position: Position) -> None:
-        """Record that ``count`` tasks were added to READY, the first of them at ``position``."""
-        queue, type_ = queue_lane
+        """Count tasks that have become claimable in a queue and lane, the first of them at ``position``.
+
+        The lane's cached first task is updated too.
+        """
+        queue, lane = queue_lane
         old_count = self.counts_by_lane.get(queue_lane, 0)
         self.counts_by_lane[queue_lane] = old_count + count
         if not old_count:
-            self.types_by_queue.setdefault(queue, {})[type_] = None
+            self.lanes_by_queue.setdefault(queue, {})[lane] = None
         queue_heads = self._heads_by_queue.get(queue)
         if queue_heads is not None:
-            queue_heads.put(type_, position)
-        self._counts.add(keys.count_ready(queue, type_), count)
+            queue_heads.put(lane, position)
+        self._counts.add(keys.count_ready(queue, lane), count)
 
     def remove(self, queue_lane: QueueLane, count: int) -> None:
-        """Record that ``count`` tasks were removed from READY."""
-        queue, type_ = queue_lane
+        """Stop counting tasks that are no longer claimable in a queue and lane, and forget the lane's cached first
+        task.
+        """
+        queue, lane = queue_lane
         remaining = self.counts_by_lane[queue_lane] - count
         assert remaining >= 0, f"the ready count of (queue, type) {queue_lane} fell below zero"
         if remaining:
             self.counts_by_lane[queue_lane] = remaining
         else:
             del self.counts_by_lane[queue_lane]
-            types = self.types_by_queue[queue]
-            del types[type_]
-            if not types:
-                del self.types_by_queue[queue]
+            lanes = self.lanes_by_queue[queue]
+            del lanes[lane]
+            if not lanes:
+                del self.lanes_by_queue[queue]
         queue_heads = self._heads_by_queue.get(queue)
         if queue_heads is not None:
-            if queue in self.types_by_queue:
-                queue_heads.drop(type_, remaining > 0)
+            if queue in self.lanes_by_queue:
+                queue_heads.drop(lane, remaining > 0)
             else:
                 del self._heads_by_queue[queue]
-        self._counts.add(keys.count_ready(queue, type_), -count)
+        self._counts.add(keys.count_ready(queue, lane), -count)
 
-    def find_candidates(self, queues: list[int], types: set[int]) -> list[tuple[int, int]]:
-        """Return ``(index in queues, queue)`` for each queue that has ready tasks in one of these lanes."""
-        by_queue = self.types_by_queue
+    def find_candidates(self, queues: list[int], lanes: set[int]) -> list[tuple[int, int]]:
+        """Return ``(index in queues, queue)`` for each queue that has a ready task that the worker can run.
+
+        ``lanes`` are the combinations of task type and required features that the worker supports.
+        """
+        by_queue = self.lanes_by_queue
         return [
             (rank, queue)
             for rank, queue in enumerate(queues)
-            if (ready_types := by_queue.get(queue)) is not None and not _are_disjoint(ready_types, types)
+            if (ready_lanes := by_queue.get(queue)) is not None and not _are_disjoint(ready_lanes, lanes)
         ]
 
-    def find_only_type(self, queue: int, types: set[int]) -> int | None:
-        """Return the lane if exactly one of ``types`` has ready tasks in the queue, otherwise None."""
-        ready_types = self.types_by_queue[queue]
-        smaller, larger = (ready_types, types) if len(ready_types) <= len(types) else (types, ready_types)
+    def find_only_lane(self, queue: int, lanes: set[int]) -> int | None:
+        """Return the lane if exactly one of the worker's ``lanes`` has ready tasks in the queue, otherwise None."""
+        ready_lanes = self.lanes_by_queue[queue]
+        smaller, larger = (ready_lanes, lanes) if len(ready_lanes) <= len(lanes) else (lanes, ready_lanes)
         match = None
-        for type_ in smaller:
-            if type_ in larger:
+        for lane in smaller:
+            if lane in larger:
                 if match is not None:
                     return None
-                match = type_
+                match = lane
         return match
 
-    def heads_in_order(self, txn: ReadTxn, queue: int, types: set[int]) -> Iterator[tuple[Position, int]]:
-        """Iterate over ``(position, lane)`` for the first ready task of each lane in ``types``, in grant order.
+    def heads_in_order(self, txn: ReadTxn, queue: int, lanes: set[int]) -> Iterator[tuple[Position, int]]:
+        """Iterate over ``(position, lane)`` for the first ready task of each of the worker's ``lanes``, in grant order.
 
-        If the worker runs only a few of the queue's lanes, only those are read and sorted. The iterator becomes invalid
-        as soon as a task is added or removed.
+        First tasks that are not cached (``stale``) are read from the store. If the worker runs only a few of the
+        queue's lanes, only those are read and sorted. The iterator becomes invalid as soon as a task is added or
+        removed.
         """
-        ready_types = self.types_by_queue[queue]
+        ready_lanes = self.lanes_by_queue[queue]
         queue_heads = self._heads_by_queue.get(queue)
         if queue_heads is None:
-            queue_heads = self._heads_by_queue[queue] = _QueueHeads(ready_types)
-        if len(types) * FEW_TYPES_RATIO <= len(ready_types):
-            claimable = [type_ for type_ in types if type_ in ready_types]
-            self._refresh_heads(txn, queue, queue_heads, [type_ for type_ in claimable if type_ in queue_heads.stale])
-            return iter(sorted((queue_heads.heads[type_], type_) for type_ in claimable))
+            queue_heads = self._heads_by_queue[queue] = _QueueHeads(ready_lanes)
+        if len(lanes) * FEW_LANES_RATIO <= len(ready_lanes):
+            claimable = [lane for lane in lanes if lane in ready_lanes]
+            self._refresh_heads(txn, queue, queue_heads, [lane for lane in claimable if lane in queue_heads.stale])
+            return iter(sorted((queue_heads.heads[lane], lane) for lane in claimable))
         self._refresh_heads(txn, queue, queue_heads, list(queue_heads.stale))
-        return (head for head in queue_heads.order if head[1] in types)
+        return (head for head in queue_heads.order if head[1] in lanes)
 
-    def _refresh_heads(self, txn: ReadTxn, queue: int, queue_heads: _QueueHeads, types: list[int]) -> None:
-        """Read the first task of each of these stale lanes from the store."""
-        for type_ in types:
-            prefix = keys.READY_PAIR.pack(queue, type_)
-            rows = txn.scan(Table.READY, prefix, keys.prefix_end(prefix), 1)
-            position = rows[0][0][keys.READY_PAIR.size :]
-            queue_heads.heads[type_] = position
-            queue_heads.order.add((position, type_))
-            del queue_heads.stale[type_]
+    def _refresh_heads(self, txn: ReadTxn, queue: int, queue_heads: _QueueHeads, lanes: list[int]) -> None:
+        """Read the position of the first ready task in each of these lanes from the store, and cache it."""
+        for lane in lanes:
+            prefix = keys.READY_PAIR.pack(queue, lane)
+            first_key, _id = txn.scan(Table.READY, prefix, keys.prefix_end(prefix), 1)[0]
+            position = first_key[keys.READY_PAIR.size :]
+            queue_heads.heads[lane] = position
+            queue_heads.order.add((position, lane))
+            del queue_heads.stale[lane]
 
 
-def _are_disjoint(ready_types: dict[int, None], types: set[int]) -> bool:
+def _are_disjoint(ready_lanes: dict[int, None], lanes: set[int]) -> bool:
     """Return whether the two collections share no lane, iterating over the smaller one."""
-    return types.isdisjoint(ready_types) if len(ready_types) <= len(types) else ready_types.keys().isdisjoint(types)
+    return lanes.isdisjoint(ready_lanes) if len(ready_lanes) <= len(lanes) else ready_lanes.keys().isdisjoint(lanes)

@@ -61,7 +61,8 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
     """Apply a batch of attempt outcomes from a worker, and return for each whether it was applied, a repeat or stale.
 
     Successful completions of tasks without special options are the hot case. Their packed headers are patched in the
-    loop, and their rows are written in bulk afterwards. All other items go through ``_report_one``.
+    loop, and their rows are written in bulk afterwards. Tasks whose headers start with the same bytes share a
+    ``HeaderClass``, so those bytes are parsed once. All other items go through ``_report_one``.
     """
     items: list[list[Any]] = command.items
     session, random_bits = command.session, command.draw
@@ -91,11 +92,11 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
     current_class: HeaderClass | None = None  # The class whose run of events is being extended.
     completed_ids: list[bytes] = []
     fences: list[int] = []
-    for position, (id, fence, outcome, body) in enumerate(items):
+    for item_index, (id, fence, outcome, body) in enumerate(items):
         raw = headers.get(id)
         if raw is None or outcome != _COMPLETE:
             current_class = None
-            responses.append(_report_one(ctx, session, id, fence, outcome, body, random_bits, position))
+            responses.append(_report_one(ctx, session, id, fence, outcome, body, random_bits, item_index))
             continue
         prefix, attempt, crashes, counts, current_fence, started, _, spec_bytes = unpack(raw)
         if prefix not in header_classes:
@@ -103,7 +104,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
         header_class = header_classes[prefix]
         if header_class is None or current_fence != fence:
             current_class = None
-            responses.append(_report_one(ctx, session, id, fence, outcome, body, random_bits, position))
+            responses.append(_report_one(ctx, session, id, fence, outcome, body, random_bits, item_index))
             continue
         front = pack(header_class.new_prefix, attempt, crashes, counts, fence, started, ended_at, spec_bytes)
         header_class.count += 1
@@ -116,7 +117,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
             )
         else:
             header_rows.append((id, front + raw[FRONT_BYTES:]))
-        holder = raw[HEADER_BYTES : HEADER_BYTES + 16]
+        holder = raw[HEADER_BYTES : HEADER_BYTES + 16]  # The ID of the session that holds the lease.
         content_type, result = body
         result_prefix = result_prefixes.get(content_type)
         if result_prefix is None:
@@ -156,7 +157,8 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
 def _parse_header_class(prefix: bytes, queues_with_retention: Container[int]) -> HeaderClass | None:
     """Parse the first bytes of a task's header into the data needed to complete similar tasks in bulk.
 
-    Returns None if the task is not running, or if its options or its queue's retention require individual handling.
+    The result includes the replacement for those bytes, in which the state is COMPLETED. Returns None if the task is
+    not running, or if its options or its queue's retention require individual handling.
     """
     version, state, flags, reason, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
     if state != _RUNNING or flags & _GENERAL_PATH_FLAGS or queue in queues_with_retention or version != RECORD_VERSION:
@@ -168,17 +170,21 @@ def _parse_header_class(prefix: bytes, queues_with_retention: Container[int]) ->
 
 
 def _report_one(
-    ctx: ApplyContext, session: bytes, id: bytes, fence: int, outcome: int, body: Any, random_bits: int, position: int
+    ctx: ApplyContext, session: bytes, id: bytes, fence: int, outcome: int, body: Any, random_bits: int, item_index: int
 ) -> ReportItem:
     """Apply one attempt's outcome if the task is still running under ``fence``, and return APPLIED.
 
-    Otherwise return ALREADY for a repeat of the recorded outcome, or ``[STALE, state]`` for anything else.
+    Otherwise return ALREADY for a repeat of the recorded outcome, or ``[STALE, state]`` for anything else. A completion
+    is recorded in the task's header, a suspension or pause in a record of its own, and any other outcome in the attempt
+    history.
+
+    ``random_bits`` and ``item_index`` determine the jitter of a retry's backoff.
     """
     task = load(ctx, id)
     if task is None:
         return [_STALE, None]
     if task.state is State.RUNNING and task.fence == fence:
-        _apply_outcome(ctx, task, Outcome(outcome), body, random_bits, position)
+        _apply_outcome(ctx, task, Outcome(outcome), body, random_bits, item_index)
         return _APPLIED
     if task.state is State.COMPLETED and task.fence == fence:
         was_reported = outcome == Outcome.COMPLETE
@@ -219,11 +225,12 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
         return delay_ms is None or error is not None or delay_ms == body
     if outcome != Outcome.FAIL:
         return True
-    reported_error, _permanent, retry_after_ms, *_unmet = body
+    reported_error, _permanent, retry_after_ms, *_optional_flag = body
+    # Compare the errors in both their packed and unpacked forms, because an older leader does not pack errors.
     if (
         truncate_error(reported_error) not in (error, truncate_error(unpack_error(error)))
         and truncate_error(unpack_error(reported_error)) != error
-    ):  # An older leader does not pack errors.
+    ):
         return False
     # After a later attempt or a cancellation, the task's reason and due time no longer reflect this failure.
     if not is_latest_attempt or task.state is State.CANCELLED:
@@ -238,19 +245,30 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
 def _final_reason(body: list[Any]) -> Reason:
     """Return why a reported failure must not be retried, or ``Reason.NONE`` if it may be.
 
-    ``body`` is ``[error, permanent, retry_after_ms]`` with an optional fourth flag. A permanent failure without that
-    flag is PERMANENT. With the flag, it is UNMET if the flag is true and FUTILE if it is false.
+    ``body`` is ``[error, permanent, retry_after_ms]`` with an optional fourth flag. For a permanent failure, the reason
+    is:
+
+    - PERMANENT without the flag: the application gave up.
+    - UNMET if the flag is true: a task that this one awaited did not complete.
+    - FUTILE if the flag is false: tq determined that another attempt would fail in the same way.
     """
-    _error, permanent, _retry_after_ms, *unmet = body
+    _error, permanent, _retry_after_ms, *optional_flag = body
     if not permanent:
         return Reason.NONE
-    if not unmet:
+    if not optional_flag:
         return Reason.PERMANENT
-    return Reason.UNMET if unmet[0] else Reason.FUTILE
+    return Reason.UNMET if optional_flag[0] else Reason.FUTILE
 
 
-def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, random_bits: int, position: int) -> None:
-    """Change a running task's state according to the outcome of its current attempt."""
+def _apply_outcome(
+    ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, random_bits: int, item_index: int
+) -> None:
+    """Change a running task's state according to the outcome of its current attempt.
+
+    FOLLOW means that the task delegates its result to another task, and CONTINUE that it restarts with new arguments.
+    If such a request is invalid, the task fails without further attempts. ``random_bits`` and ``item_index`` determine
+    the jitter of a retry's backoff.
+    """
     # These outcomes show that the task no longer needs to be paused for diverging from its step history.
     if outcome in (Outcome.FAIL, Outcome.FOLLOW, Outcome.WAIT, Outcome.CONTINUE):
         pause_record.clear(ctx, task)
@@ -259,28 +277,30 @@ def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, r
         signals.forward_unread(ctx, task)
     elif outcome is Outcome.FAIL:
         fail(
-            ctx, task, history.FAILED, outcome, truncate_error(body[FAIL_ERROR]), random_bits, position, final_reason=_final_reason(body), retry_after_ms=body[FAIL_RETRY_AFTER_MS]
+            ctx, task, history.FAILED, outcome, truncate_error(body[FAIL_ERROR]), random_bits, item_index, final_reason=_final_reason(body), retry_after_ms=body[FAIL_RETRY_AFTER_MS]
         )  # fmt: skip
     elif outcome is Outcome.SNOOZE:
-        _snooze(ctx, task, body, random_bits, position)
+        _snooze(ctx, task, body, random_bits, item_index)
     elif outcome is Outcome.FOLLOW and not task.is_cancelling:
         delegate_id, parameter = body
         error = delegation.validate(ctx, task, delegate_id)
         if error is None:
             delegation.delegate(ctx, task, delegate_id, parameter)
         else:
-            fail(ctx, task, history.FAILED, outcome, [*error, ""], random_bits, position, final_reason=Reason.PERMANENT)
+            fail(
+                ctx, task, history.FAILED, outcome, [*error, ""], random_bits, item_index, final_reason=Reason.PERMANENT
+            )
     elif outcome is Outcome.CONTINUE and not task.is_cancelling:
         spec_error = continue_as_new.restart(ctx, task, body)
         if spec_error is not None:
-            fail(ctx, task, history.FAILED, outcome, spec_error, random_bits, position, final_reason=Reason.FUTILE)
+            fail(ctx, task, history.FAILED, outcome, spec_error, random_bits, item_index, final_reason=Reason.FUTILE)
     elif outcome is Outcome.WAIT and not task.is_cancelling:
-        _suspend(ctx, task, body, random_bits, position)
+        _suspend(ctx, task, body, random_bits, item_index)
     elif outcome is Outcome.PAUSE and not task.is_cancelling:
         if pause.can_pause(ctx, task, body):
             pause.pause_task(ctx, task, body)
         else:
-            fail(ctx, task, history.FAILED, outcome, pause.NO_SUCH_RECORD_ERROR, random_bits, position)
+            fail(ctx, task, history.FAILED, outcome, pause.NO_SUCH_RECORD_ERROR, random_bits, item_index)
     else:
         # The worker gave the task back, or the task is being cancelled. A cancelled task that wanted to suspend will
         # never collect the results of its children, so cancel them too.
@@ -291,16 +311,20 @@ def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, r
         release(ctx, task, outcome)
 
 
-def _suspend(ctx: ApplyContext, task: Task, body: list[Any], random_bits: int, position: int) -> None:
+def _suspend(ctx: ApplyContext, task: Task, body: list[Any], random_bits: int, item_index: int) -> None:
     """Suspend a durable task that reported a WAIT outcome.
 
-    The attempt fails instead if waiting would deadlock, or if it made no progress and the task has no attempts left.
+    The attempt fails instead if it made no progress and the task has no attempts left. It also fails if waiting would
+    deadlock, and is then not retried, because the next attempt would do the same (FUTILE). ``random_bits`` and
+    ``item_index`` determine the jitter of a retry's backoff.
     """
     deadlock_error = suspend.validate(ctx, task, body[WAIT_AWAITED])
     if deadlock_error is not None:
-        fail(ctx, task, history.FAILED, Outcome.WAIT, deadlock_error, random_bits, position, final_reason=Reason.FUTILE)
+        fail(
+            ctx, task, history.FAILED, Outcome.WAIT, deadlock_error, random_bits, item_index, final_reason=Reason.FUTILE
+        )
     elif not body[WAIT_MADE_PROGRESS] and task.attempt >= task.attempts_max:
-        fail(ctx, task, history.FAILED, Outcome.WAIT, suspend.NO_PROGRESS_ERROR, random_bits, position)
+        fail(ctx, task, history.FAILED, Outcome.WAIT, suspend.NO_PROGRESS_ERROR, random_bits, item_index)
     else:
         suspend.suspend_task(ctx, task, body)
 
@@ -308,7 +332,9 @@ def _suspend(ctx: ApplyContext, task: Task, body: list[Any], random_bits: int, p
 def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
     """End an attempt without counting it, and return the task to pending.
 
-    A task whose cancellation was requested becomes cancelled instead. ``outcome`` is None if the session was closed.
+    A task whose cancellation was requested becomes cancelled instead. A request to suspend or pause such a task counts
+    as confirming the cancellation, because its function has stopped running. ``outcome`` is None if the session was
+    closed.
     """
     confirms_cancel = outcome in (Outcome.CANCELLED, Outcome.WAIT, Outcome.PAUSE) and task.is_cancelling
     history.record(ctx, task, history.CANCELLED if confirms_cancel else history.RELEASED, outcome, None)
@@ -326,11 +352,11 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
         to_pending(ctx, task, Event.RELEASE, keeps_position=outcome is Outcome.UNSTARTED)
 
 
-def _snooze(ctx: ApplyContext, task: Task, delay_ms: int, random_bits: int, position: int) -> None:
+def _snooze(ctx: ApplyContext, task: Task, delay_ms: int, random_bits: int, item_index: int) -> None:
     """Reschedule a task without counting the attempt. Beyond SNOOZES_MAX, a snooze counts as a failure."""
     if task.snoozes >= limits.SNOOZES_MAX and not task.is_cancelling:
         error = ["TooManySnoozes", stored_text.TOO_MANY_SNOOZES.format(count=limits.SNOOZES_MAX), ""]
-        fail(ctx, task, history.FAILED, Outcome.SNOOZE, error, random_bits, position)
+        fail(ctx, task, history.FAILED, Outcome.SNOOZE, error, random_bits, item_index)
         return
     history.record(ctx, task, history.SNOOZED, Outcome.SNOOZE, None)
     task.attempt -= 1

@@ -1,8 +1,8 @@
 """Decides whether and when a failed attempt is retried.
 
 The backoff before attempt n + 1 is ``min(cap, base * factor ** (n - 1))``, plus or minus the jitter. The jitter comes
-from random bits that the leader puts into the command, mixed with the item's position in the command, so that the tasks
-of one batch are not all retried together. All arithmetic uses integers, so every node computes the same result.
+from random bits that the leader puts into the command, mixed with the item's index in the command, so that the tasks of
+one batch are not all retried together. All arithmetic uses integers, so every node computes the same result.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def fail(
     outcome: int | None,
     error: list[str],
     random_bits: int,
-    position: int,
+    item_index: int,
     *,
     final_reason: Reason = Reason.NONE,
     retry_after_ms: int | None = None,
@@ -41,7 +41,7 @@ def fail(
     Args:
         history_kind: ``history.FAILED`` or ``history.TIMED_OUT``.
         outcome: The outcome that the worker reported, or None if the broker ended the attempt.
-        position: The item's position in its command, which varies the jitter.
+        item_index: The attempt's index in its command, which varies the jitter.
         final_reason: If set, the task becomes dead with this reason even if it has attempts left.
         retry_after_ms: An exact delay to use instead of the backoff, without jitter.
     """
@@ -59,7 +59,7 @@ def fail(
     else:
         if retry_after_ms is None:
             retry = _retry_policy(ctx, task)
-            retry_after_ms = jittered_ms(backoff_ms(retry, task.attempt), retry.jitter_milli, random_bits, position)
+            retry_after_ms = jittered_ms(backoff_ms(retry, task.attempt), retry.jitter_milli, random_bits, item_index)
         to_scheduled(ctx, task, Event.FAIL, ctx.time_ms + retry_after_ms)
 
 
@@ -98,17 +98,20 @@ def backoff_ms(retry: Retry, attempt: int) -> int:
     return min(wait, cap) >> _FRACTION_BITS
 
 
-def jittered_ms(wait_ms: int, jitter_milli: int, random_bits: int, position: int) -> int:
-    """Return ``wait_ms`` plus or minus up to ``jitter_milli`` thousandths of it."""
+def jittered_ms(wait_ms: int, jitter_milli: int, random_bits: int, item_index: int) -> int:
+    """Return ``wait_ms`` plus or minus up to ``jitter_milli`` thousandths of it.
+
+    All items of a command share ``random_bits``. Mixing in ``item_index`` gives each item a different jitter.
+    """
     spread = wait_ms * jitter_milli // 1000
     if not spread:
         return wait_ms
-    return wait_ms - spread + mix_bits(random_bits, position) % (2 * spread + 1)
+    return wait_ms - spread + mix_bits(random_bits, item_index) % (2 * spread + 1)
 
 
-def mix_bits(random_bits: int, position: int) -> int:
-    """Derive 64 well-mixed bits for each position from the command's random bits (the SplitMix64 finalizer)."""
-    bits = (random_bits + (position + 1) * 0x9E3779B97F4A7C15) & _MASK64
+def mix_bits(random_bits: int, item_index: int) -> int:
+    """Derive 64 well-mixed bits for each item from the command's random bits (the SplitMix64 finalizer)."""
+    bits = (random_bits + (item_index + 1) * 0x9E3779B97F4A7C15) & _MASK64
     bits = ((bits ^ (bits >> 30)) * 0xBF58476D1CE4E5B9) & _MASK64
     bits = ((bits ^ (bits >> 27)) * 0x94D049BB133111EB) & _MASK64
     return bits ^ (bits >> 31)

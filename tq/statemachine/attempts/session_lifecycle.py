@@ -90,7 +90,8 @@ def expire_leases(ctx: ApplyContext, command: LeasesExpire) -> None:
 
 def record_crash(ctx: ApplyContext, task: Task) -> None:
     """End an attempt whose lease was lost. The task is queued again unless it is cancelled or has crashed too often."""
-    history.record(ctx, task, history.CRASHED, None, None)
+    history.record(ctx, task, history.CRASHED, outcome=None, error=None)
+    # A crash counts toward `crashes_max` instead of using up an attempt.
     task.attempt -= 1
     task.crashes += 1
     emit(ctx, EventKind.CRASHED, task, task.crashes)

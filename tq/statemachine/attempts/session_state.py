@@ -14,16 +14,7 @@ from tq.store.txn import ReadTxn, Txn
 
 
 class Session:
-    """An open worker session.
-
-    Attributes:
-        types: The worker's task types, together with its features (see ``Feature``).
-        key: The ID of the API key that owns the session, or None.
-        seq: The number of the last claim that granted something, or -1.
-        first_fence: The fence of that claim's first grant.
-        grant_count: The number of grants in that claim.
-        held_count: The number of leases that the session holds.
-    """
+    """An open worker session, with the number of its leases and the data needed to repeat its last claim."""
 
     __slots__ = (
         "_lanes",
@@ -45,21 +36,24 @@ class Session:
     def __init__(self, id: bytes, name: str, types: list[str], queues: list[str], key: str | None = None) -> None:
         self.id = id
         self.name = name
-        self.types = types
+        self.types = types  # The worker's task types. Its features (see `Feature`) are sent in the same list.
         self.features = FEATURES.intersection(types)
         self.queues = queues
-        self.key = key
+        self.key = key  # The ID of the API key that owns the session, or None.
         self.header_suffix = id + name.encode()  # The end of the header of each task that runs in this session.
-        self.seq = -1
-        self.first_fence = 0
-        self.grant_count = 0
-        self.held_count = 0
+        self.seq = -1  # The number of the last claim that granted something.
+        self.first_fence = 0  # The fencing token of that claim's first grant.
+        self.grant_count = 0  # The number of grants in that claim.
+        self.held_count = 0  # The number of leases that the session holds.
         self.should_drain = False
-        self._lanes: set[int] = set()
-        self._lanes_version = 0
+        self._lanes: set[int] = set()  # The cached result of `claimable_lanes`.
+        self._lanes_version = 0  # The version of the task type names from which that result was computed.
 
     def claimable_lanes(self, names: NameTable) -> set[int]:
-        """Return the lanes that the session can claim from. The result is cached until the type names change."""
+        """Return the combinations of task type and required worker features (*lanes*) that this worker can run.
+
+        The result is cached until a type name is added or deleted.
+        """
         if self._lanes_version != names.version:
             numbers = names.numbers
             self._lanes = feature_queues.claimable_lanes(

@@ -71,11 +71,12 @@ def _run_number(header: str) -> int:
 def _forget_run(ctx: ApplyContext, task: Task) -> None:
     """Delete everything that belongs to the finished run. The caller saves the task."""
     release_inputs(ctx, task)  # The new payload has all arguments, including those that other tasks supplied.
+    # These rows list the results that the run received, from its parents and from a task that it delegated to.
     ctx.txn.delete_many(Table.KEYS, [keys.inputs(task.id), keys.followed(task.id)])
     suspend.clear(ctx, task)
-    references.close_promises(ctx, task)
-    step_copy.release(ctx, task)
+    references.close_promises(ctx, task)  # This cancels the unanswered promises that the run created.
+    step_copy.release(ctx, task)  # This ends any copying of step records to or from the task.
     step_log.delete(ctx, task)
     checkpoint.delete(ctx.txn, task)
-    task.flags &= ~t.HAS_CHECKPOINT
+    task.flags &= ~t.HAS_CHECKPOINT_OR_STEPS
     task.attempt = task.crashes = task.snoozes = 0

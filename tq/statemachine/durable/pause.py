@@ -51,22 +51,27 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     previous = pause_record.read(ctx.txn, task.id)
     if previous is None:
         history.record(ctx, task, history.PAUSED, Outcome.PAUSE, None)
-        pause = Pause(task.fence, 1, ctx.time_ms, body)
-    else:  # A row for each try would push the real attempts out of the history.
-        pause = Pause(task.fence, previous.tries + 1, previous.since_ms, body)
+        pause = Pause(task.fence, tries=1, since_ms=ctx.time_ms, body=body)
+    else:  # Only the first pause is added to the attempt history. Automatic retries would push out the real attempts.
+        pause = Pause(task.fence, tries=previous.tries + 1, since_ms=previous.since_ms, body=body)
     pause_record.write(ctx, task, pause)
     step_log.mark_durable(ctx.txn, task)
     task.attempt -= 1
-    task.crashes = 0
+    task.crashes = 0  # This run ended without a crash.
     to_suspended(ctx, task, ctx.time_ms + _backoff_ms(task, pause.tries), Reason.DIVERGED)
     task.ready_index, task.ready_ordinal = ctx.next_position()  # Notifications for an earlier wait no longer match.
     save(ctx, task)
     emit(ctx, EventKind.WAITING, task, 0)
     if previous is not None and previous.deferred is not None:
-        action, call, by = previous.deferred
-        seen = previous.divergence
-        if _validate(task, pause.divergence, seen.position, seen.recorded, Action(action), call) is None:
-            _apply(ctx, task, pause.divergence, Action(action), call, by)
+        action, call, operator = previous.deferred
+        resolved_divergence = previous.divergence
+        if (
+            _validate(
+                task, pause.divergence, resolved_divergence.position, resolved_divergence.recorded, Action(action), call
+            )
+            is None
+        ):
+            _apply(ctx, task, pause.divergence, Action(action), call, operator)
 
 
 def on_wake_timer(ctx: ApplyContext, task: Task) -> None:
@@ -88,7 +93,11 @@ def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> boo
 
 
 def resolve(ctx: ApplyContext, command: Resolve) -> object:
-    """Apply a RESOLVE command. Return ``[state, error]`` for each task."""
+    """Apply an operator's decision to paused tasks. Return ``[state, error]`` for each task.
+
+    Each task comes with the position of the step record at which the operator saw it paused. Repeating the operation ID
+    returns the saved response.
+    """
     items = retry_purge.find_response(ctx, command.operation, Op.RESOLVE)
     if items is None:
         items = [_resolve_one(ctx, command, id, position) for id, position in command.tasks]
@@ -119,7 +128,14 @@ def _resolve_one(ctx: ApplyContext, command: Resolve, id: bytes, position: int) 
 def _validate(
     task: Task, divergence: Divergence, position: int, recorded: str, action: Action, call: str
 ) -> TqError | None:
-    """Return why a resolution does not fit the task's current divergence, or None."""
+    """Return why an operator's decision does not fit the point at which the task is paused now, or None.
+
+    Args:
+        position: The position of the unmatched step record that the operator saw.
+        recorded: The name of that record.
+        call: The call that the action applies to, if it needs one. It must be one of the calls that the new code made
+            and that match no record (``divergence.held``).
+    """
     prefix = f"cannot resolve task {task.id.hex()}"
     if (divergence.position, divergence.recorded) != (position, recorded):
         return Conflict(
@@ -137,8 +153,10 @@ def _defer(ctx: ApplyContext, task: Task, pause: Pause, command: Resolve) -> TqE
     Returns Conflict if a different resolution, other than a plain retry, is already stored.
     """
     choice = [command.action, command.call]
-    if pause.deferred is not None and pause.deferred[0] != Action.RETRY and pause.deferred[:2] != choice:
-        return Conflict(f"cannot resolve task {task.id.hex()}: it was already resolved with {pause.deferred[0]}")
+    if pause.deferred is not None:
+        earlier_action, earlier_call, _operator = pause.deferred
+        if earlier_action != Action.RETRY and [earlier_action, earlier_call] != choice:
+            return Conflict(f"cannot resolve task {task.id.hex()}: it was already resolved with {earlier_action}")
     pause_record.write(ctx, task, pause._replace(deferred=[*choice, command.by]))
     return None
 

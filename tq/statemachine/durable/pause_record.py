@@ -8,7 +8,7 @@ from tq.model import cbor
 from tq.model.divergence import Divergence
 from tq.model.enums import Reason
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.tasks.task import HAS_CHECKPOINT, Task
+from tq.statemachine.tasks.task import HAS_CHECKPOINT_OR_STEPS, Task
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -54,6 +54,9 @@ def write(ctx: ApplyContext, task: Task, pause: Pause) -> None:
 
 
 def clear(ctx: ApplyContext, task: Task) -> None:
-    """Delete the task's record, if it has one."""
-    if task.flags & HAS_CHECKPOINT and ctx.txn.delete(Table.KEYS, keys.pause(task.id)):
+    """Delete the task's pause record, if it has one.
+
+    Only a task with step records can be paused. The flag test therefore saves a lookup for most other tasks.
+    """
+    if task.flags & HAS_CHECKPOINT_OR_STEPS and ctx.txn.delete(Table.KEYS, keys.pause(task.id)):
         ctx.counts.add(keys.count_paused(task.queue), -1)

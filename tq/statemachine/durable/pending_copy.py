@@ -39,7 +39,10 @@ class PendingCopy(NamedTuple):
         return head + struct.pack(f">{len(self.numbers)}H", *self.numbers)
 
     def read_source_row(self, txn: ReadTxn, number: int) -> bytes:
-        """Read the source's record that becomes the successor's record ``number``, or a no-op if it is omitted."""
+        """Read the original task's step record that becomes record ``number`` of the task that reruns it.
+
+        If the rerun does not reuse that step (FILLER), the result is an empty record, which keeps the numbering intact.
+        """
         old_number = self.numbers[number]
         value = (
             _FILLER_ROW if old_number == FILLER else txn.get(Table.HISTORY, keys.step_log_row(self.source, old_number))

@@ -44,11 +44,12 @@ def settle(ctx: ApplyContext, command: Settle) -> list[int] | TqError:
     if isinstance(task, TqError):
         return task
     outcome, body = command.answer
-    # The task is not an unanswered promise. Only an exact repeat of its outcome is accepted.
+    # Unless the task is an unanswered promise, only an exact repeat of its outcome is accepted.
     if task.reason != Reason.UNANSWERED:
         return _check_repeat(ctx, task, outcome, body) or [int(SettleOutcome.ALREADY), int(task.state)]
+    # No worker runs a promise, so the task's `worker` field records who answered it. A completed task keeps that field,
+    # with a placeholder session. For a failure, the name is copied into the attempt history and then cleared.
     task.worker = command.by
-    # A promise has no worker. The header's worker field records who completed it, with a placeholder session.
     if outcome == Outcome.COMPLETE:
         task.session = _NO_SESSION
         to_completed(ctx, task, Event.ANSWER, body)

@@ -44,7 +44,9 @@ _CLOSED: Final = b"\1"
 def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
     """Keep the tasks, groups and promises that a new step record names for as long as the recording task exists.
 
-    A child of that task, whose ID starts with the same timestamp, is also protected from a manual purge.
+    An item that the task submitted itself is marked KEPT_FOR, which also protects it from a manual purge. It is
+    recognized by its ID, which starts with the same timestamp as the task's ID. Any other item is marked REFERENCED,
+    which only delays its automatic purge.
     """
     if ctx.state_format < DURABLE_FORMAT:
         return
@@ -63,13 +65,14 @@ def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
 def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
     """Flag the item ``id`` as referenced by a step of ``task_id``, so that it is not purged while that task needs it.
 
-    If the item is an unanswered promise that was created for ``task_id``, it is also registered for cancellation when
-    that task finishes. Returns whether a task, promise or group with this ID exists.
+    If the item is an unanswered promise that was created for ``task_id`` (its ``kept_for`` option), it is also
+    registered for cancellation when that task finishes. Returns whether a task, promise or group with this ID exists.
     """
     raw = ctx.txn.get(Table.TASKS, id)
     if raw is None:
         return group.read(ctx.txn, id) is not None  # Retention always looks for the referrers of a group.
     item = t.unpack(id, raw)
+    # Retention looks for tasks that still need an item only if the item has one of these flags.
     if not item.flags & (t.HAS_CHILDREN | t.IN_GROUP):
         item.flags |= t.HAS_CHILDREN
         ctx.txn.put(Table.TASKS, id, item.pack())
@@ -83,8 +86,8 @@ def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
 def close_promises(ctx: ApplyContext, task: Task) -> None:
     """Queue the cancellation of the unanswered promises that a finished task created for itself.
 
-    A promise that another task waits for is not cancelled. Each promise is marked, so that a retry of the task can
-    reopen it.
+    They are queued in chunks as ABANDON work, which skips a promise that another task waits for. Each promise is
+    marked, so that a retry of the task can reopen it.
     """
     if ctx.state_format < DURABLE_FORMAT:
         return
@@ -96,7 +99,10 @@ def close_promises(ctx: ApplyContext, task: Task) -> None:
 
 
 def take_closed_promises(ctx: ApplyContext, task: Task) -> list[Task]:
-    """Return the promises that were cancelled because this task finished. The caller retries them with the task."""
+    """Return the promises that were cancelled because this task finished. The caller retries them with the task.
+
+    Their ``_CLOSED`` marks are cleared, because they are about to be open again.
+    """
     promises = []
     for id in [id for id, value in _owned_promises(ctx, task) if value == _CLOSED]:
         ctx.txn.put(Table.KEYS, keys.owned_promise(task.id, id), b"")
@@ -107,7 +113,11 @@ def take_closed_promises(ctx: ApplyContext, task: Task) -> list[Task]:
 
 
 def delete(ctx: ApplyContext, task: Task) -> None:
-    """Delete the references of a task whose step history is being deleted."""
+    """Stop retaining the items that a task's step records name, because those records are being deleted.
+
+    Each item has up to three rows: the reference from the task, its reverse, and the mark of a promise that the task
+    owns. The work counts toward ``read_bytes``, which limits how much one log entry does.
+    """
     ids = [key[-limits.ID_BYTES :] for key, _ in scan(ctx.txn, Table.KEYS, keys.reference(task.id))]
     ctx.read_bytes += len(ids) * _ROW_COST_BYTES
     for id in ids:
@@ -135,9 +145,10 @@ def was_awaited(txn: ReadTxn, id: bytes, *, was_open: bool) -> bool:
         return False  # The outcome created the promise.
     rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), READERS_SCANNED_MAX)
     headers = txn.get_many(Table.TASKS, [key[len(prefix) :] for key, _ in rows])
-    readers = [t.unpack(reader_id, header) for reader_id, header in headers.items()]
-    return len(rows) in (0, READERS_SCANNED_MAX) or any(
-        reader.state not in FINAL_STATES or reader.ended_ms >= promise.ended_ms for reader in readers
+    referrers = [t.unpack(referrer_id, header) for referrer_id, header in headers.items()]
+    is_unknown = not rows or len(rows) == READERS_SCANNED_MAX
+    return is_unknown or any(
+        referrer.state not in FINAL_STATES or referrer.ended_ms >= promise.ended_ms for referrer in referrers
     )
 
 

@@ -95,7 +95,11 @@ def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spe
     """Build the spec of the new task that reruns the finished ``task``.
 
     The new task receives the same parent results. It waits for the old task's last compensation, which could otherwise
-    undo its work. Options that belong to the original submission, such as the idempotency key, are removed.
+    undo its work.
+
+    Options that belong to the original submission are removed: the idempotency key, debouncing, a unique key that is
+    held for a fixed time (``unique_ms``), retention for the submitting task (``kept_for``), and the count of
+    continue-as-new runs.
 
     If there is nothing to wait for, a minimal delay keeps the new task from being queued before its step records are
     copied.

@@ -48,26 +48,28 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
     except TqError as error:
         return error
     operation = _digest([command.operation, address, command.name])
-    content = _digest([command.content_type, command.data])
+    content_hash = _digest([command.content_type, command.data])
     saved: Any = retry_purge.find_response(ctx, operation, Op.SIGNAL)
     if saved is not None:
-        return saved if isinstance(saved, TqError) else _repeat_response(content, *saved)
+        return saved if isinstance(saved, TqError) else _repeat_response(content_hash, *saved)
     id = find_receiver(ctx.txn, address, ctx.time_ms)
-    start = command.to if spec is not None and isinstance(command.to, bytes) else None
-    has_started = id is None and start is not None
+    start_spec = command.to if spec is not None and isinstance(command.to, bytes) else None
+    has_started = id is None and start_spec is not None
     task: Task | TqError
     if id is not None:
         task = load(ctx, id) or task_not_found(ctx.txn, id)
     else:
-        task = no_holder_error(str(address)) if start is None else _start(ctx, start)
+        task = no_holder_error(str(address)) if start_spec is None else _start(ctx, start_spec)
     if isinstance(task, TqError):
         return task
-    message = Message(command.name, 0, ctx.time_ms, command.content_type, command.data, None if has_started else start)
+    # An unused spec is stored with the signal, to start a new task if the receiver completes without reading it.
+    message = Message(
+        command.name, 0, ctx.time_ms, command.content_type, command.data, None if has_started else start_spec
+    )
     rejection = _validate(ctx, task, command.queue) or _deliver(ctx, task, message)
-    # An unused spec was stored with the signal, to start a new task if the receiver completes without reading it.
     if rejection is not None:
         return rejection
-    retry_purge.save_response(ctx, operation, Op.SIGNAL, [content, task.id, has_started])
+    retry_purge.save_response(ctx, operation, Op.SIGNAL, [content_hash, task.id, has_started])
     return [task.id, True, has_started]
 
 
@@ -76,6 +78,7 @@ def parse_receiver(to: bytes | str) -> tuple[bytes | str, Spec | None]:
     if isinstance(to, str) or len(to) == limits.ID_BYTES:
         return to, None
     spec = parse(to)
+    # `unique` is (key, scope). A key that is held only while pending, or for a fixed time, cannot address the task.
     if spec.unique is None or spec.unique[1] == UNIQUE_PENDING or spec.unique_ms is not None:
         raise InvalidRequest(
             f"cannot start {spec.type} with a signal: it needs a unique key that it holds until it finishes, so that "
@@ -95,8 +98,11 @@ def find_receiver(txn: ReadTxn, address: bytes | str, now_ms: int) -> bytes | No
     if isinstance(address, bytes):
         return address
     prefix = keys.unique_prefix(keys.hash_key(address))
-    held = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1)
-    return held[0][0][len(prefix) :] if held else unique_ttl.find_holder(txn, address, now_ms)
+    rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1)
+    if rows:
+        key, _value = rows[0]
+        return key[len(prefix) :]  # The key ends with the holder's ID.
+    return unique_ttl.find_holder(txn, address, now_ms)  # A key that is held for a fixed time is stored separately.
 
 
 def no_holder_error(key: str) -> NotFound:
@@ -113,6 +119,7 @@ def forward_unread(ctx: ApplyContext, task: Task) -> None:
     The new task is built from the oldest message's spec, and receives all these messages. If that submission is
     rejected, the signals stay in the completed task's mailbox.
     """
+    # A signal that carries a spec is addressed by unique key, so only a task with such a key can have one.
     if not task.flags & t.HAS_UNIQUE or ctx.state_format < DURABLE_FORMAT:
         return
     messages = [message for message in mailbox.read_all(ctx, task.id) if message.start is not None]
@@ -121,6 +128,7 @@ def forward_unread(ctx: ApplyContext, task: Task) -> None:
     successor = _start(ctx, messages[0].start or b"")
     if isinstance(successor, TqError):
         return
+    # The first message's spec has now been used. Without it, that message cannot start yet another task.
     for message in [messages[0]._replace(start=None), *messages[1:]]:
         mailbox.remove(ctx.txn, task.id, message.name, message.number)
         mailbox.append(ctx.txn, successor.id, message)  # It fits, because the new mailbox is empty.
@@ -130,28 +138,34 @@ def _digest(fields: list[object]) -> bytes:
     return blake2b(cbor.dumps(fields), digest_size=limits.ID_BYTES).digest()
 
 
-def _repeat_response(content: bytes, first_content: bytes, id: bytes, has_started: bool) -> list[Any] | TqError:
-    """Return the response for a signal whose idempotency key was seen before, or Conflict if its value differs."""
-    if content != first_content:
+def _repeat_response(content_hash: bytes, first_hash: bytes, id: bytes, has_started: bool) -> list[Any] | TqError:
+    """Return the response for a signal whose idempotency key was seen before, or Conflict if its value differs.
+
+    The parameters after ``content_hash`` were saved when the signal was first sent.
+    """
+    if content_hash != first_hash:
         return Conflict(
             "cannot send the signal: its idempotency key was already used for a different value. Use a new key for "
             "each signal"
         )
-    return [id, False, has_started]
+    is_new = False
+    return [id, is_new, has_started]
 
 
 def _start(ctx: ApplyContext, spec: bytes) -> Task | TqError:
     """Submit the task that receives a signal."""
-    # The spec's options may need a newer format than this entry has. The state already has that format.
+    # The spec is validated against `ctx.format`, and its options may need a newer format than this log entry has. The
+    # state already has that format, so it is used for this submission.
     entry_format, ctx.format = ctx.format, ctx.state_format
     item: Any = submit(ctx, Submit([spec]))[0]
     ctx.format = entry_format
     # ``item`` is ``[outcome, state, ID, error]``, or the shorthand 0 for a task that was created and is pending.
-    if item == 0 or item[0] == SubmitOutcome.CREATED:
+    outcome, _state, _id, error = item or (SubmitOutcome.CREATED, None, None, [])
+    if outcome == SubmitOutcome.CREATED:
         return must_load(ctx, parse(spec).id)
-    if item[0] in (SubmitOutcome.DUPLICATE, SubmitOutcome.CONFLICT):
+    if outcome in (SubmitOutcome.DUPLICATE, SubmitOutcome.CONFLICT):
         return Conflict("cannot start the task with a signal: its ID or idempotency key was already used")
-    return from_wire(item[3])
+    return from_wire(error)
 
 
 def _validate(ctx: ApplyContext, task: Task, queue: str) -> TqError | None:

@@ -34,10 +34,11 @@ _UNLIMITED: Final = 1 << 62
 def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numbers: list[int]) -> None:
     """Start copying the chosen step records to the task that reruns ``task``. The caller saves that successor.
 
-    Their compensations (undos) are copied immediately. A large history is completed in later slices.
+    Their compensations (undos) are copied immediately. Only the first SLICE_BYTES of the records are copied now, and a
+    timer copies the rest in later log entries.
     """
     txn, header = ctx.txn, step_log.read_header(ctx.txn, task)
-    _finish(ctx, task.id)  # The task may itself be a recent successor.
+    _copy_remaining(ctx, task.id)  # The task may itself be a recent successor.
     numbers = record_numbers
     # Records of a durable history refer to each other by number, so fillers replace the omitted ones.
     if header.is_durable:
@@ -51,17 +52,17 @@ def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numb
             undo_bytes += len(undo)
             undo_count += 1
     ctx.read_bytes += undo_bytes
-    successor.flags |= t.HAS_CHECKPOINT
+    successor.flags |= t.HAS_CHECKPOINT_OR_STEPS
     step_log.write_header(
         txn, successor.id, step_log.Header(len(numbers), undo_bytes, undo_count, is_durable=header.is_durable)
     )
-    copy = PendingCopy(task.id, 0, 0, numbers)
+    copy = PendingCopy(source=task.id, copied_count=0, due_ms=0, numbers=numbers)
     _copy_slice(ctx, successor.id, copy, SLICE_BYTES if ctx.state_format >= DURABLE_FORMAT else _UNLIMITED)
 
 
 def on_timer(ctx: ApplyContext, successor: bytes) -> None:
-    """Copy the next slice."""
-    copy = _take(ctx, successor)
+    """Continue copying step records into the task that reruns a finished one, up to SLICE_BYTES at a time."""
+    copy = _pop_pending_copy(ctx, successor)
     assert copy is not None, f"task {successor.hex()} has a copy timer, but no pending copy"
     _copy_slice(ctx, successor, copy, SLICE_BYTES)
 
@@ -72,21 +73,21 @@ def release(ctx: ApplyContext, task: t.Task) -> None:
     An unfinished copy into this task is dropped. Each copy from this task into a rerun is completed now, while the
     records still exist.
     """
-    if ctx.state_format < DURABLE_FORMAT or not task.flags & t.HAS_CHECKPOINT:
+    if ctx.state_format < DURABLE_FORMAT or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         return
-    _take(ctx, task.id)
+    _pop_pending_copy(ctx, task.id)
     for key, _value in list(scan(ctx.txn, Table.KEYS, keys.copy_reader(task.id))):
-        _finish(ctx, key[-limits.ID_BYTES :])
+        _copy_remaining(ctx, key[-limits.ID_BYTES :])
 
 
-def _finish(ctx: ApplyContext, successor: bytes) -> None:
+def _copy_remaining(ctx: ApplyContext, successor: bytes) -> None:
     """Copy all remaining step records into a rerun task now, if a copy into it is in progress."""
-    copy = _take(ctx, successor)
+    copy = _pop_pending_copy(ctx, successor)
     if copy is not None:
         _copy_slice(ctx, successor, copy, _UNLIMITED)
 
 
-def _take(ctx: ApplyContext, successor: bytes) -> PendingCopy | None:
+def _pop_pending_copy(ctx: ApplyContext, successor: bytes) -> PendingCopy | None:
     """Remove and return the saved progress of copying step records into the rerun task ``successor``.
 
     The copy's timer is deleted too. Returns None if no copy is in progress.
@@ -107,6 +108,7 @@ def _copy_slice(ctx: ApplyContext, successor: bytes, copy: PendingCopy, budget_b
     while number < len(copy.numbers) and cost_bytes < budget_bytes:
         value = copy.read_source_row(txn, number)
         txn.put(Table.HISTORY, keys.step_log_row(successor, number), value)
+        # The tasks that the record names must now be retained for the successor too.
         references.add(ctx, successor, value[step_log.TIME_BYTES :])
         size_bytes += len(value) - step_log.TIME_BYTES
         cost_bytes += len(value) - step_log.TIME_BYTES + step_log.RECORD_COST_BYTES
@@ -117,5 +119,6 @@ def _copy_slice(ctx: ApplyContext, successor: bytes, copy: PendingCopy, budget_b
     if number < len(copy.numbers):
         due_ms = ctx.time_ms + 1  # A later time keeps the next slice out of this entry.
         txn.put(Table.KEYS, keys.pending_copy(successor), copy._replace(copied_count=number, due_ms=due_ms).pack())
+        # This row lets the source find its unfinished copies before its records are deleted.
         txn.put(Table.KEYS, keys.copy_reader(copy.source, successor), b"")
         txn.put(Table.TIMERS, keys.timer(Timer.STEP_COPY, due_ms, successor), b"")

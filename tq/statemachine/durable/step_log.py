@@ -16,8 +16,8 @@ A record can carry an *undo*, which is the spec of the task that compensates the
 | undo           | the compensation's spec                             |
 | rejected undo  | CBOR ``[id, type, message]``, replacing the undo    |
 
-Only tasks with the HAS_CHECKPOINT flag can have a header. A task with records is queued in a separate lane, because
-only workers that support steps can run it (``attempts/feature_queues.py``).
+Only tasks with the HAS_CHECKPOINT_OR_STEPS flag can have a header. A task with records is queued in a separate lane,
+because only workers that support steps can run it (``attempts/feature_queues.py``).
 """
 
 from __future__ import annotations
@@ -129,20 +129,21 @@ def _append_step(
     txn.put(Table.HISTORY, keys.step_log_row(id, number), keys.pack_u64(ctx.time_ms) + record)
     if undo is not None:
         txn.put(Table.HISTORY, keys.undo(id, number), undo)
+    # One record of a kind that older workers cannot replay restricts the task to newer workers from then on.
     is_durable = header.is_durable or (ctx.format >= DURABLE_FORMAT and is_durable_row(record))
     write_header(txn, id, Header(number + 1, size_bytes, undo_count, is_durable=is_durable))
     # A new step shows that the task is no longer stuck at a mismatch between its code and its history.
     if header.is_durable:
         pause_record.clear(ctx, task)
-    receipt = signal_record.find_receipt(record) if is_durable else None
-    if receipt is not None:
-        mailbox.remove(txn, id, *receipt)
+    received_signal = signal_record.find_receipt(record) if is_durable else None
+    if received_signal is not None:
+        mailbox.remove(txn, id, *received_signal)
     if has_progressed:
         task.attempt, task.crashes = 1, 0
-    if has_progressed or not task.flags & t.HAS_CHECKPOINT:
-        task.flags |= t.HAS_CHECKPOINT
+    if has_progressed or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
+        task.flags |= t.HAS_CHECKPOINT_OR_STEPS
         txn.put(Table.TASKS, id, task.pack())
-    references.add(ctx, id, record)
+    references.add(ctx, id, record)  # This retains the tasks that the record names, because a replay may read them.
     return _APPLIED
 
 
@@ -191,7 +192,7 @@ def count_undos(txn: ReadTxn, tasks: Iterable[t.Task]) -> int:
 
 def read_header(txn: ReadTxn, task: t.Task) -> Header:
     """Return the summary of a task's step log, which is empty if the task has no records."""
-    return read_header_of(txn, task.id) if task.flags & t.HAS_CHECKPOINT else _EMPTY_HEADER
+    return read_header_of(txn, task.id) if task.flags & t.HAS_CHECKPOINT_OR_STEPS else _EMPTY_HEADER
 
 
 def read_header_of(txn: ReadTxn, id: bytes) -> Header:
@@ -205,7 +206,7 @@ def write_header(txn: Txn, id: bytes, header: Header) -> None:
 
 
 def mark_durable(txn: Txn, task: t.Task) -> None:
-    """Reserve a running task for workers with ``Feature.DURABLE``. The task must have the HAS_CHECKPOINT flag."""
+    """Reserve a running task for workers with ``Feature.DURABLE``. The task must have step records."""
     write_header(txn, task.id, read_header(txn, task)._replace(is_durable=True))
 
 
@@ -271,7 +272,10 @@ def reject_undo(txn: Txn, id: bytes, number: int, rejection: Row) -> None:
 
 
 def read_rejected_undos(txn: ReadTxn, id: bytes, max_count: int) -> list[Row]:
-    """Return ``[id, type, message]`` of each rejected undo, newest step first."""
+    """Return the compensations of task ``id`` that could not be submitted, newest step first.
+
+    Each is ``[the compensation's ID, its task type, the error message]``.
+    """
     start, stop = keys.rejected_undo(id, 0), keys.rejected_undo(id, limits.STEP_LOG_ROWS_MAX)
     return [cbor.loads(raw) for _key, raw in txn.scan_back(Table.HISTORY, start, stop, max_count)]
 

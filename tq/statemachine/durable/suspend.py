@@ -35,7 +35,7 @@ from tq.statemachine.durable import mailbox, suspension_record
 from tq.statemachine.durable.suspension_record import Suspension
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.tasks.transitions import ENDED, emit, save, to_suspended
+from tq.statemachine.tasks.transitions import PARENT_ENDED, emit, save, to_suspended
 from tq.statemachine.workflows import deadlocks, delegation
 from tq.statemachine.workflows.dependencies import NO_TIMES, mark_parent, resume
 from tq.statemachine.workflows.dependency_edges import read_edges, read_state
@@ -69,6 +69,7 @@ def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     delegation.clear(ctx, task)
     ids = {id: None for id, _is_child in items}
     clear(ctx, task, ids)
+    # A wait is stored like a dependency, so the task needs the flag and the rows of a task that has dependencies.
     if not task.flags & t.HAS_PARENTS:
         task.flags |= t.HAS_PARENTS
         txn.put(Table.KEYS, keys.parents(task.id), NO_TIMES)
@@ -90,7 +91,8 @@ def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
         if state in FINAL_STATES:
             is_due = True
         else:
-            txn.put(Table.KEYS, keys.child(id, ENDED, position, task.id, ON_DONE), b"")
+            # This row makes the item notify the task when it finishes in any state.
+            txn.put(Table.KEYS, keys.child(id, PARENT_ENDED, position, task.id, ON_DONE), b"")
     emit(ctx, EventKind.WAITING, task, len(ids))
     # If the task stays suspended, ``state_value`` is 1 because the first notification is enough to resume it.
     if is_due:
@@ -112,13 +114,15 @@ def clear(ctx: ApplyContext, task: Task, still_awaited: Collection[bytes] = ()) 
     The task also stops keeping those items from being purged, unless it needs them for another reason.
     """
     txn = ctx.txn
+    # Every task that has ever been suspended has HAS_PARENTS, so other tasks need no lookup.
     suspension = suspension_record.read(txn, task.id) if task.flags & t.HAS_PARENTS else None
     if suspension is None:
         return
     txn.delete(Table.KEYS, keys.awaited(task.id))
     parents = {parent for parent, _condition in read_edges(txn, task.id)}
     for id in suspension.ids:
-        txn.delete(Table.KEYS, keys.child(id, ENDED, suspension.position, task.id, ON_DONE))
+        # This is the row through which the item would notify this wait that it has finished.
+        txn.delete(Table.KEYS, keys.child(id, PARENT_ENDED, suspension.position, task.id, ON_DONE))
         row = keys.dependent(id, task.id)
         # Keep the reference if the task waits for the item again or depends on it. A non-empty row was written for
         # another purpose, such as the task's step history, so it stays too.

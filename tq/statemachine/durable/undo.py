@@ -48,8 +48,12 @@ SUCCESSORS_MAX: Final = 1_000
 def schedule(ctx: ApplyContext, task: Task, *, was_interrupted: bool) -> None:
     """Start or schedule the compensation of a task that has just finished without completing.
 
+    Compensation waits for ``undo_after``, so that an operator can retry the task, unless the failure is final, such as
+    a cancellation. Nothing happens if compensation has already started or was passed to a rerun.
+
     Args:
-        was_interrupted: Whether the broker ended an attempt that may still be running on its worker.
+        was_interrupted: Whether the broker ended an attempt that may still be running on its worker. Compensation then
+            waits at least one lease period, by when the worker has noticed.
     """
     header = step_log.read_header(ctx.txn, task)
     if not header.undo_count or header.is_undone:
@@ -60,7 +64,7 @@ def schedule(ctx: ApplyContext, task: Task, *, was_interrupted: bool) -> None:
         ctx.read_bytes += task.spec_bytes
         wait_ms = max(wait_ms, limits.UNDO_AFTER_MS_DEFAULT if undo_after_ms is None else undo_after_ms)
     if wait_ms:
-        _set_timer(ctx, task.id, header, ctx.time_ms + wait_ms)
+        _save_header_and_timer(ctx, task.id, header, ctx.time_ms + wait_ms)
     else:
         _start(ctx, task.id, header)
 
@@ -76,7 +80,7 @@ def start_early(ctx: ApplyContext, task: Task) -> None:
         return
     lease_over_ms = task.ended_ms + ctx.settings.lease_ms
     if lease_over_ms > ctx.time_ms and _was_timed_out(ctx.txn, task):
-        _set_timer(ctx, task.id, header, lease_over_ms)
+        _save_header_and_timer(ctx, task.id, header, lease_over_ms)
     else:
         _start(ctx, task.id, header)
 
@@ -90,17 +94,22 @@ def clear_timer(ctx: ApplyContext, task: Task) -> None:
     """Delete the UNDO timer of a task that is being retried or purged."""
     header = step_log.read_header(ctx.txn, task)
     if header.undo_ms:
-        _set_timer(ctx, task.id, header, 0)
+        _save_header_and_timer(ctx, task.id, header, 0)
 
 
 def is_pending(txn: ReadTxn, task: Task) -> bool:
     """Return whether some of the task's compensations are scheduled but not submitted yet."""
     header = step_log.read_header(txn, task)
-    return bool(header.undo_ms or header.undos_pending_below)
+    has_timer, is_submitting = bool(header.undo_ms), bool(header.undos_pending_below)
+    return has_timer or is_submitting
 
 
 def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
-    """Return the rejection for a retry if the task's steps are compensated or were taken over, or None."""
+    """Return the rejection for a retry if the task's completed steps can no longer be relied on, or None.
+
+    ``is_undone`` is set when their compensation has started. It is also set when a rerun of the task has become
+    responsible for compensating them.
+    """
     header = step_log.read_header(txn, task)
     if not header.is_undone:
         return None
@@ -110,7 +119,11 @@ def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
 
 
 def validate_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
-    """Return the rejection for a purge if the task's compensations are not all submitted, or None."""
+    """Return the rejection for a purge if the task's compensations are not all submitted, or None.
+
+    The message distinguishes a compensation that has started or is about to from one that still waits for
+    ``undo_after``.
+    """
     if not is_pending(txn, task):
         return None
     if _is_failure_final(task) or step_log.read_header(txn, task).is_undone:
@@ -121,9 +134,12 @@ def validate_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
 def validate_reuse(txn: ReadTxn, task: Task, record_numbers: Collection[int]) -> InvalidState | None:
     """Return an error if a rerun of a finished task cannot reuse exactly these step records, or None if it can.
 
-    Steps can have compensations (undos). The rerun must not reuse a step that was compensated or that an earlier rerun
-    took over. It also must not repeat a step whose compensation has yet to run. No rerun is allowed while the task or
-    an earlier rerun may still be compensating.
+    Steps can have compensations (undos). A rerun that reuses a step becomes responsible for its compensation, and is
+    recorded as the task's ``successor``. ``is_undone`` is set both then and when compensation starts. The rules are:
+
+    - No rerun is allowed while the task or an earlier rerun may still be compensating.
+    - The rerun must not reuse a step that was compensated, or that an earlier rerun is responsible for.
+    - The rerun must not repeat a step whose compensation has yet to run.
     """
     header = step_log.read_header(txn, task)
     if not header.undo_count:
@@ -152,10 +168,13 @@ def validate_reuse(txn: ReadTxn, task: Task, record_numbers: Collection[int]) ->
 
 
 def transfer(ctx: ApplyContext, task: Task, successor: Task) -> None:
-    """Record that a rerun of the task has taken over its compensations, so that the task no longer runs them."""
+    """Record that a rerun of the task is now responsible for its compensations.
+
+    Setting ``is_undone`` and deleting the timer (a time of 0) keep the old task from ever running them.
+    """
     header = step_log.read_header(ctx.txn, task)
     if not header.is_undone and step_log.read_header(ctx.txn, successor).undo_count:
-        _set_timer(ctx, task.id, header._replace(is_undone=True, successor=successor.id), 0)
+        _save_header_and_timer(ctx, task.id, header._replace(is_undone=True, successor=successor.id), 0)
 
 
 def find_final_undo(txn: ReadTxn, task: Task) -> bytes | None:
@@ -199,8 +218,12 @@ def _is_failure_final(task: Task) -> bool:
 
 
 def _start(ctx: ApplyContext, id: bytes, header: step_log.Header) -> None:
-    """Mark the task as compensated, and queue the work that submits its remaining undos."""
-    _set_timer(
+    """Mark the task's compensation as started, delete its timer, and queue the work that submits the undos.
+
+    ``undos_pending_below`` is the record number below which undos remain. It starts at the end of the step log, and
+    keeps its value when the work continues after a backoff.
+    """
+    _save_header_and_timer(
         ctx,
         id,
         header._replace(undos_pending_below=header.undos_pending_below or header.record_count, is_undone=True),
@@ -213,10 +236,10 @@ def retry_later(ctx: ApplyContext, task: Task, header: step_log.Header) -> None:
     """Continue submitting the task's undos after a backoff of one tenth of the time since it finished."""
     min_ms, max_ms = BACKOFF_RANGE_MS
     wait_ms = min(max((ctx.time_ms - task.ended_ms) // 10, min_ms), max_ms)
-    _set_timer(ctx, task.id, header, ctx.time_ms + wait_ms)
+    _save_header_and_timer(ctx, task.id, header, ctx.time_ms + wait_ms)
 
 
-def _set_timer(ctx: ApplyContext, id: bytes, header: step_log.Header, at_ms: int) -> None:
+def _save_header_and_timer(ctx: ApplyContext, id: bytes, header: step_log.Header, at_ms: int) -> None:
     """Move the task's UNDO timer to ``at_ms``, or delete it if that is 0, and save the step log's header."""
     if header.undo_ms:
         ctx.txn.delete(Table.TIMERS, keys.timer(Timer.UNDO, header.undo_ms, id))

@@ -22,14 +22,17 @@ from tq.store.tables import Table
 def submit_slice(ctx: ApplyContext, id: bytes, max_count: int) -> int:
     """Submit up to ``max_count`` of a task's compensations (undos), newest step first, each after the previous one.
 
+    The step log's header tracks the progress: the undos of records below ``undos_pending_below`` remain. If any do,
+    another call is queued.
+
     If a queue is full, the rest wait for a backoff. Any other rejection is recorded, and that compensation is skipped.
-    Returns how many were attempted, but at least 1, as the cost of this slice.
+    Returns how many were attempted, but at least 1, as the cost of this call.
     """
     task = load(ctx, id)
     if task is None:
         return 1
-    # The undos' options may need the state's format. All commands of this entry have been applied, so raising the
-    # entry's format affects nothing else.
+    # The undos' options may need a newer log format than this entry has, but the state already has that format. All
+    # commands of this entry have been applied, so raising the entry's format affects nothing else.
     ctx.format = ctx.state_format
     header, attempted = step_log.read_header(ctx.txn, task), 0
     previous_undo = _find_previous_undo(ctx, id, header.undos_pending_below)
@@ -40,8 +43,8 @@ def submit_slice(ctx: ApplyContext, id: bytes, max_count: int) -> int:
         attempted += 1
         ctx.read_bytes += len(raw)
         undo_spec = step_log.build_undo(raw, id, previous_undo, lambda other: read_state(ctx.txn, other)[0] is not None)
-        item = submit_undo(ctx, undo_spec)
-        outcome, _state, submitted_id, error = item  # An undo has dependencies, so the item is never the shorthand 0.
+        # The response is abbreviated to 0 only for a task that is pending at once, and an undo has dependencies.
+        outcome, _state, submitted_id, error = submit_undo(ctx, undo_spec)
         if outcome in (SubmitOutcome.CREATED, SubmitOutcome.DUPLICATE):
             previous_undo = submitted_id
             # The undo's key matched an existing task, which replaces it from now on.
@@ -66,14 +69,22 @@ def submit_slice(ctx: ApplyContext, id: bytes, max_count: int) -> int:
 
 
 def _lacks_capacity(ctx: ApplyContext, outcome: int, spec: Spec) -> bool:
-    """Return whether a submission was rejected because its queue or the name table is full, which is temporary."""
+    """Return whether a submission was rejected for a temporary lack of capacity.
+
+    Either its queue is full, or the cluster has reached its limit on distinct queue and type names. The latter is
+    reported as INVALID like other errors, so the limit is checked again here.
+    """
     if outcome == SubmitOutcome.INVALID:
         return not has_name_capacity(ctx, [(spec.type, spec.queue, spec.priority)])
     return outcome == SubmitOutcome.QUEUE_FULL
 
 
 def _find_previous_undo(ctx: ApplyContext, id: bytes, pending_below: int) -> bytes | None:
-    """Return the ID of the most recently submitted compensation, or None if it does not exist."""
+    """Return the ID of the most recently submitted compensation, or None if it does not exist.
+
+    Compensations are submitted from the highest record number down, and those below ``pending_below`` remain. The first
+    one at or above that number is therefore the most recent.
+    """
     row = ctx.txn.first(Table.HISTORY, keys.undo(id, pending_below), keys.undo(id, limits.STEP_LOG_ROWS_MAX))
     undo_id = None if row is None else parse(row[1]).id
     return undo_id if undo_id is not None and load(ctx, undo_id) is not None else None

@@ -29,18 +29,25 @@ if TYPE_CHECKING:
 FIRST_ORDINAL: Final = 1 << 20
 """The first ordinal within a round. It is above all ordinals that a log entry assigns."""
 NO_KEY: Final = ""
+_QUEUES_SCANNED_MAX: Final = 1 << 20
 _SWEEP_ROWS: Final = 3  # Each new key checks this many other keys for deletion.
 
 
 def load_fair_queues(txn: ReadTxn) -> dict[int, int]:
-    """Return the next ordinal of each queue that has ever had a fair key, by queue number."""
+    """Return the queues that are in round-robin order, each with the arrival number (*ordinal*) for its next task.
+
+    A queue has a ``keys.fair_mark`` row from the time that its first task with a fair key is submitted.
+    """
     prefix = keys.fair_mark()
-    rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1 << 20)
+    rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), _QUEUES_SCANNED_MAX)
     return {int(keys.U32.unpack(key[len(prefix) :])[0]): int(keys.U32.unpack(value)[0]) for key, value in rows}
 
 
 def enable(ctx: ApplyContext, queue: int) -> None:
-    """Switch a queue to round-robin order, because a task with a fair key is being submitted."""
+    """Switch a queue to round-robin order, because a task with a fair key is being submitted.
+
+    This creates the counter that numbers the queue's tasks by arrival, both in memory and in the store.
+    """
     if queue not in ctx.queue_settings.fair_ordinals:
         ctx.queue_settings.fair_ordinals[queue] = FIRST_ORDINAL
         ctx.txn.put(Table.KEYS, keys.fair_mark(queue), keys.U32.pack(FIRST_ORDINAL))
@@ -49,8 +56,9 @@ def enable(ctx: ApplyContext, queue: int) -> None:
 def assign_position(ctx: ApplyContext, queue: int, priority: int, fair_key: str | None) -> tuple[int, int]:
     """Return the ``(round, ordinal)`` by which a newly pending task is sorted in a round-robin queue.
 
-    Each fair key gets one task per round. The task goes one round after its key's previous task, but never before the
-    round that is being served. The ordinal orders the tasks of one round by arrival.
+    Each fair key gets one task per round, and all tasks without a key count as one key. The task goes one round after
+    its key's previous task, but never before the round that is being served. The ordinal orders the tasks of one round
+    by arrival.
     """
     txn = ctx.txn
     current_round = txn.get(Table.KEYS, keys.fair_round(queue, priority))
@@ -65,7 +73,8 @@ def assign_position(ctx: ApplyContext, queue: int, priority: int, fair_key: str 
     )
     txn.put(Table.KEYS, row_key, keys.pack_u64(round_))
     if last_round is None:
-        _sweep(ctx, queue, priority, row_key, current_round)
+        _delete_stale_keys(ctx, queue, priority, row_key, current_round)
+    # The ordinal comes from a stored 32-bit counter per queue, which wraps around.
     ordinal = ctx.queue_settings.fair_ordinals[queue]
     ctx.queue_settings.fair_ordinals[queue] = next_ordinal = ordinal + 1 if ordinal < 0xFFFFFFFF else FIRST_ORDINAL
     txn.put(Table.KEYS, keys.fair_mark(queue), keys.U32.pack(next_ordinal))
@@ -86,12 +95,16 @@ def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
     for (queue, priority), round_ in rounds.items():
         key = keys.fair_round(queue, priority)
         current_round = ctx.txn.get(Table.KEYS, key)
+        # Without a stored round, no task of this priority has been queued since round-robin order was enabled.
         if current_round is not None and round_ > keys.unpack_u64(current_round):
             ctx.txn.put(Table.KEYS, key, keys.pack_u64(round_))
 
 
 def delete_queue(ctx: ApplyContext, queue: int, max_count: int) -> bool:
-    """Delete up to ``max_count`` rows of a queue that is no longer used. Return whether all are gone."""
+    """Delete up to ``max_count`` round-robin rows of a queue that is no longer used. Return whether all are gone.
+
+    The queue's arrival counter is deleted last, because it marks the queue as having such rows.
+    """
     if queue not in ctx.queue_settings.fair_ordinals:
         return True
     prefix = keys.fair_last(queue)
@@ -113,18 +126,20 @@ def _start_rounds(ctx: ApplyContext, queue: int, priority: int) -> bytes:
     """
     txn, inverted_priority = ctx.txn, bytes((255 - priority,))
     first_rounds = []
-    for type_ in ctx.ready_index.types_by_queue.get(queue, ()):
-        prefix = keys.READY_PAIR.pack(queue, type_) + inverted_priority
+    for lane in ctx.ready_index.lanes_by_queue.get(queue, ()):
+        prefix = keys.READY_PAIR.pack(queue, lane) + inverted_priority
         head = txn.first(Table.READY, prefix, keys.prefix_end(prefix) or b"")
         if head is not None:
-            first_rounds.append(keys.READY.unpack(head[0])[3])
+            _queue, _lane, _priority, round_, _ordinal = keys.READY.unpack(head[0])
+            first_rounds.append(round_)
     current_round = keys.pack_u64(min(first_rounds, default=ctx.index))
     txn.put(Table.KEYS, keys.fair_round(queue, priority), current_round)
+    # This makes the next task without a fair key go into the round that is numbered like the current log index.
     txn.put(Table.KEYS, keys.fair_last(queue, priority, NO_KEY), keys.pack_u64(ctx.index - 1))
     return current_round
 
 
-def _sweep(ctx: ApplyContext, queue: int, priority: int, after_key: bytes, current_round: bytes) -> None:
+def _delete_stale_keys(ctx: ApplyContext, queue: int, priority: int, after_key: bytes, current_round: bytes) -> None:
     """Delete a few stale rows of fair keys, starting after the row ``after_key``.
 
     A fair key's row records the round-robin round of its last task. Once that round is before ``current_round``, the

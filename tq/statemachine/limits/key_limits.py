@@ -71,7 +71,7 @@ with its order key."""
 VISIBLE_HEADS_MAX: Final = 4
 ORDER, SLOTS, RATE = b"o", b"c", b"r"
 """The kinds of keys, as they appear in a limit's ID."""
-_VISIBLE: Final = b"\1"
+_IN_READY: Final = b"\1"
 _ROW: Final = struct.Struct(">IIIIQQQ")
 _RATE_BYTE: Final = RATE[0]
 
@@ -80,13 +80,15 @@ _RATE_BYTE: Final = RATE[0]
 class KeyLimit:
     """The state of one concurrency key or rate key.
 
+    Pending tasks with the same concurrency key and rate key form a subqueue, whose first task is its *head*.
+
     Attributes:
         settings: The settings of the key's queue.
         concurrency: The concurrency that a submission specified, or 0 to use the queue's.
         running: The number of slots in use.
-        head_count: The number of heads that are in READY or that this limit blocks.
-        away_count: The number of heads that have this limit but are blocked by a different one.
-        moment_ns: The rate limiter's state (see ``tq/model/rates.py``).
+        head_count: The number of heads that are claimable or that this limit blocks.
+        parked_count: The number of heads that have this limit but are blocked by a different one.
+        moment_ns: The rate limiter's state: the theoretical arrival time of GCRA (see ``tq/model/rates.py``).
         timer_ms: When the limit is next re-evaluated, or 0 if it has no timer.
         used_ms: When the limit was last used or configured.
         rate: The rate that a submission specified, or empty to use the queue's.
@@ -98,7 +100,7 @@ class KeyLimit:
     concurrency: int = 0
     running: int = 0
     head_count: int = 0
-    away_count: int = 0
+    parked_count: int = 0
     moment_ns: int = 0
     timer_ms: int = 0
     used_ms: int = 0
@@ -106,11 +108,12 @@ class KeyLimit:
     stored_row: bytes = b""
 
     def pack(self) -> bytes:
+        """Encode the limit as it is stored: its counters and times, followed by the text of its rate."""
         numbers = (
             self.concurrency,
             self.running,
             self.head_count,
-            self.away_count,
+            self.parked_count,
             self.moment_ns,
             self.timer_ms,
             self.used_ms,
@@ -153,7 +156,11 @@ def limit_id(kind: bytes, queue: int, key: str) -> bytes:
 
 
 def limit_ids_for(queue: int, spec: Spec) -> KeyLimitIds:
-    """Return the limit IDs of a task that has not been pending yet."""
+    """Return the IDs of the limits for a new task's order key, concurrency key and rate key.
+
+    The last two options are ``(key, value)`` pairs. The task gets its position among the tasks with its order key only
+    when it first becomes pending.
+    """
     return KeyLimitIds(
         NO_LIMIT if spec.order_key is None else limit_id(ORDER, queue, spec.order_key),
         NO_LIMIT if spec.concurrency_key is None else limit_id(SLOTS, queue, spec.concurrency_key[0]),
@@ -163,7 +170,11 @@ def limit_ids_for(queue: int, spec: Spec) -> KeyLimitIds:
 
 
 def read_limit(txn: ReadTxn, id: bytes, settings: QueueSettings = DEFAULT) -> KeyLimit:
-    """Read a limit from the store. A limit without a row is unused and has the queue's values."""
+    """Read a concurrency key's or rate key's state from the store.
+
+    A key without a row is idle, and uses the concurrency or rate from its queue's ``settings``. A row has the layout
+    that ``KeyLimit.pack`` writes.
+    """
     raw = txn.get(Table.KEYS, keys.key_limit(id))
     if raw is None:
         return KeyLimit(id, settings)
@@ -171,7 +182,10 @@ def read_limit(txn: ReadTxn, id: bytes, settings: QueueSettings = DEFAULT) -> Ke
 
 
 def list_limited_tasks(txn: ReadTxn, max_count: int) -> list[bytes]:
-    """Return up to ``max_count`` IDs of tasks with key limits, including those that are blocked and not in READY."""
+    """Return up to ``max_count`` IDs of tasks with key limits, including those that are blocked and not claimable.
+
+    Tasks that wait for a concurrency key or rate key come first, followed by the tasks that have an order key.
+    """
     ids: list[bytes] = []
     for prefix in (keys.subqueue(b""), keys.limit_order(b"")):
         ids += [id for _, id in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count - len(ids))]
@@ -195,23 +209,30 @@ def find_order_holder(txn: ReadTxn, order_limit_id: bytes) -> bytes | None:
 
 
 def ready_key_parts(ctx: ApplyContext, task: Task) -> tuple[bytes, bytes]:
-    """Return the lane key and the position that form a pending task's key in READY."""
+    """Return the two parts of a pending task's key in the READY table, which lists the claimable tasks.
+
+    The *lane key* identifies the queue, the task type and the required worker features. The position orders the tasks
+    within that lane. The priority is inverted, so that high priorities sort first.
+    """
     lane_key = keys.READY_PAIR.pack(*inputs.queue_and_lane(ctx.txn, task))
     return lane_key, keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
 
 
 def add_to_ready(ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes) -> None:
-    """Make a task claimable."""
+    """Make a task claimable, and count it so that waiting workers are woken.
+
+    ``lane_key`` and ``position`` are the parts of its key in the READY table (see ``ready_key_parts``).
+    """
     ctx.txn.put(Table.READY, lane_key + position, id)
     queue_lane = keys.READY_PAIR.unpack(lane_key)
     ctx.ready_index.add(queue_lane, 1, position)
     ctx.newly_ready[queue_lane] = ctx.newly_ready.get(queue_lane, 0) + 1
-    if position < ctx.first_ready_change:
+    if position < ctx.first_ready_change:  # A claim that is in progress may have to grant this task first.
         ctx.first_ready_change = position
 
 
 def remove_from_ready(ctx: ApplyContext, lane_key: bytes, position: bytes) -> None:
-    """Remove a task from READY, so that it cannot be claimed."""
+    """Make a task unclaimable, given the two parts of its key in the READY table (see ``ready_key_parts``)."""
     was_present = ctx.txn.delete(Table.READY, lane_key + position)
     assert was_present, f"the ready index has no row {(lane_key + position).hex()}"
     ctx.ready_index.remove(keys.READY_PAIR.unpack(lane_key), 1)
@@ -231,8 +252,8 @@ def enqueue(ctx: ApplyContext, task: Task) -> None:
     if limit_ids.order_position != NO_POSITION:
         task.state_value = _join_subqueue(ctx, task.id, limit_ids, lane_key, position)
         return
-    # An idle key's concurrency and rate are deleted after a while. If the task was submitted earlier, restore any
-    # missing values from its spec.
+    # The concurrency or rate that a submission specified is deleted once its key has been idle for a while. That may
+    # have happened while this task was scheduled or waiting, so restore any missing values from its spec.
     if task.created_ms < ctx.time_ms and limit_ids.counted_ids:
         spec = ctx.load_spec(task.id)
         if spec.concurrency_key is not None and not (limit := _load_limit(ctx, limit_ids.slots)).concurrency:
@@ -248,8 +269,11 @@ def _enqueue_first_time(
     """Queue a task with key limits for the first time since its submission or manual retry.
 
     Tasks with the same order key run one at a time, so the task is ORDER_BLOCKED if an earlier one has not finished.
-    Otherwise it is queued under its concurrency and rate keys. Returns the limit IDs, which now include the task's
-    arrival position, and the status that tells whether the task is claimable.
+    Otherwise it is queued under its concurrency and rate keys. ``lane_key`` and ``position`` form the key that it gets
+    in the READY table once it is claimable.
+
+    Returns the limit IDs, which now include the task's place in the order of its order key, and its status: READY,
+    BLOCKED_HEAD, BEHIND_HEAD or ORDER_BLOCKED.
     """
     limit_ids = KeyLimitIds(limit_ids.order, limit_ids.slots, limit_ids.rate, keys.POSITION.pack(*ctx.next_position()))
     if limit_ids.order != NO_LIMIT:
@@ -261,12 +285,13 @@ def _enqueue_first_time(
 
 
 def dequeue(ctx: ApplyContext, task: Task, *, is_granted: bool) -> None:
-    """Remove a task that is no longer pending from the ready index and from the queue of its concurrency and rate keys.
+    """Remove a task that is no longer pending from the READY table and from the queue of its concurrency and rate keys.
 
-    ``is_granted`` means that the task is starting, so it is charged to those limits.
+    A pending task's ``state_value`` tells whether it is claimable or what blocks it. ``is_granted`` means that the task
+    is starting, so it is charged to its limits.
     """
     status, task.state_value = task.state_value, 0
-    if status == ORDER_BLOCKED:
+    if status == ORDER_BLOCKED:  # The task was still waiting for its order key, so it is in neither place.
         return
     lane_key, position = ready_key_parts(ctx, task)
     if status == READY:
@@ -307,8 +332,9 @@ def leave_subqueue(
         txn.put(Table.KEYS, keys.limit_holder(limit_ids.slots, id), b"")
     next_row = txn.first(Table.KEYS, subqueue + position[:1], keys.prefix_end(subqueue + position[:1]) or b"")
     if next_row is not None:
-        key, head = next_row
-        _set_status(ctx, head, _head_status(_put_head(ctx, head, task_limits, lane_key, key[len(subqueue) :])))
+        key, next_id = next_row
+        blocker = _put_head(ctx, next_id, task_limits, lane_key, key[len(subqueue) :])
+        _set_status(ctx, next_id, _head_status(blocker))
 
 
 def free_slot(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds) -> None:
@@ -349,31 +375,33 @@ def release_order_key(ctx: ApplyContext, limit_ids: KeyLimitIds) -> None:
     if (
         raw[t.STATE_OFFSET] == State.PENDING and t.state_value_of(raw) == ORDER_BLOCKED
     ):  # Otherwise the next task already held the key.
-        follower = t.unpack(next_id, raw)
+        next_task = t.unpack(next_id, raw)
         _set_status(
-            ctx, next_id, _join_subqueue(ctx, next_id, _task_limits(follower), *ready_key_parts(ctx, follower)), raw
+            ctx, next_id, _join_subqueue(ctx, next_id, _task_limits(next_task), *ready_key_parts(ctx, next_task)), raw
         )
 
 
 def set_limits(ctx: ApplyContext, queue: int, spec: Spec) -> None:
     """Apply the concurrency and rate that a submission specifies for its keys, also to earlier tasks."""
-    if spec.concurrency_key is not None and spec.concurrency_key[1]:
+    if spec.concurrency_key is not None:
         key, concurrency = spec.concurrency_key
-        _configure(ctx, _load_limit(ctx, limit_id(SLOTS, queue, key)), concurrency=concurrency)
-    if spec.rate_key is not None and spec.rate_key[1]:
+        if concurrency:
+            _configure(ctx, _load_limit(ctx, limit_id(SLOTS, queue, key)), concurrency=concurrency)
+    if spec.rate_key is not None:
         key, rate = spec.rate_key
-        _configure(ctx, _load_limit(ctx, limit_id(RATE, queue, key)), rate=rate)
+        if rate:
+            _configure(ctx, _load_limit(ctx, limit_id(RATE, queue, key)), rate=rate)
 
 
 def admit_or_block(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_key: bytes, position: bytes) -> bool:
     """Return whether the concurrency and rate keys of a task that a claim has selected allow it to start now.
 
     A limit can be reached while the task is still listed as claimable. In that case, the task is removed from the READY
-    table and waits for that limit.
+    table, where its key is ``lane_key + position``, and waits for that limit.
     """
     if all(limit.is_open(ctx.time_ms) for limit in _load_limits(ctx, limit_ids)):
         return True
-    _reevaluate_head(ctx, id, lane_key, position, was_visible=True)
+    _reevaluate_head(ctx, id, lane_key, position, was_in_ready=True)
     return False
 
 
@@ -396,7 +424,7 @@ def flush(ctx: ApplyContext) -> None:
 
 
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
-    """Re-evaluate a limit whose timer has fired."""
+    """Recheck which of a key's waiting tasks may start, for example because its rate limit has capacity again."""
     limit = _load_limit(ctx, id)
     ctx.txn.delete(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, limit.timer_ms, id))
     limit.timer_ms = 0
@@ -404,17 +432,18 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
 
 
 def apply_queue_settings(ctx: ApplyContext, after_id: bytes) -> None:
-    """Apply a queue's changed ``key_concurrency`` or ``key_rate`` to one slice of its limits.
+    """Apply a queue's changed ``key_concurrency`` or ``key_rate`` to some of its keys, blocking or unblocking tasks.
 
-    ``after_id`` is the last limit of the previous slice, or the packed queue number for the first slice. A timer
-    continues with the next slice.
+    A queue can have too many keys for one log entry, so a timer continues with the next slice. ``after_id`` is the last
+    limit of the previous slice, or the packed queue number for the first slice.
     """
     flush(ctx)  # The scan must see new limits, and cached limits still have the old settings.
     start, stop = keys.key_limit(after_id) + b"\0", keys.prefix_end(keys.key_limit(after_id[:4])) or b""
+    # A limit's ID starts with its 4-byte queue number, and its row key is a 2-byte prefix followed by the ID.
     ids = [key[2:] for key, _ in ctx.txn.scan(Table.KEYS, start, stop, limits.KEY_LIMIT_SLICE_TASKS)]
     for id in ids:
         limit = _load_limit(ctx, id)
-        _adopt_rate(ctx, limit)
+        _adjust_to_new_rate(ctx, limit)
         _reevaluate_heads(ctx, limit)
     if len(ids) == limits.KEY_LIMIT_SLICE_TASKS:
         ctx.txn.put(Table.TIMERS, keys.timer(Timer.KEYS_SET, ctx.time_ms, ids[-1]), b"")
@@ -427,6 +456,9 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
     """Insert a task into its subqueue, which holds the pending tasks with the same concurrency key and rate key.
 
     Only the first task of each priority (the head) can be claimable. A task that sorts before the head displaces it.
+    ``lane_key`` and ``position`` form the task's key in the READY table, and the first byte of ``position`` encodes the
+    priority.
+
     Returns the task's status: READY, BLOCKED_HEAD or BEHIND_HEAD.
     """
     txn, task_limits = ctx.txn, _load_limits(ctx, limit_ids)
@@ -453,19 +485,21 @@ def _put_head(
 ) -> KeyLimit | None:
     """Make the first task of a subqueue (its head) claimable, or return the first limit that blocks it.
 
-    A subqueue holds the pending tasks with the same concurrency key and rate key. A blocked head waits at the blocking
-    limit, and its other limit only keeps a "parked" row for it. An unblocked head is added to READY and is registered
-    at every limit, so that it is found when one of them is reached. None is returned in that case.
+    A subqueue holds the pending tasks with the same concurrency key and rate key.
+
+    - An unblocked head is added to the READY table under ``lane_key + position``. It is also registered at every limit,
+      so that it is found when one of them is reached. None is returned.
+    - A blocked head waits at the blocking limit. At its other limit it is only *parked*, which keeps that limit stored.
     """
     blocker = next((limit for limit in task_limits if not _admits_head(ctx, limit, lane_key, position)), None)
-    value = id + _VISIBLE if blocker is None else id
+    value = id + _IN_READY if blocker is None else id
     for limit in task_limits:
         if blocker is None or blocker is limit:
             ctx.txn.put(Table.KEYS, keys.limit_head(limit.id, lane_key, position), value)
             limit.head_count += 1
         else:
             ctx.txn.put(Table.KEYS, keys.limit_parked(limit.id, lane_key, position), value)
-            limit.away_count += 1
+            limit.parked_count += 1
     if blocker is None:
         add_to_ready(ctx, id, lane_key, position)
     return blocker
@@ -476,10 +510,11 @@ def _head_status(blocker: KeyLimit | None) -> int:
 
 
 def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: bytes) -> bool:
-    """Return whether a limit lets the task at ``position`` become claimable.
+    """Return whether a concurrency or rate limit lets the task at ``position`` become claimable.
 
-    The limit must have capacity, and the task must be among the first VISIBLE_HEADS_MAX that wait for it in this lane.
-    That cap keeps the number of tasks small that must move when the limit is reached.
+    The limit must have capacity. The task must also be among the first VISIBLE_HEADS_MAX that wait for the limit with
+    the same queue, type and worker features (``lane_key``). Because of that cap, only a few tasks must be made
+    unclaimable when the limit is reached.
     """
     if not limit.is_open(ctx.time_ms):
         return False
@@ -490,7 +525,7 @@ def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: 
 
 
 def _remove_head(ctx: ApplyContext, task_limits: list[KeyLimit], lane_key: bytes, position: bytes) -> None:
-    """Delete the rows that register a subqueue's first task (its head) at its concurrency and rate limits.
+    """Unregister a task from its concurrency and rate limits when it stops being the first to wait for those keys.
 
     A limit has a "parked" row instead of a head row if the task is blocked by its other limit.
     """
@@ -500,26 +535,27 @@ def _remove_head(ctx: ApplyContext, task_limits: list[KeyLimit], lane_key: bytes
         else:
             was_present = ctx.txn.delete(Table.KEYS, keys.limit_parked(limit.id, lane_key, position))
             assert was_present, f"key limit {limit.id.hex()} has no row for the head of a subqueue"
-            limit.away_count -= 1
+            limit.parked_count -= 1
 
 
 def _reevaluate_head(
-    ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes, *, was_visible: bool
+    ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes, *, was_in_ready: bool
 ) -> KeyLimit | None:
-    """Recheck whether the first task of a subqueue is claimable, after one of its limits gained or ran out of capacity.
+    """Recheck whether a task is claimable, after one of its limits gained or ran out of capacity.
 
-    ``was_visible`` is whether the task is in the READY table now. Returns the limit that blocks the task, or None.
+    The task is the first of those with the same concurrency key and rate key. ``lane_key`` and ``position`` form its
+    key in the READY table. Returns the limit that blocks the task, or None.
     """
     raw = _read_header(ctx, id)
     task_limits = _load_limits(ctx, t.unpack_limits(raw))
     _remove_head(ctx, task_limits, lane_key, position)
-    if was_visible:
+    if was_in_ready:
         remove_from_ready(ctx, lane_key, position)
-        ctx.first_ready_change = b""
+        ctx.first_ready_change = b""  # A claim that is in progress must select its tasks again.
     blocker = _put_head(ctx, id, task_limits, lane_key, position)
     _set_status(ctx, id, _head_status(blocker), raw)
     # The task is now blocked, so a task that waits for its other limit can become claimable in its place.
-    if was_visible and blocker is not None:
+    if was_in_ready and blocker is not None:
         for limit in task_limits:
             if limit is not blocker:
                 _refill_heads(ctx, limit, lane_key)
@@ -530,10 +566,11 @@ def _reevaluate_head(
 
 
 def _load_limit(ctx: ApplyContext, id: bytes) -> KeyLimit:
-    """Return a limit from the entry's cache, reading it on first use. ``flush`` saves any changes."""
+    """Return a key's limit, which is cached for the rest of the log entry. ``flush`` saves any changes."""
     limit = ctx.key_limits.get(id)
     if limit is None:
-        limit = ctx.key_limits[id] = read_limit(ctx.txn, id, ctx.queue_settings.get(keys.U32.unpack_from(id)[0]))
+        (queue,) = keys.U32.unpack_from(id)  # A limit's ID starts with its queue's number.
+        limit = ctx.key_limits[id] = read_limit(ctx.txn, id, ctx.queue_settings.get(queue))
     return limit
 
 
@@ -557,16 +594,21 @@ def _consume(ctx: ApplyContext, limit: KeyLimit, count: int) -> None:
 
 
 def _configure(ctx: ApplyContext, limit: KeyLimit, *, concurrency: int = 0, rate: str = "") -> None:
-    """Set a limit's own concurrency or rate."""
+    """Set the concurrency or rate that a submission specified for a key, which overrides the queue's setting.
+
+    Waiting tasks are blocked or unblocked if that changes whether the key has capacity.
+    """
     if (limit.concurrency, limit.rate) != (concurrency, rate):
         was_open = limit.is_open(ctx.time_ms)
         limit.concurrency, limit.rate = concurrency, rate
-        _adopt_rate(ctx, limit)
+        _adjust_to_new_rate(ctx, limit)
         _after_change(ctx, limit, was_open=was_open)
 
 
-def _adopt_rate(ctx: ApplyContext, limit: KeyLimit) -> None:
-    """Adjust the rate limiter's state to the rate that is now in effect."""
+def _adjust_to_new_rate(ctx: ApplyContext, limit: KeyLimit) -> None:
+    """Adjust a rate limiter's state (``moment_ns``) after its rate has changed, so that old starts do not block too
+    long.
+    """
     if limit.is_rate and (rate := limit.effective_rate) is not None:
         limit.moment_ns = rate.adopt(limit.moment_ns, ctx.time_ms)
 
@@ -605,22 +647,23 @@ def _reevaluate_lane_heads(
     ``move_budget`` is how many more tasks this log entry may move. The remaining budget is returned.
     """
     while move_budget > 0:
-        misplaced = [
-            (position, id) for position, id, is_visible in _read_heads(ctx, limit, lane_key) if is_visible != is_open
+        tasks_to_move = [
+            (position, id) for position, id, is_in_ready in _read_heads(ctx, limit, lane_key) if is_in_ready != is_open
         ]
         blockers = [
-            _reevaluate_head(ctx, id, lane_key, position, was_visible=not is_open) for position, id in misplaced
+            _reevaluate_head(ctx, id, lane_key, position, was_in_ready=not is_open) for position, id in tasks_to_move
         ]
-        move_budget -= len(misplaced)
+        move_budget -= len(tasks_to_move)
         if all(blocker is None or blocker is limit for blocker in blockers):
-            break  # Otherwise other limits block some of these heads, so the heads after them are next.
+            break  # If other limits blocked some of these tasks, the tasks after them would be next.
     return move_budget
 
 
 def _refill_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> None:
     """Make the next tasks that wait for a limit claimable, after an earlier one has left.
 
-    This is needed because only the first VISIBLE_HEADS_MAX tasks per limit and lane are kept in READY.
+    This is needed because only the first VISIBLE_HEADS_MAX waiting tasks of a limit are claimable at a time, for each
+    combination of queue, task type and worker features (``lane_key``).
     """
     if (
         limit.head_count < VISIBLE_HEADS_MAX
@@ -628,22 +671,28 @@ def _refill_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> None:
         or not limit.is_open(ctx.time_ms)
     ):
         return
-    if _reevaluate_lane_heads(ctx, limit, lane_key, limits.KEY_LIMIT_SLICE_TASKS, is_open=True) <= 0:
+    remaining_budget = _reevaluate_lane_heads(ctx, limit, lane_key, limits.KEY_LIMIT_SLICE_TASKS, is_open=True)
+    if remaining_budget <= 0:  # A timer continues the work in a later log entry.
         _set_timer(ctx, limit, ctx.time_ms)
 
 
 def _read_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> list[tuple[bytes, bytes, bool]]:
-    """Return ``(position, task ID, is in READY)`` for the first VISIBLE_HEADS_MAX heads of a lane at a limit."""
+    """Return ``(position, task ID, is claimable)`` for the first VISIBLE_HEADS_MAX tasks that wait for a limit.
+
+    Only tasks with the queue, type and worker features of ``lane_key`` are included.
+    """
     prefix = keys.limit_head(limit.id, lane_key)
     rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISIBLE_HEADS_MAX)
+    # A value is the 16-byte task ID, followed by a marker byte if the task is in READY.
     return [(key[len(prefix) :], value[:16], len(value) > 16) for key, value in rows]
 
 
 def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:
     """Return whether a limit's row must stay stored, and set the timer for its next check.
 
-    The row stays while tasks run or wait under the limit. An idle limit with its own values or rate state stays for
-    ``tombstone_keep_ms`` after its last use. An exhausted rate limit gets a timer for its next allowed start.
+    The row stays while tasks run or wait under the limit. An idle limit stays for ``tombstone_keep_ms`` after its last
+    use if a submission specified its concurrency or rate, or if its rate limiter has state (``moment_ns``). An
+    exhausted rate limit gets a timer for its next allowed start.
     """
     if limit.head_count:
         if limit.is_rate and not limit.is_open(ctx.time_ms):
@@ -651,7 +700,7 @@ def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:
             assert rate is not None, "a rate key blocks tasks but has no rate"
             _set_timer(ctx, limit, rate.next_start_ms(limit.moment_ns))
         return True
-    if limit.running or limit.away_count:
+    if limit.running or limit.parked_count:
         return True
     kept_until_ms = limit.used_ms + ctx.settings.tombstone_keep_ms
     if (limit.concurrency or limit.rate or limit.moment_ns) and kept_until_ms > ctx.time_ms:
@@ -687,7 +736,10 @@ def _read_header(ctx: ApplyContext, id: bytes) -> bytes:
 
 
 def _set_status(ctx: ApplyContext, id: bytes, status: int, raw: bytes | None = None) -> None:
-    """Record in a pending task's header where the task is, such as READY or BLOCKED_HEAD."""
+    """Record in a pending task's header whether it is claimable (READY) or what blocks it, such as BLOCKED_HEAD.
+
+    ``raw`` is the packed header, if the caller has already read it.
+    """
     if raw is None:
         raw = _read_header(ctx, id)
     if t.state_value_of(raw) != status:

@@ -55,7 +55,7 @@ class QueueLimits:
             running = sum([self._counts.value(key) for key in running_keys(queue)])
             capacity = max(0, settings.concurrency - running)
         if settings.rate is not None:
-            capacity = min(capacity, settings.rate.available(read_moment_ns(self._txn, queue), now_ms))
+            capacity = min(capacity, settings.rate.available(read_limiter_state_ns(self._txn, queue), now_ms))
         return capacity
 
 
@@ -64,7 +64,7 @@ def running_keys(queue: int) -> list[bytes]:
     return [keys.count_state(queue, State.RUNNING, band) for band in range(3)]
 
 
-def read_moment_ns(txn: ReadTxn, queue: int) -> int:
+def read_limiter_state_ns(txn: ReadTxn, queue: int) -> int:
     """Return the state of a queue's rate limiter."""
     return _read_rate_state(txn, queue)[0]
 
@@ -73,12 +73,14 @@ def read_moment_ns(txn: ReadTxn, queue: int) -> int:
 
 
 def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> list[Pair]:
-    """Cut the selected tasks at the first one that would be prefetched from a queue with a concurrency or rate limit.
+    """Return the leading selected tasks that may be sent to a worker with ``slots`` free slots.
 
-    The first ``slots`` tasks start immediately, so they are always kept.
+    Tasks beyond the free slots would wait at the worker while counting toward their queue's concurrency or rate limit.
+    The list therefore ends before the first such task whose queue has a limit.
     """
     for index, (key, _) in enumerate(ready_rows[slots:], slots):
-        if keys.U32.unpack_from(key)[0] in ctx.queue_settings.limited:
+        (queue,) = keys.U32.unpack_from(key)
+        if queue in ctx.queue_settings.limited:
             return ready_rows[:index]
     return ready_rows
 
@@ -111,57 +113,66 @@ def wake_claims(ctx: ApplyContext) -> None:
     for queue in sorted(
         ctx.changed_limit_queues.union(filter(limited.__contains__, ctx.counts.queues_changed_in_entry()))
     ):
-        types = ctx.ready_index.types_by_queue.get(queue)
-        if not types:
+        lanes = ctx.ready_index.lanes_by_queue.get(queue)
+        if not lanes:
             continue
         capacity = ctx.queue_limits.capacity(queue, ctx.time_ms)
         # Capacity can have grown only if the limit changed, its timer fired, or fewer tasks are running than before.
         if capacity and (queue in ctx.changed_limit_queues or sum(map(ctx.counts.delta, running_keys(queue))) < 0):
-            for type_ in sorted(types):
-                ctx.newly_ready[queue, type_] = ctx.ready_index.counts_by_lane[queue, type_]
+            for lane in sorted(lanes):
+                ctx.newly_ready[queue, lane] = ctx.ready_index.counts_by_lane[queue, lane]
         settings = limited.get(queue)
         if not capacity and settings is not None and settings.rate is not None:
             _set_rate_timer(ctx, queue, settings)
 
 
 def count_claimable(ctx: ApplyContext) -> dict[tuple[int, int], int]:
-    """Count the entry's newly ready tasks that can be claimed within their queues' limits, by queue and lane."""
+    """Count the tasks that this log entry made claimable, capped at the remaining capacity of their queues.
+
+    The result is keyed by queue and lane, which is a task type plus the worker features that it requires.
+    """
     queue_settings = ctx.queue_settings
     if not queue_settings.paused and not queue_settings.limited:
         return ctx.newly_ready
     capacity = {queue: ctx.queue_limits.capacity(queue, ctx.time_ms) for queue, _ in ctx.newly_ready}
     return {
-        queue_lane: min(count, capacity[queue_lane[0]])
-        for queue_lane, count in ctx.newly_ready.items()
-        if capacity[queue_lane[0]]
+        (queue, lane): min(count, capacity[queue])
+        for (queue, lane), count in ctx.newly_ready.items()
+        if capacity[queue]
     }
 
 
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
-    """Clear a queue's rate timer. ``wake_claims`` then wakes its claims at the end of the entry."""
+    """Clear the timer of a queue whose rate limit has capacity again.
+
+    ``wake_claims`` then wakes the workers that wait for the queue, at the end of the log entry.
+    """
     queue = keys.U32.unpack_from(id)[0]
     ctx.changed_limit_queues.add(queue)
-    moment_ns, at_ms = _read_rate_state(ctx.txn, queue)
-    ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, id))
-    ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment_ns, 0))
+    limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
+    ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, id))
+    ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(limiter_state_ns, 0))
 
 
 def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
     """Adapt a queue's rate limiter to a new rate, and clear its timer. ``wake_claims`` sets a new one if needed."""
-    moment_ns, at_ms = _read_rate_state(ctx.txn, queue)
-    if at_ms:
-        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, _timer_id(queue)))
+    limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
+    if timer_ms:
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, _timer_id(queue)))
     if rate is None:
         ctx.txn.delete(Table.KEYS, keys.queue_rate(queue))
-    elif moment_ns or at_ms:
-        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(rate.adopt(moment_ns, ctx.time_ms), 0))
+    elif limiter_state_ns or timer_ms:
+        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(rate.adopt(limiter_state_ns, ctx.time_ms), 0))
 
 
 # ---- Helpers ----
 
 
 def _read_rate_state(txn: ReadTxn, queue: int) -> tuple[int, int]:
-    """Return ``(rate limiter state in ns, timer in ms)``. Either is 0 if it is not set."""
+    """Return a queue's rate limiter state (see ``tq/model/rates.py``), and when its timer wakes waiting workers.
+
+    Either is 0 if it is not set.
+    """
     raw = txn.get(Table.KEYS, keys.queue_rate(queue))
     return (0, 0) if raw is None else _ROW.unpack(raw)
 
@@ -176,16 +187,16 @@ def _consume_rate(ctx: ApplyContext, queue: int, count: int) -> None:
     settings = ctx.queue_settings.limited.get(queue)
     if settings is None or settings.rate is None:
         return
-    moment_ns, at_ms = _read_rate_state(ctx.txn, queue)
-    moment_ns = settings.rate.consume(moment_ns, ctx.time_ms, count)
-    ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment_ns, at_ms))
+    limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
+    limiter_state_ns = settings.rate.consume(limiter_state_ns, ctx.time_ms, count)
+    ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(limiter_state_ns, timer_ms))
 
 
 def _set_rate_timer(ctx: ApplyContext, queue: int, settings: QueueSettings) -> None:
     """Set a timer for the next allowed start, if the rate limit is what blocks the queue and no timer is set yet."""
     assert settings.rate is not None
-    moment_ns, at_ms = _read_rate_state(ctx.txn, queue)
-    if not at_ms and not settings.rate.available(moment_ns, ctx.time_ms):
-        at_ms = settings.rate.next_start_ms(moment_ns)
-        ctx.txn.put(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, _timer_id(queue)), b"")
-        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment_ns, at_ms))
+    limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
+    if not timer_ms and not settings.rate.available(limiter_state_ns, ctx.time_ms):
+        timer_ms = settings.rate.next_start_ms(limiter_state_ns)
+        ctx.txn.put(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, _timer_id(queue)), b"")
+        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(limiter_state_ns, timer_ms))

@@ -23,6 +23,7 @@ class TaskCounts:
         # Changed counters with their values before the entry, in order of first change.
         self._previous: dict[bytes, int] = {}
         self.by_state = [0] * len(State)  # Totals over all queues, as of the last entry.
+        # The counters that changed since the last `take_changed_queues`, whose first call must report every queue.
         self._changed_keys = set(self._values)
         for key, value in self._values.items():
             if key[0] == _STATE_PREFIX:

@@ -41,9 +41,9 @@ class NameTable:
         rows = txn.scan(Table.NAMES, kind, keys.prefix_end(kind), limits.NAMES_MAX)
         self.names: dict[int, str] = {keys.unpack_name_number(key): name.decode() for key, name in rows}
         self.numbers: dict[str, int] = {name: number for number, name in self.names.items()}
-        self.version = len(self.names)
-        self._last = max(self.names, default=-1)
-        self._recently_deleted: dict[int, str] = {}
+        self.version = len(self.names)  # Increases whenever a name is added or deleted, so that caches notice.
+        self._highest_number = max(self.names, default=-1)
+        self._recently_deleted: dict[int, str] = {}  # Replayed events can still refer to these names.
         self.sweep = sweep
         self.marked: set[int] = set()
         if sweep:
@@ -55,13 +55,13 @@ class NameTable:
 
     def has_capacity(self, new_names: int) -> bool:
         """Return whether this many more names can be interned."""
-        return len(self.names) + new_names <= limits.NAMES_MAX and self._last + new_names < 1 << 32
+        return len(self.names) + new_names <= limits.NAMES_MAX and self._highest_number + new_names < 1 << 32
 
     def intern(self, txn: Txn, name: str) -> int:
-        """Return a name's number, assigning the next one if the name is new. The caller must check ``has_capacity``
-        first.
+        """Return a name's number, assigning the next one if the name is new.
 
-        If a garbage collection is running (``self.sweep``), the name is marked as in use so that it is not deleted.
+        The caller must check ``has_capacity`` first. ``self.sweep`` is the number of the running garbage collection of
+        names, or 0. During a collection, the name is marked with that number so that it is not deleted.
         """
         existing = self.numbers.get(name)
         if existing is not None:
@@ -69,7 +69,7 @@ class NameTable:
                 self.mark(txn, existing)
             return existing
         assert self.has_capacity(1)
-        number = self._last = self._last + 1
+        number = self._highest_number = self._highest_number + 1
         self.names[number] = name
         self.numbers[name] = number
         self.version += 1
@@ -94,7 +94,7 @@ class NameTable:
 
     def delete(self, txn: Txn, number: int) -> None:
         """Delete an unused name, unless it has the highest number, which must stay reserved."""
-        if number == self._last:
+        if number == self._highest_number:
             return
         name = self.names.pop(number)
         del self.numbers[name]

@@ -74,9 +74,10 @@ def current_sweep(txn: ReadTxn) -> int:
 def _mark_task_names(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
     """Mark the queue and type names of the next ``limit`` tasks. Return the number of tasks scanned."""
     rows = ctx.txn.scan(Table.TASKS, sweep.last_key + b"\0", None, limit)
+    # The 4-byte queue and type numbers are adjacent in a header, so they are sliced out and deduplicated together.
     assert TYPE_OFFSET == QUEUE_OFFSET + 4
     for packed_numbers in sorted({raw[QUEUE_OFFSET : QUEUE_OFFSET + 8] for _, raw in rows}):
-        queue, type_ = keys.READY_PAIR.unpack(packed_numbers)
+        queue, type_ = keys.READY_PAIR.unpack(packed_numbers)  # That struct has the same layout.
         ctx.queues.mark(ctx.txn, queue)
         ctx.types.mark(ctx.txn, type_)
     if rows:

@@ -77,7 +77,10 @@ class QueueSettings:
         return self.dead_keep_ms if state is State.DEAD else self.finished_keep_ms
 
     def to_view(self) -> dict[str, Any]:
-        """Return the settings under the names by which they are set. FORMAT_3_SETTINGS appear only if they are set."""
+        """Return the settings under the names by which they are set.
+
+        The settings that log format 3 added are omitted unless they are set, so that older responses stay the same.
+        """
         pause, retry = self.pause, self.retry
         newer_settings = {name: value for name in FORMAT_3_SETTINGS if (value := getattr(self, name)) is not None}
         return {
@@ -231,22 +234,17 @@ class QueueSettingsIndex:
     """The settings of all queues, indexed by feature so that the hot paths usually just test an empty dictionary.
 
     Each attribute is keyed by queue number, and has only the queues that use the feature.
-
-    Attributes:
-        length_limits: ``(max_length, the keys in COUNTS that make up the length)``.
-        with_defaults: The queues that set default task options.
-        with_retention: The queues that have their own retention times.
-        limited: The queues that have a concurrency or rate limit.
-        fair_ordinals: The next ordinal of each queue that uses fair keys (``limits/fairness.py``).
     """
 
     def __init__(self, txn: ReadTxn) -> None:
         self.paused: dict[int, Pause] = {}
+        # (max_length, the keys of the counters whose sum is the queue's length).
         self.length_limits: dict[int, tuple[int, tuple[bytes, ...]]] = {}
-        self.with_defaults: dict[int, QueueSettings] = {}
-        self.with_retention: dict[int, QueueSettings] = {}
-        self.limited: dict[int, QueueSettings] = {}
-        self.wait_max_ms: dict[int, int] = {}
+        self.with_defaults: dict[int, QueueSettings] = {}  # Queues that set default task options.
+        self.with_retention: dict[int, QueueSettings] = {}  # Queues with their own retention times.
+        self.limited: dict[int, QueueSettings] = {}  # Queues with a concurrency or rate limit.
+        self.wait_max_ms: dict[int, int] = {}  # After this wait, a low-priority task is overdue.
+        # Queues in round-robin order by fair key, each with the arrival number for its next task.
         self.fair_ordinals = fairness.load_fair_queues(txn)
         self._all: dict[int, QueueSettings] = {}
         self._changed_queues: set[int] = set()

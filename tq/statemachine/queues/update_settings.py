@@ -76,12 +76,14 @@ def _save_settings(ctx: ApplyContext, command: QueueSet, before: QueueSettings, 
 
 
 def _wake_claims(ctx: ApplyContext, number: int) -> None:
-    """Wake the workers that wait for a resumed queue, by listing all its claimable tasks in ``ctx.newly_ready``.
+    """Wake the workers that wait for the resumed queue ``number``, by listing its claimable tasks in
+    ``ctx.newly_ready``.
 
-    The task types are sorted so that all nodes produce the same order.
+    Tasks are counted per lane, which is a task type plus the worker features that it requires. The lanes are sorted so
+    that all nodes produce the same order.
     """
-    for type_ in sorted(ctx.ready_index.types_by_queue.get(number, ())):
-        queue_lane = (number, type_)
+    for lane in sorted(ctx.ready_index.lanes_by_queue.get(number, ())):
+        queue_lane = (number, lane)
         ctx.newly_ready[queue_lane] = ctx.ready_index.counts_by_lane[queue_lane]
 
 

@@ -36,8 +36,9 @@ from tq.store.txn import Txn
 def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | TqError:
     """Replace the schedules that a worker session declares from its app's code. Return an error or None for each.
 
-    Each distinct definition counts the sessions that declare it. The new declarations are counted before the old ones
-    are withdrawn, so an unchanged definition keeps its age. The newest definition of each schedule then takes effect.
+    Each distinct definition counts the sessions that declare it, and remembers when it was first declared. The new
+    declarations are counted before the old ones are withdrawn, so an unchanged definition is not treated as new. The
+    newest definition of each schedule then takes effect.
     """
     session = ctx.sessions.get(command.session)
     if session is None:
@@ -57,7 +58,9 @@ def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | T
             continue
         positions[id] = position
         digests[id] = blake2b(cbor.dumps(plan), digest_size=16).digest()
-        _add_to_refcount(txn, id, digests[id], 1, [name, plan, list(ctx.next_position()), session.name, 0])
+        session_count = 0
+        initial_row = [name, plan, list(ctx.next_position()), session.name, session_count]
+        _add_to_refcount(txn, id, digests[id], 1, initial_row)
     previous = _read_declarations(txn, command.session)
     txn.put(Table.KEYS, keys.declared_by(command.session), cbor.dumps([[id, plan] for id, plan in digests.items()]))
     _withdraw(ctx, previous)
@@ -88,7 +91,8 @@ def _withdraw(ctx: ApplyContext, declarations: list[Any]) -> None:
     If no other session declares the same definition, the schedule switches to its newest remaining definition.
     """
     for id, digest in declarations:
-        if not _add_to_refcount(ctx.txn, id, digest, -1, None):  # Otherwise the set of definitions has not changed.
+        is_still_declared = _add_to_refcount(ctx.txn, id, digest, -1, None)
+        if not is_still_declared:
             _activate_newest(ctx, id)
 
 
@@ -119,9 +123,10 @@ def _activate_newest(ctx: ApplyContext, id: bytes, *, may_create: bool = False) 
     rows = [cbor.loads(raw) for _, raw in scan(ctx.txn, Table.KEYS, keys.declared(id))]
     if not rows:
         return None
-    name, fields, _position, by, _sessions = max(rows, key=itemgetter(2))
+    name, fields, _position, by, _sessions = max(rows, key=itemgetter(2))  # By position of first declaration.
     existing = crons.find_by_id(ctx.txn, id)
-    if not may_create if existing is None else existing.is_manual:
+    may_change = may_create if existing is None else not existing.is_manual
+    if not may_change:
         return None
     result = crons.upsert(ctx, name, ScheduleSpec(**fields), by, is_manual=False)
     return result if isinstance(result, TqError) else None

@@ -154,22 +154,23 @@ def list_due(txn: ReadTxn, now_ms: int, max_count: int) -> list[Schedule]:
     """Return up to ``max_count`` schedules that are due, or whose next run time must be computed."""
     schedules = []
     for key, _ in txn.scan(Table.TIMERS, *keys.timers_until(Timer.CRON, now_ms), max_count):
-        schedule = find_by_id(txn, key[9:])
-        assert schedule is not None, f"schedule {key[9:].hex()} has a timer but is missing from the store"
+        id = key[9:]  # The ID follows the timer's kind (1 byte) and time (8 bytes).
+        schedule = find_by_id(txn, id)
+        assert schedule is not None, f"schedule {id.hex()} has a timer but is missing from the store"
         schedules.append(schedule)
     return schedules
 
 
 def iter_all(txn: ReadTxn) -> Iterator[Schedule]:
     for key, raw in scan(txn, Table.KEYS, keys.CRONS):
-        if key != keys.CRONS:
+        if key != keys.CRONS:  # The bare prefix holds the number of schedules.
             yield _unpack(raw)
 
 
 def iter_names(txn: ReadTxn) -> Iterator[str]:
     """Iterate over the names of all schedules, in arbitrary order."""
     for key, raw in scan(txn, Table.KEYS, keys.CRONS):
-        if key != keys.CRONS:
+        if key != keys.CRONS:  # The bare prefix holds the number of schedules.
             yield cbor.loads(raw)[0]
 
 
@@ -186,7 +187,7 @@ def save(ctx: ApplyContext, previous: Schedule | None, schedule: Schedule) -> No
         _add_to_count(ctx, 1)
     _update_timer(ctx, previous, schedule)
     fields = [getattr(schedule, field.name) for field in attrs.fields(Schedule)]
-    fields[1] = schedule.plan.to_map()
+    fields[1] = schedule.plan.to_map()  # The second field, `plan`, is stored as a map.
     txn.put(Table.KEYS, keys.cron(schedule.id), cbor.dumps(fields))
 
 
@@ -215,15 +216,29 @@ def _add_to_count(ctx: ApplyContext, delta: int) -> int:
 
 
 def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manual: bool) -> Schedule | TqError:
-    """Create a schedule or replace its definition. Repeating the current definition changes nothing."""
+    """Create a schedule or replace its definition (``plan``). Repeating the current definition changes nothing.
+
+    ``by`` names the user or worker that makes the change.
+    """
     existing = find(ctx.txn, name)
     if existing is None:
-        if _add_to_count(ctx, 0) >= limits.CRONS_MAX:
+        schedule_count = _add_to_count(ctx, 0)
+        if schedule_count >= limits.CRONS_MAX:
             return Backpressure(
                 f"the cluster has reached its limit of {limits.CRONS_MAX:,} schedules. Remove unused schedules with `tq cron remove`"
             )
         now_ms = ctx.time_ms
-        schedule = Schedule(name, plan, ctx.index, now_ms, False, by, is_manual, now_ms, now_ms)
+        schedule = Schedule(
+            name,
+            plan,
+            revision=ctx.index,
+            next_ms=now_ms,
+            is_next_known=False,
+            by=by,
+            is_manual=is_manual,
+            created_ms=now_ms,
+            changed_ms=now_ms,
+        )
         save(ctx, None, schedule)
         return schedule
     if (existing.plan, existing.is_manual) == (plan, is_manual):
@@ -241,6 +256,7 @@ def _new_revision(ctx: ApplyContext, schedule: Schedule) -> Schedule:
     """
     from_ms = ctx.time_ms
     if schedule.next_ms is not None:
+        # The search excludes its start time. An unknown `next_ms` is already such a start time.
         from_ms = min(from_ms, schedule.next_ms - 1 if schedule.is_next_known else schedule.next_ms)
     return attrs.evolve(schedule, revision=ctx.index, next_ms=from_ms, is_next_known=False)
 
@@ -282,6 +298,7 @@ def pause_schedule(ctx: ApplyContext, command: CronPause) -> object:
             since_ms = ctx.time_ms if existing.paused is None else existing.paused.since_ms
             save(ctx, existing, attrs.evolve(existing, paused=Pause(command.by, since_ms, command.reason)))
         elif existing.paused is not None:
+            # The leader computes the next run time from now on. The new revision invalidates ticks already proposed.
             resumed = attrs.evolve(existing, paused=None, revision=ctx.index, next_ms=ctx.time_ms, is_next_known=False)
             save(ctx, existing, resumed)
         return None
@@ -318,7 +335,7 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
     makes this run wait for them. "cancel" cancels them and makes this run wait until they have stopped.
     """
     existing = _load_if_current(ctx, command)
-    if isinstance(existing, str | TqError):
+    if isinstance(existing, str | TqError):  # The command is outdated (STALE) or invalid.
         return existing
     schedule = attrs.evolve(existing, next_ms=command.next)
     earlier_runs = [] if existing.plan.overlap == "allow" else _unfinished_runs(ctx.txn, existing)
@@ -339,7 +356,7 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
 def move_next_run(ctx: ApplyContext, command: CronMove) -> str | TqError:
     """Store the next run time that the leader has computed, and count the runs that were missed."""
     existing = _load_if_current(ctx, command)
-    if isinstance(existing, str | TqError):
+    if isinstance(existing, str | TqError):  # The command is outdated (STALE) or invalid.
         return existing
     save(
         ctx,
@@ -350,13 +367,16 @@ def move_next_run(ctx: ApplyContext, command: CronMove) -> str | TqError:
 
 
 def run_now(ctx: ApplyContext, command: CronRun) -> object:
-    """Submit a schedule's task immediately, ignoring its overlap policy. The next run time is unchanged."""
+    """Submit a schedule's task immediately, ignoring its overlap policy. The next run time is unchanged.
+
+    The new task's ID also deduplicates the request. The schedule is updated only if the task was created.
+    """
 
     def apply_change() -> TqError | None:
         existing = find(ctx.txn, command.name)
         if existing is None:
             return not_found(command.name)
-        schedule, outcome, error = _submit_run(ctx, existing, command.id, ctx.time_ms, [])
+        schedule, outcome, error = _submit_run(ctx, existing, command.id, ctx.time_ms, earlier_runs=[])
         if outcome == RAN:
             save(ctx, existing, schedule)
         return error
@@ -438,7 +458,9 @@ def _read_state(txn: ReadTxn, id: bytes | None) -> State | None:
 def to_view(txn: ReadTxn, schedule: Schedule) -> dict[str, Any]:
     """Return a schedule as clients see it."""
     plan, spec = schedule.plan, parse(schedule.plan.task)
+    # If the latest run was rejected, it has no task, and `last_id` would name the task of an earlier run.
     last_id = None if schedule.last_error else schedule.last_id
+    declarations = [cbor.loads(raw) for _, raw in scan(txn, Table.KEYS, keys.declared(schedule.id))]
     state = _read_state(txn, last_id)
     return {
         "name": schedule.name,
@@ -451,7 +473,7 @@ def to_view(txn: ReadTxn, schedule: Schedule) -> dict[str, Any]:
         "changed_ms": schedule.changed_ms,
         "paused": None if schedule.paused is None else schedule.paused._asdict(),
         "next_ms": schedule.next_ms if schedule.is_next_known and not schedule.paused else None,
-        "workers": sum([cbor.loads(raw)[4] for _, raw in scan(txn, Table.KEYS, keys.declared(schedule.id))]),
+        "workers": sum([session_count for _name, _plan, _position, _worker, session_count in declarations]),
         "last_ms": schedule.last_ms,
         "last_id": last_id,
         "last_state": None if state is None else STATE_NAMES[state],

@@ -55,11 +55,10 @@ class ScheduleSpec:
             if name not in fields:
                 raise InvalidRequest.of(name, None, "every schedule needs this field")
         plan = cls(**fields)
-        sample_id, earlier_runs = (
-            b"\1".rjust(limits.ID_BYTES, b"\0"),
-            [NO_ID] if plan.overlap in ("queue", "cancel") else [],
-        )
-        # Check that the largest possible run is still a valid task.
+        # Check that the largest possible run is still a valid task. Some overlap policies make a run depend on an
+        # earlier one, so the sample run's ID must differ from that of its placeholder dependency.
+        sample_id = b"\1".rjust(limits.ID_BYTES, b"\0")
+        earlier_runs = [NO_ID] if plan.overlap in ("queue", "cancel") else []
         parse(plan.build_task("n" * limits.NAME_CHARS_MAX, sample_id, limits.TIME_MS_MAX, earlier_runs))
         return plan
 

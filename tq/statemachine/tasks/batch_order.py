@@ -54,7 +54,8 @@ def sort_topologically(parents: Mapping[bytes, Sequence[bytes]]) -> tuple[list[b
 def _pop_component(stack: list[bytes], first: bytes, cycles: dict[bytes, list[bytes]], done: set[bytes]) -> None:
     """Pop the strongly connected component whose root is ``first`` off the search stack, and add its nodes to ``done``.
 
-    All nodes of a component with several nodes are on a dependency cycle, so each gets an entry in ``cycles``.
+    ``cycles`` maps a node to a dependency cycle that can be shown in its error. The search has already recorded a cycle
+    for some nodes of any component with several nodes. The component's other nodes are given the same cycle.
     """
     start = len(stack) - 1
     while stack[start] != first:

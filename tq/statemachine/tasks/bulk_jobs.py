@@ -97,7 +97,7 @@ class BulkJob:
 
     def status(self, operation: bytes, end: str | None = None, ended_ms: int = 0, stopped_by: str = "") -> Status:
         """Return the job's status. ``end`` is the reason it ended, or None while it is running."""
-        if self.by is None:
+        if self.by is None:  # A job from the legacy JOB_START command keeps its original status format.
             return [operation, self.verb, self.done, self.matched, end is not None]
         return {
             "operation": operation,
@@ -155,20 +155,20 @@ def start_job(ctx: ApplyContext, command: JobStart) -> object:
 
 
 def step_job(ctx: ApplyContext, command: JobStep) -> object:
-    """Scan a bounded number of tasks and apply the job's operation to at most ``limit`` matches."""
+    """Continue a bulk retry, purge or cancellation for up to ``limit`` tasks, and return the job's status."""
     operation = command.operation
     job = _load(ctx, operation)
-    if not isinstance(job, BulkJob):
+    if not isinstance(job, BulkJob):  # This is the final status of a finished job, or an error.
         return job
     matcher = Matcher(ctx.txn, Filter.from_command(job.filter))
     if matcher.is_empty:
-        end: str | None = FINISHED
+        end_reason: str | None = FINISHED
     elif job.verb == JOB_CANCEL:
-        end = _cancel_slice(ctx, job, matcher, command.limit)
+        end_reason = _cancel_slice(ctx, job, matcher, command.limit)
     else:
-        end = _retry_or_purge_slice(ctx, job, matcher, command.limit)
-    if end is not None:
-        return _finish(ctx, operation, job, end)
+        end_reason = _retry_or_purge_slice(ctx, job, matcher, command.limit)
+    if end_reason is not None:
+        return _finish(ctx, operation, job, end_reason)
     ctx.txn.put(Table.JOBS, operation, job.encode())
     return job.status(operation)
 
@@ -251,9 +251,10 @@ def is_cancel_candidate(raw: bytes, states: Collection[int], until_ms: int) -> b
 def is_protected(txn: ReadTxn, verb: int, task: Task) -> bool:
     """Return whether a bulk retry or purge (``verb``) must skip this finished task.
 
-    A purge skips a task whose compensations are pending or whose result is still needed. A retry skips a task that was
-    unneeded or was replaced by debouncing (``NO_FAILURE``). A retry also skips a task that was compensated, or whose
-    dependencies still cannot be met.
+    A purge skips a task whose compensations are pending or whose result is still needed.
+
+    A retry skips a task that did not fail (``NO_FAILURE``): one that debouncing replaced, or a failure handler that was
+    not needed. A retry also skips a task that was compensated, or whose dependencies still cannot be met.
     """
     if verb != JOB_RETRY:
         return undo.is_pending(txn, task) or inputs.find_purge_blocker(txn, task) is not None
@@ -264,13 +265,11 @@ def is_protected(txn: ReadTxn, verb: int, task: Task) -> bool:
 
 
 def _load(ctx: ApplyContext, operation: bytes) -> object:
-    """Return the running job, the final status of a finished job, or an error."""
+    """Return the running job with the ID ``operation``, or the final status of a finished job, or an error."""
     raw = ctx.txn.get(Table.JOBS, operation)
-    return (
-        BulkJob.decode(raw)
-        if raw is not None
-        else find_response(ctx, operation, Op.JOB_START) or _job_not_found(operation)
-    )
+    if raw is not None:
+        return BulkJob.decode(raw)
+    return find_response(ctx, operation, Op.JOB_START) or _job_not_found(operation)
 
 
 def _job_not_found(operation: bytes) -> NotFound:
@@ -282,7 +281,7 @@ def _finish(ctx: ApplyContext, operation: bytes, job: BulkJob, end: str, stopped
     status = job.status(operation, end, ctx.time_ms, stopped_by)
     ctx.txn.delete(Table.JOBS, operation)
     save_response(ctx, operation, Op.JOB_START, status)
-    if job.by is not None:
+    if job.by is not None:  # Jobs from the legacy JOB_START command are not indexed by end time.
         ctx.txn.put(Table.KEYS, keys.job_ended(ctx.time_ms, operation), b"")
     return status
 
@@ -290,8 +289,8 @@ def _finish(ctx: ApplyContext, operation: bytes, job: BulkJob, end: str, stopped
 def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int) -> str | None:
     """Examine the next ``budget`` finished tasks for a bulk job, and retry or purge those that match its filter.
 
-    The job scans one final state at a time, oldest task first. Returns LIMIT or FINISHED if the job is done, or None if
-    another slice is needed.
+    ``job.verb`` selects the action. The job scans one final state at a time, oldest task first, and continues after
+    ``job.last_key``. Returns LIMIT or FINISHED if the job is done, or None if another call is needed.
     """
     while job.states_left and budget:
         state = job.states_left[0]
@@ -301,7 +300,7 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
                 return None
             job.last_key = key
             job.scanned += 1
-            id = key[9:]
+            id = key[9:]  # The ID follows the state (1 byte) and the end time (8 bytes).
             raw = ctx.txn.get(Table.TASKS, id)
             assert raw is not None, f"finished task {id.hex()} is missing from the store"
             task = unpack(id, raw)
@@ -334,8 +333,11 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
 def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int) -> str | None:
     """Scan the next tasks for a bulk cancellation, highest ID first, and cancel up to ``budget`` that match its filter.
 
-    Returns LIMIT or FINISHED if the job is done, or None if another slice is needed. For a cancellation,
-    ``job.delay_ms`` is the grace period of running tasks.
+    Only tasks that are in one of ``job.states_left`` and were submitted by ``job.until_ms`` are considered. The specs
+    that the filter reads count toward the log entry's read limit. For a cancellation, ``job.delay_ms`` is the grace
+    period of running tasks.
+
+    Returns LIMIT or FINISHED if the job is done, or None if another call is needed.
     """
     scan_limit = budget * CANCEL_SCAN_FACTOR
     rows = ctx.txn.scan_back(Table.TASKS, b"", job.last_key or None, scan_limit)

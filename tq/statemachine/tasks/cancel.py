@@ -60,7 +60,7 @@ def cancel_task(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
         to_final(ctx, task, Event.CANCEL, State.CANCELLED)
     elif task.state is State.RUNNING:
         _request_cancellation(ctx, task, grace_ms)
-    elif task.flags & t.HAS_CHECKPOINT:
+    elif task.flags & t.HAS_CHECKPOINT_OR_STEPS:  # Only a task with steps can have compensations.
         undo.start_early(ctx, task)
 
 
@@ -77,21 +77,27 @@ def cancel_children(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
         return
     delegate = inputs.read_delegate(ctx.txn, task.id) if task.state is State.WAITING else None
     if delegate is not None:
-        group.queue_work(ctx, [group.ABANDON, delegate[0], b"", task.started_ms, grace_ms])
+        delegate_id, _parameter = delegate
+        _queue_orphan_check(ctx, delegate_id, task.started_ms, grace_ms)
 
 
 def queue_child_cancellations(ctx: ApplyContext, task: Task, ids: list[bytes], grace_ms: int) -> None:
     """Queue the cancellation of the children that a durable task awaits, from any of its runs."""
     for start in range(0, len(ids), limits.AWAITED_MAX):
         chunk = b"".join(ids[start : start + limits.AWAITED_MAX])
-        group.queue_work(ctx, [group.ABANDON, chunk, b"", task.created_ms, grace_ms])
+        _queue_orphan_check(ctx, chunk, task.created_ms, grace_ms)
+
+
+def _queue_orphan_check(ctx: ApplyContext, packed_ids: bytes, since_ms: int, grace_ms: int) -> None:
+    """Queue a later call of ``cancel_if_orphaned`` for each of the concatenated task or group IDs."""
+    group.queue_work(ctx, [group.ABANDON, packed_ids, b"", since_ms, grace_ms])
 
 
 def cancel_if_orphaned(ctx: ApplyContext, id: bytes, since_ms: int, grace_ms: int) -> None:
-    """Cancel a child task or group whose parent no longer waits for it, and queue the same for its dependencies.
+    """Cancel a task or group that an ending task was waiting for, and queue the same check for its dependencies.
 
-    The child is left alone if it has finished, was submitted before ``since_ms``, belongs to a group, or is still
-    awaited by something else.
+    The item is left alone if it has finished, belongs to a group, or is still awaited by something else. It is also
+    left alone if it was submitted before ``since_ms``, because the ending task then cannot have created it.
     """
     txn = ctx.txn
     task = load(ctx, id)
@@ -110,8 +116,8 @@ def cancel_if_orphaned(ctx: ApplyContext, id: bytes, since_ms: int, grace_ms: in
         and not suspension_record.is_suspended(task)
         and inputs.read_delegate(txn, id) is None
     ):
-        for parent, _condition in dependency_edges.unresolved_edges(txn, task):
-            group.queue_work(ctx, [group.ABANDON, parent, b"", since_ms, grace_ms])
+        for dependency, _condition in dependency_edges.unresolved_edges(txn, task):
+            _queue_orphan_check(ctx, dependency, since_ms, grace_ms)
     cancel_task(ctx, task, grace_ms)
 
 

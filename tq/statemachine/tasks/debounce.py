@@ -52,10 +52,11 @@ def replace_previous(ctx: ApplyContext, spec: Spec) -> bytes | None:
     if row is None:
         txn.put(Table.KEYS, _debounce_key(spec), spec.id + keys.pack_u64(ctx.time_ms))
         return None
-    previous, since, chain = row[:16], row[16:24], row[24:] or row[:16]
+    previous, since = row[:16], row[16:24]
+    chain = row[24:] or previous  # The third field is absent until the first task is replaced.
     txn.put(Table.KEYS, _debounce_key(spec), spec.id + since + chain)
     txn.put(Table.KEYS, keys.replaced(previous), chain)
-    _update_chain(txn, chain, spec.id, 1)
+    _update_chain(txn, chain, spec.id, change=1)
     return previous
 
 
@@ -71,13 +72,16 @@ def release_key(ctx: ApplyContext, task: Task) -> None:
 def find_replacement(txn: ReadTxn, id: bytes) -> bytes:
     """Return the ID of the task's latest replacement, or ``id`` if it was not replaced."""
     chain = txn.get(Table.KEYS, keys.replaced(id))
-    return id if chain is None else _read_chain(txn, chain)[0]
+    return id if chain is None else _latest_task(txn, chain)
 
 
 def find_replacements(txn: ReadTxn, ids: Iterable[bytes]) -> dict[bytes, bytes]:
-    """Map each of these tasks that was replaced to its latest replacement."""
+    """Map each of these tasks that debouncing replaced to its latest replacement.
+
+    Tasks that replaced each other form a *chain*. A replaced task points to its chain, which points to its latest task.
+    """
     chains = txn.get_many(Table.KEYS, list(map(keys.replaced, ids)))
-    return {key[-limits.ID_BYTES :]: _read_chain(txn, chain)[0] for key, chain in chains.items()}
+    return {key[-limits.ID_BYTES :]: _latest_task(txn, chain) for key, chain in chains.items()}
 
 
 def find_finished_replacement(txn: ReadTxn, id: bytes) -> bytes:
@@ -90,27 +94,37 @@ def find_finished_replacement(txn: ReadTxn, id: bytes) -> bytes:
 def leave_chain(txn: Txn, id: bytes) -> None:
     """Delete the link from a debounced task to the task that replaced it, because the old task is retried or purged.
 
-    Tasks that replaced each other form a *chain*. The chain's count of replaced tasks is decremented.
+    Tasks that replaced each other form a *chain*, which is identified by the ID of its first task. The chain's count of
+    replaced tasks is decremented.
     """
     chain = txn.get(Table.KEYS, keys.replaced(id))
     assert chain is not None, f"task {id.hex()} is marked as replaced but has no replacement"
     txn.delete(Table.KEYS, keys.replaced(id))
-    _update_chain(txn, chain, _read_chain(txn, chain)[0], -1)
+    _update_chain(txn, chain, _latest_task(txn, chain), change=-1)
+
+
+def _latest_task(txn: ReadTxn, chain: bytes) -> bytes:
+    """Return the ID of the newest in a series of debounced tasks, given the ID of the first."""
+    latest_id, _replaced_count = _read_chain(txn, chain)
+    return latest_id
 
 
 def _read_chain(txn: ReadTxn, chain: bytes) -> tuple[bytes, int]:
-    """Return the chain's latest task and the number of its replaced tasks that still exist."""
+    """Return the newest ID in a series of debounced tasks, and the number of its replaced tasks that still exist.
+
+    ``chain`` is the ID of the first task in the series. The row holds the 16-byte ID, followed by the number.
+    """
     row = txn.get(Table.KEYS, keys.successor(chain))
     return (b"", 0) if row is None else (row[:16], keys.unpack_u64(row[16:]))
 
 
 def _update_chain(txn: Txn, chain: bytes, last: bytes, change: int) -> None:
-    """Record ``last`` as the latest task in a chain of debounced tasks, and add ``change`` to the number of replaced
-    ones.
+    """Record ``last`` as the newest in a series of debounced tasks, and add ``change`` to the number of replaced ones.
 
-    The chain's row is deleted when no replaced task remains.
+    ``chain`` is the ID of the first task in the series. The row is deleted when no replaced task remains.
     """
-    count = _read_chain(txn, chain)[1] + change
+    _previous_last, count = _read_chain(txn, chain)
+    count += change
     if count:
         txn.put(Table.KEYS, keys.successor(chain), last + keys.pack_u64(count))
     else:

@@ -30,36 +30,40 @@ class IdResolver:
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
-        self._targets: dict[bytes, bytes | None] = {}  # None marks a rejected item.
-        self._root_causes: dict[bytes, RootCause] = {}
+        # For each submitted ID: itself if the item is new, the original's ID if it is a duplicate, or None if rejected.
+        self._actual_ids: dict[bytes, bytes | None] = {}
+        self._root_causes: dict[bytes, RootCause] = {}  # For each rejected ID, the item at fault and its error.
 
     def accept(self, id: bytes, target: bytes) -> None:
         """Record that the item ``id`` was accepted as ``target``, which is the original task if the item is a
         duplicate.
         """
-        self._targets[id] = target
+        self._actual_ids[id] = target
 
     def reject(self, id: bytes, message: str) -> None:
         """Mark an ID as rejected. The first message for an ID is kept."""
-        self._targets[id] = None
+        self._actual_ids[id] = None
         self._root_causes.setdefault(id, (id, message))
 
     def reject_because_of(self, id: bytes, cause: RootCause) -> None:
-        """Mark an ID as rejected for ``cause``, unless another item with that ID was accepted."""
-        self._targets.setdefault(id, None)
+        """Mark an ID as rejected, unless another item with that ID was accepted.
+
+        ``cause`` is the ID and error message of the item at fault, such as a rejected dependency.
+        """
+        self._actual_ids.setdefault(id, None)
         self._root_causes[id] = cause
 
     def find_rejection(self, ids: Iterable[bytes]) -> RootCause | None:
         """Return the root cause for the first of these IDs that was rejected."""
-        return next((self._root_causes[id] for id in ids if self._targets.get(id, id) is None), None)
+        return next((self._root_causes[id] for id in ids if self._actual_ids.get(id, id) is None), None)
 
     def get(self, id: bytes) -> bytes | None:
         """Return the ID under which an item was accepted, or None if it was rejected or is unknown."""
-        return self._targets.get(id)
+        return self._actual_ids.get(id)
 
     def resolve(self, id: bytes) -> bytes:
         """Return the ID of the task or group that ``id`` now refers to."""
-        return debounce.find_replacement(self._txn, self._targets.get(id) or id)
+        return debounce.find_replacement(self._txn, self._actual_ids.get(id) or id)
 
     def resolve_many(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
         """Return ``{submitted ID: actual ID}`` for each of ``ids`` that stands for a different task.
@@ -67,6 +71,7 @@ class IdResolver:
         The ID of a duplicate stands for the original task. The ID of a debounced task stands for its latest
         replacement.
         """
-        items = {id: item for id in ids if (item := self._targets.get(id)) and item != id}
-        replacements = debounce.find_replacements(self._txn, [items.get(id, id) for id in ids])
-        return replacements | {id: replacements.get(item, item) for id, item in items.items()}
+        originals = {id: original for id in ids if (original := self._actual_ids.get(id)) and original != id}
+        replacements = debounce.find_replacements(self._txn, [originals.get(id, id) for id in ids])
+        # The original of a duplicate may itself have been replaced.
+        return replacements | {id: replacements.get(original, original) for id, original in originals.items()}

@@ -15,7 +15,7 @@ only once. This is safe because tasks that end later always sort after that posi
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Final
+from typing import Final, NamedTuple
 
 from tq.model import cbor
 from tq.model.enums import EventKind, Reason, State
@@ -49,6 +49,11 @@ HASH_VERSION_EXTENDED: Final = 2  # For tasks that use options added later.
 _ORIGINAL_FIELDS: Final = slice(3, 17)  # The fields of Spec from queue to result_ttl_ms.
 
 
+class _FinishedTask(NamedTuple):
+    ended_ms: int
+    id: bytes
+
+
 def content_hash(spec: Spec) -> bytes:
     """Hash a task's content without its ID, so that a repeated submission can be told from a conflicting one.
 
@@ -80,14 +85,15 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     """
     txn = ctx.txn
     task_inputs: Inputs = ()
-    if task.flags & t.HAS_PARENTS:
+    if task.flags & t.HAS_PARENTS:  # The task depended on, awaited or delegated to other tasks.
         task_inputs = inputs.read_inputs(txn, task.id)
         release_inputs(ctx, task, is_purging=True)
         txn.delete(Table.KEYS, keys.inputs(task.id))
         txn.delete(Table.KEYS, keys.followed(task.id))
         suspend.clear(ctx, task)
+    # Dependencies and inputs are stored separately. Put them back, so that the hash is that of the submitted task.
     spec = read_spec(ctx, task.id)._replace(depends_on=dependencies.delete_edges(ctx, task), inputs=task_inputs)
-    if spec.kept_for is not None:
+    if spec.kept_for is not None:  # The task was retained for the durable task that submitted it.
         txn.delete(Table.KEYS, keys.dependent(task.id, spec.kept_for))
     key = keys.idempotency(spec.idempotency_key) if spec.idempotency_key is not None else None
     if not (is_explicit and spec.promise and key is None and task.id.startswith(PROMISE_ID_PREFIX)):
@@ -148,10 +154,10 @@ def expire_task(ctx: ApplyContext, task: Task, *, is_over_capacity: bool = False
 
 
 def expire_tombstone(ctx: ApplyContext, id: bytes) -> None:
-    """Delete a purged task's tombstone after the deduplication window, and free its idempotency key (field 4)."""
+    """Delete a purged task's tombstone after the deduplication window, and free its idempotency key."""
     raw = ctx.txn.get(Table.TOMBSTONES, id)
     assert raw is not None, f"tombstone {id.hex()} has a timer but is missing from the store"
-    key = cbor.loads(raw)[4]
+    _hash, _state, _ended_ms, _until_ms, key, *_more = cbor.loads(raw)
     if key is not None:
         ctx.txn.delete(Table.KEYS, key)
     ctx.txn.delete(Table.TOMBSTONES, id)
@@ -172,9 +178,13 @@ def enforce_retention(ctx: ApplyContext, limit: int) -> int:
             break
         task = must_load(ctx, id)
         if not task.flags & t.OWN_RETENTION:
-            is_old = task.state is State.DEAD or task.ended_ms + ctx.settings.finished_keep_ms <= ctx.time_ms
-            expire_task(ctx, task, is_over_capacity=not is_old)
-            # ``expire_task`` sets OWN_RETENTION if it kept the task because the task is still needed.
+            has_outlived_retention = (
+                task.state is State.DEAD or task.ended_ms + ctx.settings.finished_keep_ms <= ctx.time_ms
+            )
+            expire_task(ctx, task, is_over_capacity=not has_outlived_retention)
+            # If the task is still needed, `expire_task` keeps it and sets OWN_RETENTION, so it is skipped below. Older
+            # state formats skip it only in the next iteration, which must not change, so that old logs replay
+            # identically.
             if ctx.state_format < WORKFLOW_RULES_FORMAT or not task.flags & t.OWN_RETENTION:
                 done += 1
                 continue
@@ -197,25 +207,31 @@ def _find_expired(
     """
     oldest = _oldest_finished(txn, scan_positions)
     if oldest is not None and (
-        finished > settings.finished_keep_tasks or oldest[0] + settings.finished_keep_ms <= now_ms
+        finished > settings.finished_keep_tasks or oldest.ended_ms + settings.finished_keep_ms <= now_ms
     ):
-        return oldest[1]
+        return oldest.id
     dead = _oldest(txn, scan_positions, State.DEAD)
-    if dead is not None and dead[0] + settings.dead_keep_ms <= now_ms:
-        return dead[1]
+    if dead is not None and dead.ended_ms + settings.dead_keep_ms <= now_ms:
+        return dead.id
     return None
 
 
 def next_due_ms(txn: ReadTxn, settings: Settings, finished: int) -> int | None:
-    """Return the log time at which retention next has work to do. It may be in the past."""
+    """Return the log time at which the next finished task must be purged, or None. It may be in the past.
+
+    ``finished`` is the number of tasks that count toward the retention limit. Above that limit, the oldest task is due
+    immediately.
+    """
     scan_positions = _read_scan_positions(txn)
     oldest = _oldest_finished(txn, scan_positions)
     times = []
     if oldest is not None:
-        times.append(oldest[0] if finished > settings.finished_keep_tasks else oldest[0] + settings.finished_keep_ms)
+        times.append(
+            oldest.ended_ms if finished > settings.finished_keep_tasks else oldest.ended_ms + settings.finished_keep_ms
+        )
     dead = _oldest(txn, scan_positions, State.DEAD)
     if dead is not None:
-        times.append(dead[0] + settings.dead_keep_ms)
+        times.append(dead.ended_ms + settings.dead_keep_ms)
     return min(times, default=None)
 
 
@@ -224,13 +240,16 @@ def _read_scan_positions(txn: ReadTxn) -> dict[int, bytes]:
     return {key[-1]: position for key, position in scan(txn, Table.META, keys.RETAINED)}
 
 
-def _oldest_finished(txn: ReadTxn, scan_positions: dict[int, bytes]) -> tuple[int, bytes] | None:
-    """Return ``(end time, ID)`` of the oldest finished task after the scan positions, or None. Skip dead tasks."""
+def _oldest_finished(txn: ReadTxn, scan_positions: dict[int, bytes]) -> _FinishedTask | None:
+    """Return the oldest completed, cancelled, expired or skipped task, or None. Dead tasks have a separate retention.
+
+    ``scan_positions`` holds, for each state, the key in the ENDED index after which the search starts.
+    """
     candidates = [row for state in FINISHED_STATES if (row := _oldest(txn, scan_positions, state)) is not None]
     return min(candidates, default=None)
 
 
-def _oldest(txn: ReadTxn, scan_positions: dict[int, bytes], state: State) -> tuple[int, bytes] | None:
+def _oldest(txn: ReadTxn, scan_positions: dict[int, bytes], state: State) -> _FinishedTask | None:
     """Return ``(end time, ID)`` of the oldest task in a final state, after that state's scan position, or None."""
     position = scan_positions.get(state)
     start = bytes((state,)) if position is None else position + b"\x00"
@@ -238,4 +257,4 @@ def _oldest(txn: ReadTxn, scan_positions: dict[int, bytes], state: State) -> tup
     if row is None:
         return None
     _, ended_ms, id = keys.ENDED.unpack(row[0])
-    return ended_ms, id
+    return _FinishedTask(ended_ms, id)

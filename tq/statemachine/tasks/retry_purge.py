@@ -21,7 +21,7 @@ from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.retention import purge_task
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import RETRIED, emit, enqueue, load, notify_children, read_spec
+from tq.statemachine.tasks.transitions import PARENT_RETRIED, emit, enqueue, load, notify_children, read_spec
 from tq.statemachine.workflows import delegation, dependencies, dependency_edges, group, inputs
 from tq.store import keys
 from tq.store.tables import Table
@@ -52,7 +52,8 @@ def purge(ctx: ApplyContext, command: Purge) -> object:
 def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool = False) -> None:
     """Restart a task that ended without completing. It keeps its history and its last fencing token.
 
-    Unless ``is_alone`` is set, the tasks that were skipped because of it are retried too.
+    The tasks that were skipped because of it are retried too, unless ``is_alone`` is set. In that case its group is
+    marked, so that the group's skipped dependents also stay skipped.
     """
     emit(ctx, EventKind.RETRIED, task)
     if task.reason == Reason.REPLACED:
@@ -71,12 +72,12 @@ def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool =
             due = ctx.time_ms + delay_ms
             enqueue(ctx, task, expires_in_ms, spec.deadline_ms, Event.RETRY, due, is_promise=spec.promise)
     # Reopen the promises of a durable task that were closed when it ended.
-    if task.flags & t.HAS_CHECKPOINT:
+    if task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         for promise in references.take_closed_promises(ctx, task):
             retry_task(ctx, promise, 0)
     if not is_alone:
         if task.flags & t.HAS_CHILDREN:
-            notify_children(ctx, task, RETRIED)
+            notify_children(ctx, task, PARENT_RETRIED)
     elif task.member is not None:
         group.mark_retried_alone(ctx, task.member)
 
@@ -111,10 +112,10 @@ def _operation_conflict(operation: bytes) -> TqError:
 
 
 def _run_once(ctx: ApplyContext, operation: bytes, op: Op, execute: Callable[[], list[Any]]) -> object:
-    """Run ``execute`` and store its ``[state, error]`` items, or reuse the stored items if the operation ID is a
-    repeat.
+    """Run ``execute`` and store its ``[state, error]`` items, or reuse the stored items for a repeated request.
 
-    Stored error messages are converted to their displayed wording before they are returned.
+    ``operation`` is the request's ID, and ``op`` is its command type. Stored error messages are converted to their
+    displayed wording before they are returned.
     """
     items: Any = find_response(ctx, operation, op)
     if isinstance(items, TqError):
@@ -122,7 +123,12 @@ def _run_once(ctx: ApplyContext, operation: bytes, op: Op, execute: Callable[[],
     if items is None:
         items = execute()
         save_response(ctx, operation, op, items)
-    return [[state, error and [error[0], stored_text.reword(error[1]), *error[2:]]] for state, error in items]
+    return [[state, error and _reword_wire_error(error)] for state, error in items]
+
+
+def _reword_wire_error(error: list[Any]) -> list[Any]:
+    code, message, *other_fields = error
+    return [code, stored_text.reword(message), *other_fields]
 
 
 # ---- Single tasks ----

@@ -4,7 +4,7 @@ A batch is validated before anything is written, so a rejected item or atomic ba
 
 The *fast path* handles batches in which every task is new and has no key, delay, time limit or retry policy of its own.
 It builds headers from templates and writes them in bulk. The *general path* validates each item against the store plus
-an overlay of what the batch has accepted so far, which catches duplicates within the batch.
+a record of what the batch has accepted so far, which catches duplicates within the batch.
 
 The checks run in this order: ID (tasks, then tombstones), idempotency key, unique key, queue length, and capacity for
 new names. A duplicate is therefore reported as a duplicate even when its queue is full.
@@ -64,7 +64,7 @@ from tq.statemachine.tasks.task import (
 )
 from tq.statemachine.tasks.transitions import emit, enqueue, load, to_final
 from tq.statemachine.workflows import group
-from tq.statemachine.workflows.dependencies import begin_waiting, transfer_children
+from tq.statemachine.workflows.dependencies import begin_waiting, retain_replacement
 from tq.statemachine.workflows.dependency_edges import read_edges
 from tq.statemachine.workflows.inputs import is_result_gone, read_inputs
 from tq.statemachine.workflows.submit_groups import GroupSubmission, inherit_membership
@@ -109,8 +109,8 @@ def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
         if not raws or not all(
             isinstance(spec, Spec) and _significant_options(spec) == _DEFAULT_OPTIONS for spec in parsed
         ):
-            return _submit_general(ctx, _Overlay(ctx.txn), command, parsed)
-        plain = [spec[0] for spec in parsed], [(spec[1], spec[3], spec[4]) for spec in parsed]
+            return _submit_general(ctx, _AcceptedBatch(ctx.txn), command, parsed)
+        plain = [spec.id for spec in parsed], [(spec.type, spec.queue, spec.priority) for spec in parsed]
     ids, kinds = plain
     txn = ctx.txn
     # A bulk write is possible only if no ID is repeated or already used by a task, a purged task or a group. The new
@@ -123,7 +123,7 @@ def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
         or not has_name_capacity(ctx, kinds)
         or not _is_unaffected_by_settings(ctx, kinds)
     ):
-        return _submit_general(ctx, _Overlay(txn), command, [_parse_or_reject(ctx, raw) for raw in raws])
+        return _submit_general(ctx, _AcceptedBatch(txn), command, [_parse_or_reject(ctx, raw) for raw in raws])
     _create_plain(ctx, ids, kinds, raws)
     return [0] * len(ids)
 
@@ -174,8 +174,9 @@ def _queue_length(ctx: ApplyContext, counted: tuple[bytes, ...]) -> int:
 def _create_plain(ctx: ApplyContext, ids: list[bytes], kinds: list[Kind], raws: list[bytes]) -> None:
     """Create pending tasks that have no special options, with one bulk write per table.
 
-    A task's *kind* is its ``(type, queue, priority)``. Tasks of one kind share a prebuilt header template, in which
-    only the spec size and the ordinal (the position within this log entry) are filled in.
+    A task's *kind* is its ``(type, queue, priority)``. Tasks of one kind share a template with the two halves of their
+    packed header (``front`` and ``back``). Only the spec size and the ordinal (the position within this log entry) are
+    filled in for each task.
     """
     templates: dict[Kind, list[Any]] = {}
     headers: list[bytes] = []
@@ -189,7 +190,7 @@ def _create_plain(ctx: ApplyContext, ids: list[bytes], kinds: list[Kind], raws: 
         if template is None:
             template = templates[kind] = _build_template(ctx, *kind, ordinal)
         front, back, ready_prefix, queue, type_, _, _ = template
-        template[6] += count
+        template[6] += count  # The last item counts the tasks of this kind.
         stop, ordinals = start + count, range(ordinal, ordinal + count)
         headers += [
             join(front, len(raw), back, task_ordinal)
@@ -205,9 +206,9 @@ def _create_plain(ctx: ApplyContext, ids: list[bytes], kinds: list[Kind], raws: 
     txn.put_many(Table.SPECS, zip(ids, raws, strict=True))
     txn.put_many(Table.READY, zip(ready_keys, ids, strict=True))
     newly_ready = ctx.newly_ready
-    for (_, _, priority), (_, _, ready_prefix, queue, type_, first, count) in templates.items():
+    for (_, _, priority), (_, _, ready_prefix, queue, type_, first_ordinal, count) in templates.items():
         pair = (queue, type_)
-        ctx.ready_index.add(pair, count, ready_prefix[keys.READY_PAIR.size :] + pack_position(index, first))
+        ctx.ready_index.add(pair, count, ready_prefix[keys.READY_PAIR.size :] + pack_position(index, first_ordinal))
         ctx.counts.add(keys.count_state(queue, State.PENDING, BAND_BY_PRIORITY[priority]), count)
         newly_ready[pair] = newly_ready.get(pair, 0) + count
 
@@ -215,8 +216,14 @@ def _create_plain(ctx: ApplyContext, ids: list[bytes], kinds: list[Kind], raws: 
 def _build_template(ctx: ApplyContext, type_name: str, queue_name: str, priority: int, ordinal: int) -> list[Any]:
     """Prebuild the packed header that all new tasks with this type, queue and priority share.
 
-    Returns ``[front, back, ready key prefix, queue, type, first ordinal, count]``. ``front`` and ``back`` are the two
-    halves of the header. Each lacks its last 4-byte field (the spec size and the ordinal), which differs per task.
+    Returns a list with these items:
+
+    - The front half of the header without its last 4-byte field, the size of the spec.
+    - The back half without its last 4-byte field, the *ordinal* that orders the tasks of one log entry.
+    - The prefix of the tasks' keys in the READY table.
+    - The queue number and the type number.
+    - The ordinal of the first task.
+    - The number of tasks, which starts at 0 and is updated by the caller.
     """
     task = _new_task(ctx, Spec(bytes(16), type_name, b"", queue_name, priority), 0)
     t.check_transition(None, Event.SUBMIT, State.PENDING)
@@ -229,7 +236,10 @@ def _build_template(ctx: ApplyContext, type_name: str, queue_name: str, priority
 
 
 def _new_task(ctx: ApplyContext, spec: Spec, spec_bytes: int) -> Task:
-    """Build the initial header of a submitted task. The caller sets its state and flags, and saves it."""
+    """Build the ``Task`` record of a submitted task, with its counters, times and queue position set to zero.
+
+    The caller sets its state and flags, and saves it.
+    """
     task = Task()
     task.id = spec.id
     task.flags = 0
@@ -256,76 +266,73 @@ def _new_task(ctx: ApplyContext, spec: Spec, spec_bytes: int) -> Task:
 # ---- General path ----
 
 
-class _Overlay:
-    """The tasks and keys that a submitted batch has accepted so far but not yet written to the store.
-
-    ``created`` maps each ID to ``(spec, raw, state)``.
-    """
+class _AcceptedBatch:
+    """The tasks and keys that a submitted batch has accepted so far but not yet written to the store."""
 
     def __init__(self, txn: ReadTxn, reword: Callable[[str], str] = stored_text.reword) -> None:
         self.reword = reword  # Applied to each rejection that comes from ``stored_text``.
-        self.created: dict[bytes, tuple[Spec, bytes, State]] = {}
-        self.by_key: dict[str, bytes] = {}
-        self.by_unique: dict[str, bytes] = {}
-        self.queues: set[str] = set()
+        self.created: dict[bytes, tuple[Spec, bytes, State]] = {}  # (spec, encoded spec, initial state) by task ID.
+        self.ids_by_idempotency_key: dict[str, bytes] = {}
+        self.ids_by_unique_key: dict[str, bytes] = {}
+        self.queues: set[str] = set()  # The queue names and type names that are new to the cluster.
         self.types: set[str] = set()
-        self.lengths: dict[str, int] = {}  # The number of accepted tasks per queue.
+        self.counts_by_queue: dict[str, int] = {}  # The number of accepted tasks per queue.
         self.full_queue_items: dict[str, SubmitItem] = {}  # The cached rejection for each full queue.
         self.resolver = IdResolver(txn)  # Used only if the batch has dependencies.
         self.parent_rejection: RootCause | None = None  # Set if a parent of the current item was rejected.
         self.indirect_rejections: set[int] = set()  # Positions of items rejected only because of a parent.
         self.position = 0  # The position of the current item.
-        self.edge_count = 0
+        self.edge_count = 0  # The total number of dependencies of the accepted tasks.
         self.has_debounced = False
-        self.grouping: GroupSubmission | None = None
+        self.grouping: GroupSubmission | None = None  # Set if the batch also creates or extends groups.
 
 
 def submit_groups(ctx: ApplyContext, command: SubmitGroups) -> list[list[SubmitItem]]:
     """Create tasks and groups atomically. Return ``[response items of the tasks, response items of the groups]``.
 
-    Everything is validated before anything is written. If any task or group is rejected, nothing is created.
+    Everything is validated before anything is written. If any task or group is rejected, nothing is created, and only
+    the items at fault keep their errors. A response item of 0 means created and pending. ``command.by`` is the running
+    task, if any, that adds to its own group.
     """
-    overlay = _Overlay(ctx.txn)
+    batch = _AcceptedBatch(ctx.txn)
     parsed = [_parse_or_reject(ctx, raw) for raw in command.specs]
     specs = {spec.id: spec for spec in parsed if isinstance(spec, Spec)}
-    grouping = overlay.grouping = GroupSubmission(
-        ctx, command.groups, command.by, specs, overlay.created, overlay.resolver
-    )
-    items = _validate_graph(ctx, overlay, command.specs, parsed)
+    grouping = batch.grouping = GroupSubmission(ctx, command.groups, command.by, specs, batch.created, batch.resolver)
+    items = _validate_graph(ctx, batch, command.specs, parsed)
     if grouping.is_rejected or any(item and item[SUBMIT_ITEM_OUTCOME] in _REJECTIONS for item in items):
         return [
-            _reject_batch(items, overlay.indirect_rejections),
+            _reject_batch(items, batch.indirect_rejections),
             _reject_batch(grouping.items, grouping.indirect_rejections),
         ]
     members = grouping.create()
-    for id, (spec, raw, _state) in overlay.created.items():
+    for id, (spec, raw, _state) in batch.created.items():
         _create(ctx, spec, raw, members.get(id))
-    _refresh_states(ctx, overlay, items)
+    _refresh_states(ctx, batch, items)
     return [items, grouping.items]
 
 
 def submit_undo(ctx: ApplyContext, raw: bytes) -> SubmitItem:
     """Submit a compensation task. A rejection keeps its stored wording, because the caller may store it."""
-    return _submit_general(ctx, _Overlay(ctx.txn, reword=str), Submit([raw]), [_parse_or_reject(ctx, raw)])[0]
+    return _submit_general(ctx, _AcceptedBatch(ctx.txn, reword=str), Submit([raw]), [_parse_or_reject(ctx, raw)])[0]
 
 
 def _submit_general(
-    ctx: ApplyContext, overlay: _Overlay, command: Submit, parsed: list[Spec | SubmitItem]
+    ctx: ApplyContext, batch: _AcceptedBatch, command: Submit, parsed: list[Spec | SubmitItem]
 ) -> list[SubmitItem]:
     """Validate each task of a batch individually, create the accepted ones, and return one response item per task.
 
-    ``overlay`` collects the accepted tasks before anything is written, so that an atomic batch can be rejected as a
+    ``batch`` collects the accepted tasks before anything is written, so that an atomic batch can be rejected as a
     whole.
     """
     if any(isinstance(spec, Spec) and spec.depends_on for spec in parsed):
-        items = _validate_graph(ctx, overlay, command.specs, parsed)
+        items = _validate_graph(ctx, batch, command.specs, parsed)
     else:
-        items = [_validate(ctx, overlay, spec, raw) for spec, raw in zip(parsed, command.specs, strict=True)]
+        items = [_validate(ctx, batch, spec, raw) for spec, raw in zip(parsed, command.specs, strict=True)]
     if command.atomic and any(item and item[SUBMIT_ITEM_OUTCOME] in _REJECTIONS for item in items):
-        return _reject_batch(items, overlay.indirect_rejections)
-    for spec, raw, _state in overlay.created.values():
+        return _reject_batch(items, batch.indirect_rejections)
+    for spec, raw, _state in batch.created.values():
         _create(ctx, spec, raw)
-    _refresh_states(ctx, overlay, items)
+    _refresh_states(ctx, batch, items)
     return items
 
 
@@ -342,15 +349,15 @@ def _reject_batch(items: list[SubmitItem], indirect: set[int]) -> list[SubmitIte
     ]
 
 
-def _refresh_states(ctx: ApplyContext, overlay: _Overlay, items: list[SubmitItem]) -> None:
+def _refresh_states(ctx: ApplyContext, batch: _AcceptedBatch, items: list[SubmitItem]) -> None:
     """Replace the state in each new task's response item with the state that is now stored.
 
     The states were predicted during validation. They can differ if the batch has dependencies, which may already be
     met, or debounced tasks, which may replace each other.
     """
-    if overlay.edge_count or overlay.has_debounced:
+    if batch.edge_count or batch.has_debounced:
         for item in items:
-            if item and item[SUBMIT_ITEM_ID] in overlay.created:
+            if item and item[SUBMIT_ITEM_ID] in batch.created:
                 item[SUBMIT_ITEM_STATE] = int(t.state_of(ctx.txn.get(Table.TASKS, item[SUBMIT_ITEM_ID]) or b""))
 
 
@@ -365,25 +372,28 @@ def _parse_or_reject(ctx: ApplyContext, raw: bytes) -> Spec | SubmitItem:
 
 
 def _validate_graph(
-    ctx: ApplyContext, overlay: _Overlay, raws: list[bytes], parsed: list[Spec | SubmitItem]
+    ctx: ApplyContext, batch: _AcceptedBatch, raws: list[bytes], parsed: list[Spec | SubmitItem]
 ) -> list[SubmitItem]:
     """Validate a batch that contains dependencies or groups, and return one response item per task.
 
     Tasks without dependencies are validated first. The others and the groups follow in dependency order, so that the
     outcome of each parent is known before its children are validated. Items on a dependency cycle are rejected.
+
+    A response item is a list, or 0 for a task that was created and is pending.
     """
     items: list[SubmitItem] = [None] * len(raws)
     positions: dict[bytes, list[int]] = {}  # The positions of tasks with dependencies, by ID.
     parents: dict[bytes, list[bytes]] = {}
-    resolver = overlay.resolver
+    resolver = batch.resolver
 
     def process_spec(position: int, spec: Spec | SubmitItem) -> None:
         """Validate one task, and record for its dependents whether it was rejected or which ID it now has."""
-        overlay.position = position
-        item = items[position] = _validate(ctx, overlay, spec, raws[position])
+        batch.position = position
+        item = items[position] = _validate(ctx, batch, spec, raws[position])
         if isinstance(spec, Spec) and resolver.get(spec.id) is None:
             if item and item[SUBMIT_ITEM_OUTCOME] in _REJECTIONS:
-                resolver.reject(spec.id, item[SUBMIT_ITEM_ERROR][1])
+                _code, message, *_more = item[SUBMIT_ITEM_ERROR]
+                resolver.reject(spec.id, message)
             else:
                 resolver.accept(spec.id, item[SUBMIT_ITEM_ID] if item else spec.id)
 
@@ -393,18 +403,18 @@ def _validate_graph(
             parents.setdefault(spec.id, []).extend([parent for parent, _condition in spec.depends_on])
         else:
             process_spec(position, spec)
-    group_requests = overlay.grouping.requests if overlay.grouping is not None else {}
+    group_requests = batch.grouping.requests if batch.grouping is not None else {}
     parents |= {id: request.all_ids for id, request in group_requests.items()}
     order, cycles = sort_topologically(parents)
     for id in order:
-        if overlay.grouping is not None and id in group_requests:
+        if batch.grouping is not None and id in group_requests:
             if id in cycles:
-                overlay.grouping.reject(id, _cycle_error(overlay, cycles[id]))
+                batch.grouping.reject(id, _cycle_error(batch, cycles[id]))
             else:
-                overlay.grouping.validate(id)
+                batch.grouping.validate(id)
             continue
         if id in cycles:
-            error = _cycle_error(overlay, cycles[id])
+            error = _cycle_error(batch, cycles[id])
             resolver.reject_because_of(id, (id, error.message))
             for position in positions[id]:
                 items[position] = [int(SubmitOutcome.INVALID), None, None, to_wire(error)]
@@ -412,7 +422,7 @@ def _validate_graph(
         for position in positions[id]:
             spec = parsed[position]
             parent_ids = [parent for parent, _condition in spec.depends_on]
-            overlay.parent_rejection = resolver.find_rejection(parent_ids)
+            batch.parent_rejection = resolver.find_rejection(parent_ids)
             process_spec(position, with_resolved_parents(spec, resolver.resolve_many(parent_ids)))
     return items
 
@@ -422,8 +432,8 @@ def _format_cycle(cycle: list[bytes]) -> str:
     return " → ".join(ids if len(ids) <= CYCLE_IDS_SHOWN else [*ids[: CYCLE_IDS_SHOWN - 1], "…", ids[-1]])
 
 
-def _cycle_error(overlay: _Overlay, ids: list[bytes]) -> InvalidRequest:
-    message = overlay.reword(stored_text.DEPENDENCY_CYCLE.format(cycle=_format_cycle(ids)))
+def _cycle_error(batch: _AcceptedBatch, ids: list[bytes]) -> InvalidRequest:
+    message = batch.reword(stored_text.DEPENDENCY_CYCLE.format(cycle=_format_cycle(ids)))
     return InvalidRequest(message, detail={"field": "depends_on"})
 
 
@@ -431,91 +441,96 @@ def _invalid_dependency_item(message: str) -> SubmitItem:
     return [int(SubmitOutcome.INVALID), None, None, to_wire(InvalidRequest(message, detail={"field": "depends_on"}))]
 
 
-def _validate(ctx: ApplyContext, overlay: _Overlay, spec: Spec | SubmitItem, raw: bytes) -> SubmitItem:
+def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem, raw: bytes) -> SubmitItem:
     """Validate one submitted task, and return its response item: created, duplicate or rejected.
 
-    Duplicates are detected by ID, then idempotency key, then unique key. A valid new task is only added to ``overlay``,
+    Duplicates are detected by ID, then idempotency key, then unique key. A valid new task is only added to ``batch``,
     and is created later. If parsing failed, ``spec`` is already the rejection and is returned unchanged.
     """
     if not isinstance(spec, Spec):
         return spec
-    idempotent_id = _find_by_idempotency_key(ctx.txn, overlay, spec.idempotency_key)
-    state = _find_state(ctx.txn, overlay, spec.id)
+    idempotent_id = _find_by_idempotency_key(ctx.txn, batch, spec.idempotency_key)
+    state = _find_state(ctx.txn, batch, spec.id)
     if state is not None:
         if idempotent_id is not None and idempotent_id != spec.id:
-            return _conflict_item(state, spec.id, overlay.reword(stored_text.ID_AND_KEY_DIFFER))
-        if _has_same_content(ctx.txn, overlay, spec.id, spec, raw):
+            return _conflict_item(state, spec.id, batch.reword(stored_text.ID_AND_KEY_DIFFER))
+        if _has_same_content(ctx.txn, batch, spec.id, spec, raw):
             return [int(SubmitOutcome.DUPLICATE), int(state), spec.id, None]
-        return _conflict_item(state, spec.id, overlay.reword(stored_text.ID_TAKEN))
+        return _conflict_item(state, spec.id, batch.reword(stored_text.ID_TAKEN))
     if idempotent_id is not None:
-        state = _find_state(ctx.txn, overlay, idempotent_id)
+        state = _find_state(ctx.txn, batch, idempotent_id)
         assert state is not None, f"an idempotency key refers to task {idempotent_id.hex()}, which does not exist"
-        if _has_same_content(ctx.txn, overlay, idempotent_id, spec, b""):
+        if _has_same_content(ctx.txn, batch, idempotent_id, spec, raw=b""):
             return [int(SubmitOutcome.DUPLICATE), int(state), idempotent_id, None]
-        return _conflict_item(state, idempotent_id, overlay.reword(stored_text.IDEMPOTENCY_KEY_TAKEN))
+        return _conflict_item(state, idempotent_id, batch.reword(stored_text.IDEMPOTENCY_KEY_TAKEN))
     if spec.unique is not None:
-        timed_holder = unique_ttl.find_holder(ctx.txn, spec.unique[0], ctx.time_ms)
-        if timed_holder is not None and (state := _find_state(ctx.txn, overlay, timed_holder)) is not None:
+        unique_key, _scope = spec.unique
+        # A key is held either for a fixed time, or while its task is unfinished.
+        timed_holder = unique_ttl.find_holder(ctx.txn, unique_key, ctx.time_ms)
+        if timed_holder is not None and (state := _find_state(ctx.txn, batch, timed_holder)) is not None:
             return [int(SubmitOutcome.DUPLICATE), int(state), timed_holder, None]
-        holder = _find_unique_holder(ctx.txn, overlay, spec.unique[0])
+        holder = _find_unique_holder(ctx.txn, batch, unique_key)
         if holder is not None:
-            state = _find_state(ctx.txn, overlay, holder)
+            state = _find_state(ctx.txn, batch, holder)
             assert state is not None, f"a unique key is held by task {holder.hex()}, which does not exist"
             return [int(SubmitOutcome.DUPLICATE), int(state), holder, None]
     if spec.depends_on:
-        problem = _check_dependencies(ctx.txn, overlay, spec)
+        problem = _check_dependencies(ctx.txn, batch, spec)
         if problem is not None:
-            return _invalid_dependency_item(overlay.reword(problem))
-    queue_full_item = _check_queue_length(ctx, overlay, spec.queue)
+            return _invalid_dependency_item(batch.reword(problem))
+    queue_full_item = _check_queue_length(ctx, batch, spec.queue)
     if queue_full_item is not None:
         return queue_full_item
-    rejection = _reserve_names(ctx, overlay, spec)
+    rejection = _reserve_names(ctx, batch, spec)
     if rejection is not None:
         return [int(SubmitOutcome.INVALID), None, None, to_wire(rejection)]
-    return _accept(ctx, overlay, spec, raw)
+    return _accept(ctx, batch, spec, raw)
 
 
-def _check_dependencies(txn: ReadTxn, overlay: _Overlay, spec: Spec) -> str | None:
+def _check_dependencies(txn: ReadTxn, batch: _AcceptedBatch, spec: Spec) -> str | None:
     """Return an error message if a new task's dependencies are invalid, or None.
 
-    They are invalid if the batch has too many, if a parent was rejected or does not exist, or if a parent's result is
-    needed but was already deleted.
+    They are invalid if the batch has too many, if a parent does not exist, or if a parent's result is needed but was
+    already deleted.
+
+    They are also invalid if a parent in the same batch was rejected (``batch.parent_rejection``). The task is then
+    noted as not being at fault, so that a rejected atomic batch reports only the parent's error.
     """
-    if overlay.edge_count + len(spec.depends_on) > limits.BATCH_EDGES_MAX:
+    if batch.edge_count + len(spec.depends_on) > limits.BATCH_EDGES_MAX:
         return stored_text.TOO_MANY_DEPENDENCIES.format(count=f"{limits.BATCH_EDGES_MAX:,}")
-    if overlay.parent_rejection is not None:
-        overlay.indirect_rejections.add(overlay.position)
-        overlay.resolver.reject_because_of(spec.id, overlay.parent_rejection)
-        id, message = overlay.parent_rejection
+    if batch.parent_rejection is not None:
+        batch.indirect_rejections.add(batch.position)
+        batch.resolver.reject_because_of(spec.id, batch.parent_rejection)
+        id, message = batch.parent_rejection
         return f"the task depends on {id.hex()}, which was rejected in the same request: {message}"
-    headers = txn.get_many(Table.TASKS, [parent for parent, _condition in spec.depends_on])
+    stored_parents = txn.get_many(Table.TASKS, [parent for parent, _condition in spec.depends_on])
     for parent, _condition in spec.depends_on:
-        if parent not in headers and _find_state(txn, overlay, parent) is None:
+        if parent not in stored_parents and _find_state(txn, batch, parent) is None:
             return stored_text.DEPENDENCY_UNKNOWN.format(id=parent.hex())
     for parent, _parameter in spec.inputs:
-        is_new = parent in overlay.created or (overlay.grouping is not None and overlay.grouping.is_new(parent))
+        is_new = parent in batch.created or (batch.grouping is not None and batch.grouping.is_new(parent))
         if not is_new and is_result_gone(txn, parent):
             return stored_text.INPUT_GONE.format(id=parent.hex())
     return None
 
 
-def _accept(ctx: ApplyContext, overlay: _Overlay, spec: Spec, raw: bytes) -> SubmitItem:
-    """Add a valid task to the batch's ``overlay`` for later creation, and return its response item.
+def _accept(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec, raw: bytes) -> SubmitItem:
+    """Add a valid task to ``batch`` for later creation, and return its response item.
 
     The item is 0 in the common case of a task that is pending immediately.
     """
     if spec.depends_on or spec.promise:
         state = State.WAITING
-        overlay.edge_count += len(spec.depends_on)
+        batch.edge_count += len(spec.depends_on)
     else:
         state = State.SCHEDULED if _due_ms(ctx, spec) > ctx.time_ms else State.PENDING
-    overlay.created[spec.id] = (spec, raw, state)
-    overlay.has_debounced = overlay.has_debounced or spec.debounce is not None
-    overlay.lengths[spec.queue] = overlay.lengths.get(spec.queue, 0) + 1
+    batch.created[spec.id] = (spec, raw, state)
+    batch.has_debounced = batch.has_debounced or spec.debounce is not None
+    batch.counts_by_queue[spec.queue] = batch.counts_by_queue.get(spec.queue, 0) + 1
     if spec.idempotency_key is not None:
-        overlay.by_key[spec.idempotency_key] = spec.id
+        batch.ids_by_idempotency_key[spec.idempotency_key] = spec.id
     if spec.unique is not None:
-        overlay.by_unique[spec.unique[0]] = spec.id
+        batch.ids_by_unique_key[spec.unique[0]] = spec.id
     return 0 if state is State.PENDING else [int(SubmitOutcome.CREATED), int(state), spec.id, None]
 
 
@@ -530,45 +545,56 @@ def _conflict_item(state: State, id: bytes, message: str) -> SubmitItem:
     return [int(SubmitOutcome.CONFLICT), int(state), id, to_wire(Conflict(message))]
 
 
-def _find_state(txn: ReadTxn, overlay: _Overlay, id: bytes) -> State | None:
+def _find_state(txn: ReadTxn, batch: _AcceptedBatch, id: bytes) -> State | None:
     """Return the state of the task or group with this ID, or None if the ID is unknown.
 
     The search covers stored items, purged items that left a tombstone, and items that the current batch has accepted
-    but not yet written (``overlay``).
+    but not yet written.
     """
-    created = overlay.created.get(id)
+    created = batch.created.get(id)
     if created is not None:
-        return created[2]
+        _spec, _raw, state = created
+        return state
     raw = txn.get(Table.TASKS, id)
     if raw is not None:
         return t.state_of(raw)
     raw = txn.get(Table.TOMBSTONES, id)
     if raw is not None:
-        return State(cbor.loads(raw)[1])
-    if overlay.grouping is not None and overlay.grouping.is_new(id):
+        _hash, final_state, *_more = cbor.loads(raw)
+        return State(final_state)
+    if batch.grouping is not None and batch.grouping.is_new(id):
         return State.RUNNING
     return group.state_of(txn, id)
 
 
-def _find_by_idempotency_key(txn: ReadTxn, overlay: _Overlay, key: str | None) -> bytes | None:
+def _find_by_idempotency_key(txn: ReadTxn, batch: _AcceptedBatch, key: str | None) -> bytes | None:
+    """Return the ID of the task with this idempotency key, in the store or earlier in this batch, or None."""
     if key is None:
         return None
-    return overlay.by_key.get(key) or txn.get(Table.KEYS, keys.idempotency(key))
+    return batch.ids_by_idempotency_key.get(key) or txn.get(Table.KEYS, keys.idempotency(key))
 
 
-def _find_unique_holder(txn: ReadTxn, overlay: _Overlay, key: str) -> bytes | None:
+def _find_unique_holder(txn: ReadTxn, batch: _AcceptedBatch, key: str) -> bytes | None:
     """Return the ID of the task that holds a unique key, in the store or earlier in this batch, or None."""
     prefix = keys.unique_prefix(keys.hash_key(key))
     held = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1)
-    return held[0][0][len(prefix) :] if held else overlay.by_unique.get(key)
+    if not held:
+        return batch.ids_by_unique_key.get(key)
+    row_key, _value = held[0]
+    return row_key[len(prefix) :]  # The row's key ends with the holder's ID.
 
 
-def _has_same_content(txn: ReadTxn, overlay: _Overlay, id: bytes, spec: Spec, raw: bytes) -> bool:
-    """Return whether the existing task ``id`` has the same content as ``spec``, ignoring the ID."""
-    created = overlay.created.get(id)
+def _has_same_content(txn: ReadTxn, batch: _AcceptedBatch, id: bytes, spec: Spec, raw: bytes) -> bool:
+    """Return whether the existing task ``id`` has the same content as ``spec``, ignoring the ID.
+
+    The existing task may be earlier in this batch, stored, or purged. Promises are compared by their content hashes,
+    which cover only the type and the queue. ``raw`` is the encoded spec, which allows a quick comparison, or empty.
+    """
+    created = batch.created.get(id)
     # The task was accepted earlier in this batch. ``[1:]`` drops the ID, which is the first field of a spec.
     if created is not None:
-        return created[0][1:] == spec[1:] or (spec.promise and content_hash(created[0]) == content_hash(spec))
+        accepted, _raw, _state = created
+        return accepted[1:] == spec[1:] or (spec.promise and content_hash(accepted) == content_hash(spec))
     original = original_content_hash(txn, id)
     # The task has continued as new, which changed its spec. Compare with its original submission.
     if original is not None:
@@ -585,53 +611,54 @@ def _has_same_content(txn: ReadTxn, overlay: _Overlay, id: bytes, spec: Spec, ra
     if tombstone is None:
         assert group.state_of(txn, id) is not None, f"task {id.hex()} has neither spec nor tombstone"
         return False  # The ID belongs to a group.
-    return bool(cbor.loads(tombstone)[0] == content_hash(spec))
+    purged_hash, *_more = cbor.loads(tombstone)
+    return bool(purged_hash == content_hash(spec))
 
 
-def _reserve_names(ctx: ApplyContext, overlay: _Overlay, spec: Spec) -> TqError | None:
+def _reserve_names(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec) -> TqError | None:
     """Count a task's queue name and type name toward the cluster's limits on distinct names, if they are new.
 
-    ``overlay`` collects the new names of the current batch. If either name exceeds its limit, an error is returned and
+    ``batch`` collects the new names. If either name exceeds its limit, an error is returned and
     neither name is counted.
     """
     if spec.queue not in ctx.queues.numbers:
-        if not ctx.queues.has_capacity(len(overlay.queues - {spec.queue}) + 1):
+        if not ctx.queues.has_capacity(len(batch.queues - {spec.queue}) + 1):
             return name_limit_error("queue", spec.queue)
         new_queue = True
     else:
         new_queue = False
     if spec.type not in ctx.types.numbers:
-        if not ctx.types.has_capacity(len(overlay.types - {spec.type}) + 1):
+        if not ctx.types.has_capacity(len(batch.types - {spec.type}) + 1):
             return name_limit_error("type", spec.type)
-        overlay.types.add(spec.type)
+        batch.types.add(spec.type)
     if new_queue:
-        overlay.queues.add(spec.queue)
+        batch.queues.add(spec.queue)
     return None
 
 
-def _check_queue_length(ctx: ApplyContext, overlay: _Overlay, queue: str) -> SubmitItem | None:
+def _check_queue_length(ctx: ApplyContext, batch: _AcceptedBatch, queue: str) -> SubmitItem | None:
     """Return a QUEUE_FULL response item if the queue has reached its ``max_length``, otherwise None.
 
-    The length includes the tasks that the current batch has already accepted (``overlay``). The rejection is cached for
+    The length includes the tasks that the current batch has already accepted. The rejection is cached for
     the rest of the batch.
     """
-    cached = overlay.full_queue_items.get(queue)
+    cached = batch.full_queue_items.get(queue)
     if cached is not None or not ctx.queue_settings.length_limits:
         return cached
     length_limit = ctx.queue_settings.length_limits.get(ctx.queues.numbers.get(queue))  # type: ignore[arg-type]
-    # ``length_limit`` is ``(maximum length, keys of the counters that add up to the length)``.
     if length_limit is None:
         return None
-    length = _queue_length(ctx, length_limit[1]) + overlay.lengths.get(queue, 0)
-    if length < length_limit[0]:
+    max_length, counter_keys = length_limit
+    length = _queue_length(ctx, counter_keys) + batch.counts_by_queue.get(queue, 0)
+    if length < max_length:
         return None
     error = QueueFull(
-        f"queue {queue!r} is full ({length} of {length_limit[0]} tasks). Submit again when workers have started some of them, "
+        f"queue {queue!r} is full ({length} of {max_length} tasks). Submit again when workers have started some of them, "
         "or raise the queue's `max_length`",
         retry_after=limits.QUEUE_FULL_RETRY_AFTER_MS / 1000,
-        detail={"queue": queue, "length": length, "max_length": length_limit[0]},
+        detail={"queue": queue, "length": length, "max_length": max_length},
     )
-    full = overlay.full_queue_items[queue] = [int(SubmitOutcome.QUEUE_FULL), None, None, to_wire(error)]
+    full = batch.full_queue_items[queue] = [int(SubmitOutcome.QUEUE_FULL), None, None, to_wire(error)]
     return full
 
 
@@ -657,14 +684,16 @@ def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None
         task.flags |= t.OWN_RETRY
     if spec.result_ttl_ms != _TTL_DEFAULT:
         task.flags |= t.OWN_RESULT_TTL
-    if spec.kept_for is not None:
+    if spec.kept_for is not None:  # The task must be retained for the durable task that submitted it.
         task.flags |= t.HAS_CHILDREN
         txn.put(Table.KEYS, keys.dependent(spec.id, spec.kept_for), keys.KEPT_FOR)
     extended = later_options(_without_dependencies(spec))
     if spec.fair_key is not None:
         fairness.enable(ctx, task.queue)
+    # Options that later releases added, other than those with their own handling, rule out bulk claims and reports.
     if extended and extended.keys() - _OPTIONS_WITHOUT_FLAG:
         task.flags |= t.HAS_EXTENDED_OPTIONS
+    # `unique` is (key, scope). With `unique_ms`, the key is held for a fixed time, regardless of the task's state.
     if spec.unique is not None and spec.unique_ms is not None:
         unique_ttl.hold(ctx, spec.unique[0], spec.id, spec.unique_ms)
     elif spec.unique is not None:
@@ -693,7 +722,7 @@ def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None
         if previous is not None:
             replaced = load(ctx, previous)  # Load it only now: enqueueing the new task may have moved it.
             assert replaced is not None, f"debounced task {previous.hex()} is missing from the store"
-            transfer_children(ctx, spec.id, replaced)
+            retain_replacement(ctx, spec.id, replaced)
             to_final(ctx, replaced, Event.CANCEL, State.CANCELLED, Reason.REPLACED)
 
 

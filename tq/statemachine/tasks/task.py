@@ -107,7 +107,7 @@ OWN_RESULT_TTL: Final = 1 << 6  # The spec has a non-default result TTL.
 HAS_RESULT_TIMER: Final = 1 << 7  # Set on completion, because the settings may change before the purge.
 HAS_QUEUE_DEFAULTS: Final = 1 << 8  # The tail contains ``EffectiveOptions`` after the hash.
 OWN_RETENTION: Final = 1 << 9  # The task has finished and is retained until ``state_value``.
-HAS_CHECKPOINT: Final = 1 << 10  # An attempt saved a checkpoint or step records.
+HAS_CHECKPOINT_OR_STEPS: Final = 1 << 10  # An attempt saved a checkpoint or step records.
 HAS_EXTENDED_OPTIONS: Final = 1 << 11  # The task has an option that needs the general path, or has continued.
 HAS_CHILDREN: Final = 1 << 12  # Other tasks depend or depended on it.
 HAS_PARENTS: Final = 1 << 13  # It depends on other tasks.
@@ -137,7 +137,7 @@ FRONT_BYTES: Final = FRONT.size
 assert FRONT_PARTS.size == FRONT_BYTES
 HEADER_BYTES: Final = HEADER.size
 FLAGS_OFFSET: Final = 2  # The upper byte of the flags, which holds the bits below.
-CHECKPOINT_BIT: Final = HAS_CHECKPOINT >> 8
+CHECKPOINT_BIT: Final = HAS_CHECKPOINT_OR_STEPS >> 8
 CHILDREN_BIT: Final = HAS_CHILDREN >> 8
 IN_GROUP_BIT: Final = IN_GROUP >> 8
 STATE_OFFSET: Final = 1  # Field offsets, for scans that do not unpack the header.
@@ -214,7 +214,9 @@ class KeyLimitIds(NamedTuple):
     def subqueue(self) -> bytes:
         """An ID shared by all tasks with the same concurrency key and rate key, or empty if the task has neither."""
         ids = self.counted_ids
-        return ids[0] if len(ids) == 1 else blake2b(b"".join(ids), digest_size=16).digest() if ids else b""
+        if len(ids) == 1:
+            return ids[0]
+        return blake2b(b"".join(ids), digest_size=16).digest() if ids else b""
 
 
 LIMITS: Final = struct.Struct(">16s16s16s12s")
@@ -326,21 +328,21 @@ class Task:
 class HeaderClass:
     """The data shared by tasks whose packed headers have the same state, flags, priority, queue and type.
 
-    Claims and reports use it to update many such tasks in bulk. ``new_prefix`` is the start of the header after the
-    update. ``header_bytes`` is the length of the header before the parts that a grant changes, and ``count`` is the
-    number of tasks updated.
+    Claims and reports use it to update many such tasks in bulk.
     """
 
     __slots__ = ("band", "count", "header_bytes", "is_limited", "new_prefix", "queue", "type")
 
     def __init__(self, state: int, flags: int, reason: int, priority: int, queue: int, type_: int) -> None:
+        # The first bytes of each task's header after the update.
         self.new_prefix = HEADER_CLASS.pack(RECORD_VERSION, state, flags, reason, priority, queue, type_)
-        self.is_limited = bool(flags & LIMITED)
+        self.is_limited = bool(flags & LIMITED)  # The tasks have an order key, concurrency key or rate key.
+        # The length of the part of the header that precedes the session and the worker's name.
         self.header_bytes = HEADER_BYTES + (LIMITS.size if self.is_limited else 0)
         self.queue = queue
         self.type = type_
-        self.band = BAND_BY_PRIORITY[priority]
-        self.count = 0
+        self.band = BAND_BY_PRIORITY[priority]  # The priority range under which the tasks are counted.
+        self.count = 0  # How many tasks of this class have been updated.
 
 
 _STATES: Final = tuple(State)
@@ -379,6 +381,7 @@ def unpack(id: bytes, raw: bytes) -> Task:
     if task.flags & IN_GROUP:
         task.member = Membership(*Membership.PACKED.unpack_from(raw, offset))
         offset += Membership.PACKED.size
+    # A running or completed task's row ends with its 16-byte session ID and its worker's name.
     task.session = raw[offset : offset + 16]
     task.worker = raw[offset + 16 :].decode()
     return task

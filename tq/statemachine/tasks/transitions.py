@@ -38,7 +38,7 @@ from tq.statemachine.workflows.group import Group, update_counts
 from tq.store import keys
 from tq.store.tables import Table
 
-ENDED, RETRIED = range(2)
+PARENT_ENDED, PARENT_RETRIED = range(2)
 """The kinds of notification that a task's dependents receive."""
 QUEUED_STATES: Final = frozenset({State.WAITING, State.SCHEDULED, State.PENDING})
 
@@ -130,8 +130,9 @@ def to_pending(
 ) -> None:
     """Make a task pending, so that a worker can claim it as soon as its key limits allow.
 
-    By default, the task goes to the end of the queue, or to its fair key's next turn. With ``keeps_position``, it
-    returns to its previous position. ``position`` specifies an unused ``(log index, ordinal)`` instead.
+    By default, the task goes to the end of the queue. In a queue that serves fair keys in round-robin order, it goes
+    into the next round that has no task with its key. With ``keeps_position``, it returns to its previous position.
+    ``position`` specifies an unused ``(log index, ordinal)`` instead.
     """
     _change_state(ctx, task, event, State.PENDING)
     if not keeps_position:
@@ -198,8 +199,11 @@ def to_final(
 ) -> None:
     """Move a task to a final state, delete its timers and checkpoint, start its retention, and notify its dependents.
 
-    If a durable task did not complete, its compensations are scheduled. ``is_timed_out`` means that the last attempt
-    timed out, so its handler was interrupted.
+    A task with the OWN_RETENTION flag is exempt from the cluster's periodic purge.
+
+    If a durable task did not complete, its compensations are scheduled. They wait longer if the handler may still be
+    running, which is the case after a timeout (``is_timed_out``), a deadline, or the end of a cancellation's grace
+    period.
     """
     was_interrupted = is_timed_out or (task.state is State.RUNNING and event in (Event.DEADLINE, Event.GRACE))
     _change_state(ctx, task, event, state)
@@ -217,37 +221,37 @@ def to_final(
     task.reason = reason
     task.ended_ms = ctx.time_ms
     txn.put(Table.ENDED, keys.pack_ended(state, task.ended_ms, task.id), b"")
-    own_keep_ms = ctx.queue_settings.get(task.queue).retention_ms(state)
+    queue_keep_ms = ctx.queue_settings.get(task.queue).retention_ms(state)
     if inputs.has_consumer(txn, task):
         task.flags |= t.OWN_RETENTION  # Retention is paused until no task needs the result.
-    elif own_keep_ms is not None:
+    elif queue_keep_ms is not None:  # The queue has its own retention time, so a timer purges the task.
         task.flags |= t.OWN_RETENTION
-        task.state_value = ctx.time_ms + own_keep_ms
+        task.state_value = ctx.time_ms + queue_keep_ms  # For a finished task, this field is the purge time.
         txn.put(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id), b"")
     # Count the task toward the limit on retained finished tasks. Dead tasks are exempt from that limit.
     elif state is not State.DEAD:
         ctx.counts.add(keys.COUNT_FINISHED, 1)
     save(ctx, task)
     ctx.events.add(_END_EVENTS[state], task.id, task.queue, task.type, task.fence, t.REASON_NAMES[reason])
-    # HAS_CHECKPOINT is also set for a durable task with step records, which may have promises and compensations.
-    if task.flags & t.HAS_CHECKPOINT:
+    # A task with step records may have promises and compensations.
+    if task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         references.close_promises(ctx, task)
     if state is State.COMPLETED:
         release_inputs(ctx, task)
-    elif task.flags & t.HAS_CHECKPOINT:
+    elif task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         undo.schedule(ctx, task, was_interrupted=was_interrupted)
     if task.flags & t.HAS_CHILDREN:
-        notify_children(ctx, task, ENDED)
+        notify_children(ctx, task, PARENT_ENDED)
 
 
 def notify_children(ctx: ApplyContext, task: Task | Group, kind: int) -> None:
-    """Queue a notification that tells the dependents of a task or group that it has ENDED or was RETRIED (``kind``).
+    """Queue a notification that tells the dependents of a task or group that it has ended or was retried (``kind``).
 
     The notification is delivered at the end of this log entry or in a later one. If debouncing replaced the task, the
     notification also carries the ID of the replacement.
     """
     notification = [kind, task.id, int(task.state), task.reason, None]
-    if kind == ENDED and task.reason == Reason.REPLACED:
+    if kind == PARENT_ENDED and task.reason == Reason.REPLACED:
         notification.append(debounce.find_replacement(ctx.txn, task.id))
     ctx.txn.put(Table.KEYS, keys.propagation(keys.POSITION.pack(*ctx.next_position())), cbor.dumps(notification))
     ctx.has_workflow_work = True
@@ -266,7 +270,7 @@ def release_inputs(ctx: ApplyContext, task: Task, *, is_purging: bool = False) -
 
 
 def release_input(ctx: ApplyContext, id: bytes, consumer: bytes) -> None:
-    """Record that ``consumer`` no longer needs the result of ``id``."""
+    """Record that ``consumer`` no longer needs the result of ``id``. If nothing else does, start its retention."""
     ctx.txn.delete(Table.KEYS, keys.input_consumer(id, consumer))
     if inputs.find_consumer(ctx.txn, id) is None:
         _start_retention(ctx, id)
@@ -278,18 +282,19 @@ def _start_retention(ctx: ApplyContext, id: bytes, *, counts_from_end: bool = Fa
     The retention period counts from now, or with ``counts_from_end`` from the time at which the task ended.
     ``state_value`` stores the purge time.
     """
-    parent = load(ctx, id)
-    if parent is None or parent.state not in FINAL_STATES:
-        return  # An unfinished task has no retention yet. For a group, each member is checked when it expires.
+    task = load(ctx, id)
+    if task is None or task.state not in FINAL_STATES:
+        return  # An unfinished task has no retention yet. A group's members are checked one by one as they expire.
+    # This row stores when the result stopped being needed, which is the start of its TTL.
     ctx.txn.put(Table.KEYS, keys.freed(id), keys.pack_u64(ctx.time_ms))
-    parent.state_value = max(
+    task.state_value = max(
         ctx.time_ms,
-        (parent.ended_ms if counts_from_end else ctx.time_ms) + retention_ms(ctx, parent, parent.state),
+        (task.ended_ms if counts_from_end else ctx.time_ms) + retention_ms(ctx, task, task.state),
     )
-    ctx.txn.put(Table.TIMERS, keys.timer(Timer.KEPT, parent.state_value, id), b"")
-    if parent.state is State.COMPLETED:
-        start_result_ttl(ctx, parent, ctx.time_ms)
-    save(ctx, parent)
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, id), b"")
+    if task.state is State.COMPLETED:
+        start_result_ttl(ctx, task, ctx.time_ms)
+    save(ctx, task)
 
 
 def pause_retention(ctx: ApplyContext, task: Task) -> None:
@@ -299,13 +304,13 @@ def pause_retention(ctx: ApplyContext, task: Task) -> None:
     on retained tasks. The OWN_RETENTION flag makes the periodic purge skip it.
     """
     txn = ctx.txn
-    if task.flags & t.OWN_RETENTION:
+    if task.flags & t.OWN_RETENTION:  # The task has a purge timer of its own, whose time is in `state_value`.
         txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id))
-    elif task.state is not State.DEAD:
+    elif task.state is not State.DEAD:  # Dead tasks never count toward the limit on retained tasks.
         ctx.counts.add(keys.COUNT_FINISHED, -1)
     stop_result_ttl(ctx, task)
     task.flags |= t.OWN_RETENTION
-    task.state_value = 0
+    task.state_value = 0  # There is no purge time now.
     save(ctx, task)
 
 
@@ -316,7 +321,7 @@ def extend_retention(ctx: ApplyContext, task: Task) -> None:
 
 def retain_for(ctx: ApplyContext, task: Task, wait_ms: int) -> None:
     """Set a finished task to be purged after ``wait_ms``, unless it is still referenced then."""
-    pause_retention(ctx, task)
+    pause_retention(ctx, task)  # This cancels the task's current purge timer or default retention.
     task.state_value = ctx.time_ms + wait_ms
     ctx.txn.put(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id), b"")
     save(ctx, task)
@@ -325,8 +330,9 @@ def retain_for(ctx: ApplyContext, task: Task, wait_ms: int) -> None:
 def recheck_delay_ms(ctx: ApplyContext, item: Task | Group) -> int:
     """Return how long to postpone the purge of a finished task or group that is still referenced.
 
-    The delay is at least the item's retention period. In newer state formats it grows with the item's age, up to a cap,
-    so that an item that stays referenced is checked less often.
+    The delay is at least the item's retention period, and at least NEEDED_KEEP_MS_MIN. In newer state formats it grows
+    with the item's age, up to the default retention period, so that an item that stays referenced is checked less
+    often.
     """
     wait_ms = max(retention_ms(ctx, item, item.state), limits.NEEDED_KEEP_MS_MIN)
     if ctx.state_format < WORKFLOW_RULES_FORMAT:
@@ -398,7 +404,7 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
     held_key = old is not None and holds_unique_key(task.flags, old)
     if old is not None:
         _leave_state(ctx, task, is_granted=new is State.RUNNING)
-        ctx.counts.add(keys.count_state(task.queue, old, _band(task, old)), -1)
+        ctx.counts.add(keys.count_state(task.queue, old, _counter_band(task, old)), -1)
     # These reasons only describe why the task was waiting.
     if old is State.WAITING and task.reason in (*SUSPENDED_REASONS, Reason.UNANSWERED):
         task.reason = Reason.NONE
@@ -408,7 +414,7 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
     # A debounced task that starts or ends can no longer be replaced.
     if task.flags & t.HAS_EXTENDED_OPTIONS and old in QUEUED_STATES and new not in QUEUED_STATES:
         debounce.release_key(ctx, task)
-    ctx.counts.add(keys.count_state(task.queue, new, _band(task, new)), 1)
+    ctx.counts.add(keys.count_state(task.queue, new, _counter_band(task, new)), 1)
     holds_key = holds_unique_key(task.flags, new)
     if holds_key and not held_key:
         ctx.txn.put(Table.KEYS, keys.unique(task.unique_hash, task.id), b"")
@@ -416,8 +422,8 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
         ctx.txn.delete(Table.KEYS, keys.unique(task.unique_hash, task.id))
 
 
-def _band(task: Task, state: State) -> int:
-    """Return the bucket in which the task counters count a task: its priority range, or a separate one if suspended."""
+def _counter_band(task: Task, state: State) -> int:
+    """Return the *band* under which a task is counted: its priority range, or a separate band if it is suspended."""
     return (
         keys.SUSPENDED_BAND
         if state is State.WAITING and task.reason in SUSPENDED_REASONS
@@ -476,18 +482,18 @@ def _leave_final_state(ctx: ApplyContext, task: Task) -> None:
     txn = ctx.txn
     existed = txn.delete(Table.ENDED, keys.pack_ended(task.state, task.ended_ms, task.id))
     assert existed, f"task {task.id.hex()} is missing from the index of finished tasks"
-    if task.flags & t.OWN_RETENTION:
+    if task.flags & t.OWN_RETENTION:  # The task has a purge timer of its own, whose time is in `state_value`.
         txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id))
         task.flags &= ~t.OWN_RETENTION
         task.state_value = 0
-    elif task.state is not State.DEAD:
+    elif task.state is not State.DEAD:  # Dead tasks never count toward the limit on retained tasks.
         ctx.counts.add(keys.COUNT_FINISHED, -1)
     if task.state is State.COMPLETED:
         txn.delete(Table.RESULTS, task.id)
         stop_result_ttl(ctx, task)
-    if task.flags & t.HAS_CHECKPOINT:
+    if task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         undo.clear_timer(ctx, task)
-    if task.flags & t.HAS_CHILDREN:
+    if task.flags & t.HAS_CHILDREN:  # Delete the time at which other tasks stopped needing its result.
         txn.delete(Table.KEYS, keys.freed(task.id))
     task.ended_ms = 0
 

@@ -28,6 +28,7 @@ def hold(ctx: ApplyContext, key: str, task: bytes, for_ms: int) -> None:
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
     """Delete an expired key, unless another task has taken it since."""
     row = ctx.txn.get(Table.KEYS, keys.unique_ttl(id))
+    # The expiry time follows the 16-byte task ID. It is in the future if another task has taken the key.
     if row is not None and keys.unpack_u64(row[16:]) <= ctx.time_ms:
         ctx.txn.delete(Table.KEYS, keys.unique_ttl(id))
 

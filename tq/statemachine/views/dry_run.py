@@ -48,8 +48,9 @@ def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_
     last: bytes | None = None
     while rows := txn.scan_back(Table.TASKS, b"", last, UNFINISHED_PAGE):
         candidates = [(id, raw) for id, raw in rows if is_cancel_candidate(raw, states, until_ms)]
-        page, checked = _match(matcher, candidates)
-        last = rows[-1][0] if checked == len(candidates) else candidates[checked - 1][0]
+        page, checked_count = _match(matcher, candidates)
+        # If matching stopped early because it read too much, the next page continues after the last task checked.
+        last = rows[-1][0] if checked_count == len(candidates) else candidates[checked_count - 1][0]
         yield page
 
 
@@ -58,10 +59,10 @@ def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> 
     start = bytes((state,))
     stop = bytes((state,)) + (until_ms + 1).to_bytes(8, "big")
     while rows := txn.scan(Table.ENDED, start, stop, ENDED_PAGE):
-        ids = [key[9:] for key, _ in rows]
+        ids = [key[9:] for key, _ in rows]  # The ID follows the state (1 byte) and the end time (8 bytes).
         headers = txn.get_many(Table.TASKS, ids)
-        page, checked = _match(matcher, [(id, headers[id]) for id in ids])
-        start = rows[checked - 1][0] + b"\x00"
+        page, checked_count = _match(matcher, [(id, headers[id]) for id in ids])
+        start = rows[checked_count - 1][0] + b"\x00"
         yield page
 
 

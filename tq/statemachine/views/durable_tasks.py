@@ -59,9 +59,10 @@ def list_durable_tasks(get_txn: Callable[[], ReadTxn], query: DurableQuery) -> G
     views: list[dict[str, Any]] = []
     cursor, read_bytes = None, 0
     is_paused_only = query.status == DurableStatus.PAUSED and not query.with_counts
-    before = None if query.with_counts else query.before
+    scan_before = None if query.with_counts else query.before  # Counting also covers the tasks of earlier pages.
     while True:
-        ids, before = _read_paused_ids(get_txn(), before) if is_paused_only else _read_candidates(get_txn(), before)
+        read_chunk = _read_paused_ids if is_paused_only else _read_candidates
+        ids, scan_before = read_chunk(get_txn(), scan_before)
         for number, id in enumerate(ids, 1):
             if number % _YIELD_AFTER_TASKS == 0:
                 yield
@@ -72,16 +73,17 @@ def list_durable_tasks(get_txn: Callable[[], ReadTxn], query: DurableQuery) -> G
             if task is None or status is None:
                 continue
             counts[status] += 1
+            # A task with another status, or one that belongs to an earlier page, is only counted.
             if query.status not in (None, status) or (query.before is not None and id >= query.before):
                 continue
             if len(views) < query.limit and read_bytes < limits.LIST_READ_BYTES_MAX:
                 views.append(task_view(txn, task, 0, limits.LIST_PAYLOAD_BYTES_MAX))
                 read_bytes += task.spec_bytes
-            elif views:
+            elif views:  # The page is full, and this task shows that there is another page.
                 cursor = views[-1]["id"]
                 if not query.with_counts:
                     return views, cursor, None
-        if before is None:
+        if scan_before is None:
             return views, cursor, counts if query.with_counts else None
         yield
 

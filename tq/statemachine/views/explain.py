@@ -107,6 +107,7 @@ def _explain_compensation(txn: ReadTxn, task: Task, now_ms: int, facts: WireFact
     """Return a clause about the compensation or rerun of a finished task's steps, or an empty string."""
     header = step_log.read_header(txn, task)
     if header.has_successor:
+        # The rerun is now responsible for the steps' compensations, so this task will never run them.
         facts["is_undone"], facts["run_again_by"] = True, header.successor
         return f"; it was run again as task {header.successor.hex()}, which took over its steps"
     if header.is_undone:
@@ -155,22 +156,20 @@ def _explain_dependencies(txn: ReadTxn, task: Task, now_ms: int, facts: WireFact
         if state is not None and state not in FINAL_STATES
     ]
     # Drop the dependencies that the caller may not see. If none remains, do not reveal any details.
-    if (
-        is_visible is not None
-        and unfinished
-        and not (unfinished := [edge for edge in unfinished if is_visible(edge[0])])
-    ):
-        return f"waiting for {HIDDEN_TASK}"
+    if is_visible is not None and unfinished:
+        unfinished = [(parent, condition, state) for parent, condition, state in unfinished if is_visible(parent)]
+        if not unfinished:
+            return f"waiting for {HIDDEN_TASK}"
     facts["waits_for"] = [
         [parent, ON_NAMES[condition], state.name.lower()] for parent, condition, state in unfinished[:LISTED_TASKS_MAX]
     ]
-    if not unfinished:
+    if not unfinished:  # The broker updates dependents from a queue, and has not reached this task yet.
         ahead = facts["ahead"] = dependency_edges.count_edges_ahead(txn, task, AHEAD_MAX)
         return f"waiting: its dependencies have finished, and the broker is updating their dependents ({ahead or 0} ahead of it)"
     parent, condition, state = unfinished[0]
     others = f", and for {len(unfinished) - 1} more" if len(unfinished) > 1 else ""
     parent_header = txn.get(Table.TASKS, parent)
-    if parent_header is not None and t.reason_of(parent_header) == Reason.UNANSWERED:
+    if parent_header is not None and t.reason_of(parent_header) == Reason.UNANSWERED:  # It is an open promise.
         promise = t.unpack(parent, parent_header)
         queue, type_ = queue_and_type(txn, promise)
         since = format_duration(max(0, now_ms - promise.created_ms))
@@ -214,29 +213,31 @@ def _explain_pending(
     txn: ReadTxn, task: Task, now_ms: int, workers: Container[tuple[str, ...]] | None, facts: WireFacts
 ) -> str:
     """Describe why a pending task has not started: no suitable worker, a per-key limit, or tasks ahead of it."""
-    queue_and_type_names = queue_and_type(txn, task)
+    queue_name, type_name = queue_and_type(txn, task)
     if workers is not None:
-        needed = required_features(inputs.queue_and_lane(txn, task)[1])
-        is_served = queue_and_type_names in workers
-        has_worker = facts["has_worker"] = (*queue_and_type_names, *needed) in workers if needed else is_served
+        _queue, lane = inputs.queue_and_lane(txn, task)
+        needed = required_features(lane)  # The worker features that the task needs, such as replaying steps.
+        is_served = (queue_name, type_name) in workers
+        has_worker = facts["has_worker"] = ((queue_name, type_name, *needed) in workers) if needed else is_served
         if not has_worker and is_served:
             missing = " and ".join([_FEATURE_DESCRIPTIONS[feature] for feature in needed])
-            return f"pending: no connected worker for type {queue_and_type_names[1]!r} supports {missing}; upgrade tq on a worker"
+            return f"pending: no connected worker for type {type_name!r} supports {missing}; upgrade tq on a worker"
         if not has_worker:
-            return f"pending: no connected worker runs type {queue_and_type_names[1]!r} from queue {queue_and_type_names[0]!r}"
+            return f"pending: no connected worker runs type {type_name!r} from queue {queue_name!r}"
+    # For a pending task with key limits, `state_value` tells whether it is claimable or what blocks it.
     if task.flags & t.LIMITED and task.state_value != key_limits.READY:
         return f"pending: {_explain_key_limit(txn, task, now_ms, facts)}"
+    # Count the claimable tasks of this type that sort before the task, whichever worker features they need. The keys
+    # invert the priority, so that high priorities sort first.
     position = keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
     prefixes = [keys.READY_PAIR.pack(task.queue, number) for number in lanes_of(task.type)]
     ahead = sum([len(txn.scan(Table.READY, prefix, prefix + position, AHEAD_MAX + 1)) for prefix in prefixes])
     facts["ahead"] = min(ahead, AHEAD_MAX)
     facts["ahead_is_more"] = ahead > AHEAD_MAX
     if not ahead:
-        return f"pending: the next task of type {queue_and_type_names[1]!r} in queue {queue_and_type_names[0]!r}"
+        return f"pending: the next task of type {type_name!r} in queue {queue_name!r}"
     count_text = f"more than {AHEAD_MAX:,} tasks" if ahead > AHEAD_MAX else pluralize(ahead, "task")
-    return (
-        f"pending: queued behind {count_text} of type {queue_and_type_names[1]!r} in queue {queue_and_type_names[0]!r}"
-    )
+    return f"pending: queued behind {count_text} of type {type_name!r} in queue {queue_name!r}"
 
 
 def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, sentence: str, facts: WireFacts) -> str:
@@ -270,11 +271,11 @@ def _explain_key_limit(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) 
         facts["limit"] = {"name": "order_key", "value": spec.order_key, "held_by": [holder]}
         return f"blocked by order key {spec.order_key!r} until task {holder.hex()} finishes (it is {state})"
     settings = queue_settings.read(txn, task.queue)
-    for id in limit_ids.counted_ids:
+    for id in limit_ids.counted_ids:  # The task's concurrency limit and rate limit.
         limit = key_limits.read_limit(txn, id, settings)
         if limit.is_open(now_ms):
             continue
-        if id == limit_ids.slots:
+        if id == limit_ids.slots:  # This is the concurrency limit.
             max_count = limit.effective_concurrency
             held_by = key_limits.list_slot_holders(txn, id, LISTED_TASKS_MAX)
             key, _ = spec.concurrency_key or ("", 0)
@@ -309,9 +310,9 @@ def _explain_queue_limit(
             facts["limit"] = {"name": "concurrency", "value": settings.concurrency, "running": running}
             return f"concurrency limit reached for queue {queue!r}: {running:,} of {pluralize(settings.concurrency, 'slot')} in use"
     if settings.rate is not None:
-        moment_ns = queue_limits.read_moment_ns(txn, task.queue)
-        if not settings.rate.available(moment_ns, now_ms):
-            opens_in_ms = max(0, settings.rate.next_start_ms(moment_ns) - now_ms)
+        limiter_state_ns = queue_limits.read_limiter_state_ns(txn, task.queue)
+        if not settings.rate.available(limiter_state_ns, now_ms):
+            opens_in_ms = max(0, settings.rate.next_start_ms(limiter_state_ns) - now_ms)
             facts["limit"] = {"name": "rate", "value": str(settings.rate), "opens_in_ms": opens_in_ms}
             return f"rate limit of {settings.rate} reached for queue {queue!r}; the next task can start in {format_duration(opens_in_ms)}"
     return None

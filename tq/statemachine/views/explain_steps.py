@@ -23,7 +23,9 @@ def explain_repeats(txn: ReadTxn, task: Task, facts: WireFacts) -> str:
     """
     count = step_log.count_records(txn, task)
     for number in reversed(range(max(0, count - LAST_ROWS), count)):
-        ((_time_ms, row),), _cursor, _size = step_log.read_page(txn, task.id, keys.U32.pack(number), 0)
+        # With no byte budget, the page has exactly one record.
+        page, _cursor, _size = step_log.read_page(txn, task.id, keys.U32.pack(number), budget_bytes=0)
+        [(_time_ms, row)] = page
         if names := step_record.repeated_steps(row):
             facts["repeated_steps"] = names
             return (
@@ -34,7 +36,11 @@ def explain_repeats(txn: ReadTxn, task: Task, facts: WireFacts) -> str:
 
 
 def explain_replayed_error(facts: WireFacts) -> str:
-    """Return a clause for a task whose latest failure is a recorded error, or an empty string."""
+    """Return a clause for a task whose latest error was replayed from its step history, or an empty string.
+
+    If the task function caught a step's error and continued, every retry raises that error again without calling the
+    step.
+    """
     error = facts["history"][-1]["error"] if facts["history"] else None
     if error is None or step_record.REPLAYED_ERROR not in error[ERROR_TRACEBACK]:
         return ""

@@ -29,11 +29,13 @@ def explain_started(
     """Describe a compensation in progress. ``is_visible`` is None if the caller can see every queue."""
     facts["is_undone"] = True
     sentence = "; compensation of its steps has started"
+    # Once compensation has started, a timer (`undo_ms`) means that the next undo is waiting for capacity.
     waiting = (
         next(step_log.iter_undos_reversed(txn, task.id, header.undos_pending_below), None) if header.undo_ms else None
     )
     if waiting is not None:
-        sentence += f", but {_explain_blocked(txn, waiting[1], may_name_queues=is_visible is None)}"
+        _number, blocked_undo = waiting
+        sentence += f", but {_explain_blocked(txn, blocked_undo, may_name_queues=is_visible is None)}"
     sentence += _explain_failed(txn, task, header, facts, is_visible)
     rejected = [
         [id, type_, stored_text.reword(message)]
@@ -82,7 +84,10 @@ def _name_step(txn: ReadTxn, task: Task, number: int) -> str:
 
 
 def _explain_blocked(txn: ReadTxn, undo: bytes, *, may_name_queues: bool) -> str:
-    """Describe why the next compensation task (the encoded spec ``undo``) has not been submitted yet."""
+    """Describe why the next compensation task (the encoded spec ``undo``) has not been submitted yet.
+
+    ``may_name_queues`` is False for an API key that is restricted to some queues, which must not learn about others.
+    """
     spec = parse(undo)
     if not may_name_queues:
         return "the next compensation is waiting for capacity in its queue"

@@ -120,6 +120,9 @@ class FailureSearch:
     def run(self, txn: ReadTxn) -> Iterator[None]:
         """Group the dead tasks and the tasks that await a retry by their error, and store the result in ``groups``.
 
+        Failures from the previous search (``cache``) are reused unless they may have changed. This search's failures
+        are collected in ``next_cache`` for the next one.
+
         This generator yields periodically so that it does not block the broker. The state may change at each yield.
         """
         cost = 0.0
@@ -134,7 +137,7 @@ class FailureSearch:
                 if key in self.cache and (failure is None or not failure.may_change):
                     cost += CACHED_COST
                 else:
-                    failure = _read_failure(txn, key[9:])
+                    failure = _read_failure(txn, key[9:])  # In both tables, the task ID follows a 9-byte prefix.
                     cost += 1
                 self.next_cache[key] = failure
                 if failure is not None:
@@ -168,10 +171,12 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
     else:
         return None
     queue, type_ = find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
-    kind = (queue, type_, error[0], error_location(error[2]))
+    error_type, message, traceback = error
+    kind = (queue, type_, error_type, error_location(traceback))  # Failures are grouped by this key.
     is_dead, steps = task.state is State.DEAD, step_log.read_header(txn, task)
-    may_change = is_dead and bool(task.flags & t.HAS_CHECKPOINT) and not steps.is_undone
-    return Failure(kind, is_dead, at_ms, id, error[1][:MESSAGE_CHARS_MAX], steps.is_undone, may_change)
+    # A dead task with steps can still be compensated (`is_undone`) later, so its failure must not be cached.
+    may_change = is_dead and bool(task.flags & t.HAS_CHECKPOINT_OR_STEPS) and not steps.is_undone
+    return Failure(kind, is_dead, at_ms, id, message[:MESSAGE_CHARS_MAX], steps.is_undone, may_change)
 
 
 def find_last_error(txn: ReadTxn, task: t.Task) -> list[Any] | None:

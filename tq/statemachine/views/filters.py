@@ -89,13 +89,16 @@ class Filter:
             else _parse_state_names(state_names if state_names.__class__ is list else [state_names])
         )
         texts = {field: _check_string(field, fields.get(field)) for field in _STRING_FIELDS}
-        for field in ("id_prefix", "worker"):
-            text = texts[field]
-            normalized = None if text is None else text.replace("-", "").lower()
-            if field == "id_prefix" and normalized is not None and not _ID_PREFIX.fullmatch(normalized):
-                raise InvalidRequest.of("filter.id_prefix", text, "must be the first hexadecimal digits of a task ID")
-            if normalized is not None and (field == "id_prefix" or _ID_TEXT.fullmatch(normalized)):
-                texts[field] = normalized
+        if (id_prefix := texts["id_prefix"]) is not None:
+            texts["id_prefix"] = digits = id_prefix.replace("-", "").lower()
+            if not _ID_PREFIX.fullmatch(digits):
+                raise InvalidRequest.of(
+                    "filter.id_prefix", id_prefix, "must be the first hexadecimal digits of a task ID"
+                )
+        if (worker := texts["worker"]) is not None:
+            digits = worker.replace("-", "").lower()
+            if _ID_TEXT.fullmatch(digits):  # This is a session ID. A worker's name is left unchanged.
+                texts["worker"] = digits
         if texts["payload"] == "":
             raise InvalidRequest.of("filter.payload", "", "the text to search for must not be empty")
         times = {field: _check_time(field, fields.get(field)) for field in _TIME_FIELDS}
@@ -142,7 +145,11 @@ class Filter:
         return {name: value for name, value in {"state": state, **fields}.items() if value is not None}
 
     def to_command(self) -> list[object]:
-        """Return the filter as the shortest array that holds its fields, which needs the oldest log format."""
+        """Return the filter as the array that a log command stores.
+
+        Later log formats added fields at the end, such as the error's location (``place``). Unused fields are left off,
+        so that older nodes can apply the command whenever possible.
+        """
         states = None if self.states is None else [int(state) for state in self.states]
         state = states[0] if states is not None and len(states) == 1 else None
         more: list[object] = [
@@ -158,20 +165,18 @@ class Filter:
 
 
 class Matcher:
-    """Tests stored tasks against a filter and against the queues that the caller may see.
-
-    ``is_empty`` means that the filter names an unknown queue or type. ``row_reads``, ``spec_bytes`` and
-    ``history_bytes`` count the reads beyond headers, so that callers can bound their work.
-    """
+    """Tests stored tasks against a filter and against the queues that the caller may see."""
 
     def __init__(self, txn: ReadTxn, task_filter: Filter, scope: QueueScope = ALL_QUEUES) -> None:
         """Convert the filter's values to their stored byte form, so that most tasks need no unpacking."""
+        # These count the reads beyond task headers, so that callers can bound their work.
         self.row_reads = 0
         self.spec_bytes = 0
         self.history_bytes = 0
         self._txn = txn
         self.queue = None if task_filter.queue is None else find_number(txn, keys.KIND_QUEUE, task_filter.queue)
         self.type = None if task_filter.type is None else find_number(txn, keys.KIND_TYPE, task_filter.type)
+        # No task can match, because the filter names a queue or type that is unknown, or a queue that is hidden.
         self.is_empty = (task_filter.queue is not None and (self.queue is None or task_filter.queue not in scope)) or (
             task_filter.type is not None and self.type is None
         )
@@ -188,23 +193,30 @@ class Matcher:
         self._payload_needles = None if task_filter.payload is None else _encoded_variants(task_filter.payload)
         self.reads_specs = (task_filter.tag, task_filter.payload) != (None, None)
         self._error = task_filter.error
-        self._error_suffix = f".{task_filter.error}"
+        self._error_suffix = f".{task_filter.error}"  # The filter may omit the module of the error's class.
         self._location = task_filter.place
         self._session: bytes | None = None
         self._worker = task_filter.worker
         if task_filter.worker is not None and _ID_TEXT.fullmatch(task_filter.worker):
             self._session = bytes.fromhex(task_filter.worker)
-            # None if the session is closed. Only headers have its ID then.
+            # The attempt history records only workers' names. A closed session's name is unknown (None), so it can
+            # match only the session ID in the header of a completed task.
             self._worker = read_worker_name(txn, self._session)
         self._has_worker_filter = task_filter.worker is not None
         self._worker_bytes = b"" if self._worker is None else self._worker.encode()
-        self._has_end_errors = format_version.load(txn) >= END_ERRORS_FORMAT
+        # In newer state formats, a task that failed without a handler error still matches errors such as WorkerLost.
+        self._derives_errors_from_state = format_version.load(txn) >= END_ERRORS_FORMAT
         self._needs_more_than_header = (
             self.reads_specs or (task_filter.worker, task_filter.error, task_filter.place) != (None,) * 3
         )
 
     def matches(self, id: bytes, raw: bytes) -> bool:
-        """Return whether the task with this header matches."""
+        """Return whether the task with the packed header ``raw`` matches the filter.
+
+        The 4-byte queue and type numbers and the 8-byte times are compared as big-endian bytes, which sort like the
+        numbers. ``_ended`` and ``_created`` are ``(since, before)`` ranges. The header is unpacked only if the history
+        or the spec must be read too.
+        """
         if self._states is not None and raw[t.STATE_OFFSET] not in self._states:
             return False
         if self._queue is not None and raw[t.QUEUE_OFFSET : t.QUEUE_OFFSET + 4] != self._queue:
@@ -240,12 +252,14 @@ class Matcher:
     def _may_match(self, raw: bytes) -> bool:
         """Return False if a task's packed header alone shows that it fails the worker or error filter.
 
-        True means that the slower checks must decide. An error is found in the attempt history, or derived from a
-        failed task's final state. The header of a running or completed task ends with its worker's name. For any other
-        task, the worker is found only in the history.
+        True means that the slower checks must decide. There are two shortcuts:
+
+        - A task can have an error only if it has an attempt history, or if it is in a failed state.
+        - The header of a running or completed task ends with its worker's name. Any other task needs a history to have
+          a worker.
         """
         has_history = raw[t.HISTORY_OFFSET : t.HISTORY_OFFSET + 4] != _NO_HISTORY
-        has_error = has_history or (self._has_end_errors and raw[t.STATE_OFFSET] in STATE_GROUPS["failed"])
+        has_error = has_history or (self._derives_errors_from_state and raw[t.STATE_OFFSET] in STATE_GROUPS["failed"])
         if (self._error is not None or self._location is not None) and not has_error:
             return False
         if self._has_worker_filter and raw[t.STATE_OFFSET] in _STATES_WITH_WORKER:
@@ -275,17 +289,22 @@ class Matcher:
         return False
 
     def _matches_last_error(self, task: t.Task) -> bool:
-        """Return whether the task's latest error matches. A failed task without one is matched by why it ended."""
+        """Return whether the task's latest error matches the filter.
+
+        A task can fail without an error from its handler, for example at its deadline. In newer state formats, an error
+        is then derived from its final state and reason.
+        """
         for row in self._read_history(task):
             if row[history.ROW_ERROR] is not None:
                 return self._matches_error(row[history.ROW_ERROR])
         return (
-            self._has_end_errors
+            self._derives_errors_from_state
             and task.state in STATE_GROUPS["failed"]
             and self._matches_error(t.final_state_error(task))
         )
 
     def _matches_error(self, error: list[str]) -> bool:
+        """Return whether an error, ``[class, message, traceback]``, has the class and code location in the filter."""
         kind, _message, traceback = error
         if self._location is not None and error_location(traceback) != self._location:
             return False

@@ -55,9 +55,10 @@ def group_view(record: Group) -> dict[str, Any]:
 def group_members(
     txn: ReadTxn, id: bytes, parts: int, limit: int, cursor: bytes | None
 ) -> tuple[list[dict[str, Any]], bytes | None]:
-    """Return up to ``limit`` members, one per call in call order, and a cursor. Large members shorten the page.
+    """Return up to ``limit`` members in submission order, and a cursor. Large members shorten the page.
 
-    A replaced task is shown as its replacement once that has finished. A purged member has only its ID.
+    A task that was submitted twice appears twice. ``step`` marks an intermediate task of a chain. A task that
+    debouncing replaced is shown as its replacement once that has finished. A purged member has only its ID.
 
     Raises:
         NotFound: There is no such group.
@@ -69,7 +70,7 @@ def group_members(
         raise InvalidRequest.of("cursor", cursor, "must come from the previous page of the group's members")
     views: list[dict[str, Any]] = []
     size = 0
-    for position, member, is_step, _is_again in group.read_members(txn, id, cursor or b"", limit):
+    for position, member, is_step, _is_alias in group.read_members(txn, id, cursor or b"", limit):
         view, spec_bytes = _member_view(txn, debounce.find_finished_replacement(txn, member), parts)
         view = view or _purged_view(member, id)
         views.append({**view, "step": is_step})
@@ -124,13 +125,16 @@ def explain_group(
 
 
 def _member_view(txn: ReadTxn, id: bytes, parts: int) -> tuple[dict[str, Any] | None, int]:
-    """Return a member, or None if it was purged, and the size of the spec that had to be read for it."""
+    """Return the view of a member task or nested group, and the size of the spec that had to be read for it.
+
+    The view is None if the member was purged. ``parts`` is a combination of the ``task_view.PART_*`` flags.
+    """
     raw = txn.get(Table.TASKS, id)
     if raw is not None:
         task = t.unpack(id, raw)
         return task_view(txn, task, parts), task.spec_bytes
-    inner = group.read(txn, id)
-    return None if inner is None else group_view(inner), 0
+    nested_group = group.read(txn, id)
+    return None if nested_group is None else group_view(nested_group), 0
 
 
 def _purged_view(id: bytes, group_id: bytes) -> dict[str, Any]:
@@ -154,7 +158,7 @@ def _failed_members(txn: ReadTxn, record: Group) -> list[list[Any]]:
     """
     failures: dict[bytes, str] = {}
     causes = dependency_edges.RootCauseFinder(txn)
-    for _place, id, is_step, _is_again in group.read_members(txn, record.id, b"", SCANNED_MAX):
+    for _place, id, is_step, _is_alias in group.read_members(txn, record.id, b"", SCANNED_MAX):
         state, reason = _read_state(txn, id) or (State.COMPLETED, 0)
         if state in FINAL_STATES and state is not State.COMPLETED and reason not in NO_FAILURE and not is_step:
             cause = causes.find(id)

@@ -28,7 +28,7 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
     if not job.states_left or Filter.from_command(job.filter).payload is None:
         return limits.JOB_SLICE_TASKS
     if job.verb == JOB_CANCEL:
-        rows_per_task = CANCEL_SCAN_FACTOR
+        rows_per_task = CANCEL_SCAN_FACTOR  # A cancellation scans this many tasks for each one that it may cancel.
         rows = txn.scan_back(Table.TASKS, b"", job.last_key or None, limits.JOB_SLICE_TASKS * CANCEL_SCAN_FACTOR)
         sizes = (
             unpack(id, raw).spec_bytes if is_cancel_candidate(raw, job.states_left, job.until_ms) else 0
@@ -36,6 +36,7 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
         )
     else:
         rows_per_task = 1
+        # A retry or purge scans the index of finished tasks, in whose keys the ID follows the state and the end time.
         ids = [key[9:] for key, _ in txn.scan(Table.ENDED, *job.ended_range, limits.JOB_SLICE_TASKS)]
         headers = txn.get_many(Table.TASKS, ids)
         sizes = (unpack(id, headers[id]).spec_bytes for id in ids)

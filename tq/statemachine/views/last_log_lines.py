@@ -24,9 +24,9 @@ from tq.store.txn import ReadTxn
 KEEP_MS_MAX: Final = 7 * 86_400_000
 """The leader removes the notes of a purged task. This limit also covers those that it misses, as during a failover."""
 
-_FENCES: Final = "fences"
+_FENCE_LIST: Final = "fences"
 
-_ERRORS: Final = {
+_ERRORS_BY_OUTCOME: Final = {
     history.TIMED_OUT: None,  # The row has an error of its own.
     history.CRASHED: ["WorkerLost", "the attempt's process crashed, or its lease expired"],
     history.DEADLINE: ["DeadlinePassed", "the task's deadline passed while the attempt was running"],
@@ -42,10 +42,10 @@ def note_key(id: bytes, fence: int | str) -> str:
 
 
 def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes]:
-    """Return the key-value entries that store an attempt's last log lines (``text``).
+    """Return the entries to write to the key-value store (*notes*) for an attempt's last log lines (``text``).
 
-    The result is empty unless the attempt is running or ended without a report from its worker. A second entry lists
-    the task's fencing tokens, so that ``keys_of_purged`` finds the lines when the history is gone.
+    The result is empty unless the attempt is running, timed out, crashed or reached its deadline. A second entry lists
+    the fencing tokens of the task's attempts, so that the lines can be found and deleted after the task is purged.
     """
     raw = txn.get(Table.TASKS, id)
     if raw is None:
@@ -53,16 +53,24 @@ def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes
     task = t.unpack(id, raw)
     rows = [row for row, _size in history.read_rows_reversed(txn, task)]
     is_running = task.state is State.RUNNING and task.fence == fence
-    if not is_running and not any(row[history.ROW_FENCE] == fence and row[history.ROW_KIND] in _ERRORS for row in rows):
+    if not is_running and not any(
+        row[history.ROW_FENCE] == fence and row[history.ROW_KIND] in _ERRORS_BY_OUTCOME for row in rows
+    ):
         return {}
     fences = sorted({task.fence, *(row[history.ROW_FENCE] for row in rows)})
-    return {note_key(id, fence): text.encode(), note_key(id, _FENCES): cbor.dumps(fences)}
+    return {note_key(id, fence): text.encode(), note_key(id, _FENCE_LIST): cbor.dumps(fences)}
 
 
 def keys_of_purged(txn: ReadTxn, id: bytes) -> list[str]:
-    """Return the key-value store keys that still hold the log lines of a purged task."""
-    note = key_values.read(txn, note_key(id, _FENCES))
-    return [] if note is None else [note_key(id, fence) for fence in (*cbor.loads(note[1]), _FENCES)]
+    """Return the key-value store keys that still hold the log lines of a purged task.
+
+    There is one key per attempt, named after its fencing token, and one key for the list of those tokens.
+    """
+    note = key_values.read(txn, note_key(id, _FENCE_LIST))
+    if note is None:
+        return []
+    _log_index, encoded_fences = note
+    return [note_key(id, fence) for fence in (*cbor.loads(encoded_fences), _FENCE_LIST)]
 
 
 def add_to_history(txn: ReadTxn, id: bytes, attempts: list[dict[str, Any]]) -> None:
@@ -73,15 +81,17 @@ def add_to_history(txn: ReadTxn, id: bytes, attempts: list[dict[str, Any]]) -> N
     for attempt in attempts:
         lines = _read_lines(txn, id, attempt["outcome"], attempt["fence"])
         if lines is not None:
-            attempt["error"] = [*(_ERRORS[attempt["outcome"]] or attempt["error"])[:2], lines]
+            error_type, message, *_traceback = _ERRORS_BY_OUTCOME[attempt["outcome"]] or attempt["error"]
+            attempt["error"] = [error_type, message, lines]
 
 
 def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[str] | None:
     """Fill an error's empty traceback with the last log lines of the attempt that timed out or crashed, if stored.
 
-    That attempt is the latest one with an error, or else the latest one that is not a stale report.
+    That attempt is the latest one with an error. A crash or a deadline records no error, so if no attempt has one, the
+    latest attempt is used. Rows for outcomes that were rejected as stale are not attempts.
     """
-    if error is None or error[2]:
+    if error is None or error[2]:  # The error is [type, message, traceback].
         return error
     last = None
     for row, _size in history.read_rows_reversed(txn, task):
@@ -95,5 +105,5 @@ def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[st
 
 
 def _read_lines(txn: ReadTxn, id: bytes, outcome: str, fence: int) -> str | None:
-    note = key_values.read(txn, note_key(id, fence)) if outcome in _ERRORS else None
+    note = key_values.read(txn, note_key(id, fence)) if outcome in _ERRORS_BY_OUTCOME else None
     return None if note is None else note[1].decode()

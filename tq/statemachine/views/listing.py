@@ -72,7 +72,7 @@ class _Cursor:
         return bool(self.order & OLDEST_FIRST)
 
     @property
-    def is_by_end(self) -> bool:
+    def is_by_end_time(self) -> bool:
         return self.order & ~OLDEST_FIRST == BY_END
 
     def remaining_range(self, prefix: bytes, start: bytes, stop: bytes | None) -> tuple[bytes, bytes | None]:
@@ -156,19 +156,20 @@ def _read_page(
     """
     if not 1 <= limit <= limits.LIST_TASKS_MAX:
         raise InvalidRequest.of("limit", limit, f"must be between 1 and {limits.LIST_TASKS_MAX}")
-    task_filter = _restrict_to_ended(Filter.from_map(fields))
+    task_filter = _restrict_to_final_states(Filter.from_map(fields))
     matcher = Matcher(txn, task_filter, scope)
     scan_cursor = _parse_cursor(task_filter, cursor, oldest_first)
     if matcher.is_empty:
         return [], None, False
     tasks: list[dict[str, Any]] = []
-    header_cost = 2 if scan_cursor.is_by_end else 1  # In end-time order, each header needs its own lookup.
-    for headers, (position, id, raw) in enumerate(_choose_scan(txn, task_filter, matcher, scan_cursor), 1):
+    header_cost = 2 if scan_cursor.is_by_end_time else 1  # In end-time order, each header needs its own lookup.
+    for scanned_count, (position, id, raw) in enumerate(_choose_scan(txn, task_filter, matcher, scan_cursor), 1):
         if matcher.matches(id, raw):
             task = t.unpack(id, raw)
-            tasks.append(task_view(txn, task, 0, payload_bytes))
+            tasks.append(task_view(txn, task, parts=0, payload_bytes=payload_bytes))
             read_bytes += task.spec_bytes + view_bytes(tasks[-1])
-        cost = headers * header_cost + ROW_READ_COST * matcher.row_reads + VIEW_COST * len(tasks)
+        # The work so far, measured in scanned task headers.
+        cost = scanned_count * header_cost + ROW_READ_COST * matcher.row_reads + VIEW_COST * len(tasks)
         if (
             len(tasks) >= limit
             or cost >= limits.LIST_HEADERS_MAX
@@ -178,7 +179,7 @@ def _read_page(
     return tasks, None, False
 
 
-def _restrict_to_ended(task_filter: Filter) -> Filter:
+def _restrict_to_final_states(task_filter: Filter) -> Filter:
     """Restrict a filter on the end time to final states."""
     if task_filter.ended_since_ms is None and task_filter.ended_before_ms is None:
         return task_filter
@@ -206,12 +207,12 @@ def _parse_cursor(task_filter: Filter, cursor: bytes | None, oldest_first: bool)
 
 def _choose_scan(txn: ReadTxn, task_filter: Filter, matcher: Matcher, scan_cursor: _Cursor) -> Iterator[_Row]:
     """Return an iterator of ``(position, ID, header)`` over the cheapest index that covers the filter."""
-    if scan_cursor.is_by_end:
+    if scan_cursor.is_by_end_time:
         assert task_filter.states is not None
         return _scan_ended(txn, task_filter, task_filter.states, scan_cursor)
     if task_filter.id_prefix is None and task_filter.states is not None:
         ids = _gather_ids(txn, task_filter, task_filter.states, matcher)
-        if ids is not None:
+        if ids is not None:  # Otherwise there are too many candidates to sort, or their state has no index.
             return _scan_ids(txn, ids, scan_cursor)
     return _scan_tasks(txn, task_filter.id_prefix or "", scan_cursor)
 
@@ -220,7 +221,10 @@ def _choose_scan(txn: ReadTxn, task_filter: Filter, matcher: Matcher, scan_curso
 
 
 def _scan_tasks(txn: ReadTxn, prefix: str, scan_cursor: _Cursor) -> Iterator[_Row]:
-    """Scan the rows of TASKS whose IDs start with ``prefix``."""
+    """Yield ``(position, ID, header)`` for the tasks after the cursor whose hexadecimal IDs start with ``prefix``.
+
+    This listing is ordered by ID, so a task's position is its ID.
+    """
     start = bytes.fromhex(prefix.ljust(32, "0"))
     stop = keys.prefix_end(bytes.fromhex(prefix.ljust(32, "f")))
     for id, raw in scan_range(
@@ -234,7 +238,7 @@ def _scan_tasks(txn: ReadTxn, prefix: str, scan_cursor: _Cursor) -> Iterator[_Ro
 
 
 def _scan_ended(txn: ReadTxn, task_filter: Filter, states: Iterable[State], scan_cursor: _Cursor) -> Iterator[_Row]:
-    """Scan ENDED, merging the states by end time."""
+    """Yield ``(position, ID, header)`` for the finished tasks after the cursor, merging the states by end time."""
     since, before = task_filter.ended_since_ms, task_filter.ended_before_ms
     ranges = []
     for state in states:
@@ -243,6 +247,7 @@ def _scan_ended(txn: ReadTxn, task_filter: Filter, states: Iterable[State], scan
         stop = bytes((state + 1,)) if before is None else prefix + keys.pack_u64(before)
         bounds = scan_cursor.remaining_range(prefix, start, stop)
         ranges.append(scan_range(txn, Table.ENDED, *bounds, _CHUNK, is_reversed=not scan_cursor.is_oldest_first))
+    # Without the state byte, a key is a position: the end time (8 bytes) and the task ID.
     positions = [(key[1:] for key, _ in pages) for pages in ranges]
     merged = positions[0] if len(positions) == 1 else heapq.merge(*positions, reverse=not scan_cursor.is_oldest_first)
     while chunk := list(islice(merged, _CHUNK)):
@@ -274,15 +279,16 @@ def _gather_ids(txn: ReadTxn, task_filter: Filter, states: tuple[State, ...], ma
     """
     if not _INDEXED_STATES.issuperset(state for state in states if state is not State.WAITING):
         return None
-    holders = (
+    sessions = (
         None if task_filter.worker is None or State.RUNNING not in states else _find_sessions(txn, task_filter.worker)
     )
-    rows = _count_index_rows(txn, states, matcher.queue, are_running_few=holders is not None)
+    rows = _count_index_rows(txn, states, matcher.queue, are_running_few=sessions is not None)
     if rows is None or rows > GATHERED_MAX:
         return None
     ids: set[bytes] = set()  # A set, because a task with key limits can have two rows.
     if State.PENDING in states:
         prefixes = [b"" if matcher.queue is None else keys.U32.pack(matcher.queue)]
+        # Ready tasks are indexed by queue, and then by their type combined with the worker features that they need.
         if prefixes[0] and matcher.type is not None:
             prefixes = [prefixes[0] + keys.U32.pack(lane) for lane in feature_queues.lanes_of(matcher.type)]
         ids.update(id for prefix in prefixes for _, id in scan(txn, Table.READY, prefix))
@@ -291,10 +297,12 @@ def _gather_ids(txn: ReadTxn, task_filter: Filter, states: tuple[State, ...], ma
             return None
         ids.update(limited)
     if State.SCHEDULED in states:
+        # A timer's key is its kind (1 byte), its time (8 bytes) and the task ID.
         ids.update(key[9:] for key, _ in scan(txn, Table.TIMERS, bytes((Timer.DUE,))))
     if State.RUNNING in states:
-        for holder in [b""] if holders is None else holders:
-            ids.update(key[16:] for key, _ in scan(txn, Table.HELD, holder))
+        # A lease's key is the 16-byte session ID and the task ID. The empty prefix selects all sessions.
+        for session in [b""] if sessions is None else sessions:
+            ids.update(key[16:] for key, _ in scan(txn, Table.HELD, session))
     return ids
 
 
@@ -309,6 +317,7 @@ def _find_sessions(txn: ReadTxn, worker: str) -> list[bytes] | None:
     if len(rows) == COUNTS_MAX:
         return None
     for key, _ in rows:
+        # Longer keys hold a session's additional data.
         if len(key) == limits.ID_BYTES and worker in (key.hex(), read_worker_name(txn, key)):
             sessions.append(key)
     return sessions if len(sessions) * limits.SESSION_TASKS_MAX <= GATHERED_MAX else None

@@ -104,12 +104,17 @@ def unique_holder(txn: ReadTxn, spec: Spec, now_ms: int) -> bytes | None:
         return None
     if spec.idempotency_key is not None and txn.get(Table.KEYS, keys.idempotency(spec.idempotency_key)) is not None:
         return None
-    first = unique_ttl.find_holder(txn, spec.unique[0], now_ms)
-    if first is not None and (state_of(txn, first) is not None or purged_content(txn, first) is not None):
-        return first
-    prefix = keys.unique_prefix(keys.hash_key(spec.unique[0]))
+    unique_key, _scope = spec.unique
+    # A key that is held for a fixed time counts only while its holder exists or has a tombstone.
+    holder = unique_ttl.find_holder(txn, unique_key, now_ms)
+    if holder is not None and (state_of(txn, holder) is not None or purged_content(txn, holder) is not None):
+        return holder
+    prefix = keys.unique_prefix(keys.hash_key(unique_key))
     held = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1)
-    return held[0][0][len(prefix) :] if held else None
+    if not held:
+        return None
+    row_key, _value = held[0]
+    return row_key[len(prefix) :]  # The row's key ends with the holder's ID.
 
 
 def id_of_spec(spec: bytes) -> bytes:
@@ -132,10 +137,13 @@ def log_time_ms(txn: ReadTxn) -> int:
 
 def next_due_ms(txn: ReadTxn, kind: Timer, settings: Settings) -> int | None:
     """Return the log time at which ``Advance(kind)`` next has work, which may be in the past, or None."""
-    if kind is Timer.RETENTION:
+    if kind is Timer.RETENTION:  # Retention has no timer rows. Its due time follows from the oldest finished tasks.
         return retention.next_due_ms(txn, settings, keys.unpack_u64(txn.get(Table.COUNTS, keys.COUNT_FINISHED)))
     row = txn.first(Table.TIMERS, bytes((kind,)), bytes((kind + 1,)))
-    return None if row is None else int.from_bytes(row[0][1:9], "big")
+    if row is None:
+        return None
+    _kind, due_ms, _id = keys.TIMER.unpack(row[0])
+    return int(due_ms)
 
 
 # ---- Sessions and leases ----
@@ -148,7 +156,7 @@ SessionRecord = tuple[str, list[str], list[str], str | None]
 def iter_sessions(txn: ReadTxn) -> Iterator[tuple[bytes, SessionRecord]]:
     """Yield the open sessions in ID order."""
     for key, value in scan(txn, Table.SESSIONS):
-        if len(key) == limits.ID_BYTES:
+        if len(key) == limits.ID_BYTES:  # Longer keys hold a session's drain request or last claim.
             yield key, _decode_session(value)
 
 
@@ -166,12 +174,13 @@ class _WorkerCoverage:
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
 
-    def __contains__(self, pair: object) -> bool:
-        assert isinstance(pair, tuple)
-        queue, type_, *features = pair
+    def __contains__(self, requirements: object) -> bool:
+        assert isinstance(requirements, tuple)
+        queue, type_, *features = requirements
         queue_bytes, type_bytes = cbor.dumps(queue), cbor.dumps(type_)
         for key, raw in scan(self._txn, Table.SESSIONS):
-            if len(key) == limits.ID_BYTES and type_bytes in raw and queue_bytes in raw:  # Avoids decoding most rows.
+            # Longer keys hold a session's additional data. Searching the raw bytes avoids decoding most rows.
+            if len(key) == limits.ID_BYTES and type_bytes in raw and queue_bytes in raw:
                 _, types, queues, _ = _decode_session(raw)
                 if queue in queues and {type_, *features} <= set(types):
                     return True
@@ -230,8 +239,9 @@ def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
 def count_tasks(txn: ReadTxn) -> dict[str, int]:
     """Count the tasks in every state. A state machine has these counts in memory, which is faster."""
     counts = {state.name.lower(): 0 for state in State}
-    for key, value in scan(txn, Table.COUNTS, b"s"):
-        counts[State(keys.COUNT_STATE.unpack(key)[2]).name.lower()] += keys.unpack_u64(value)
+    for key, value in scan(txn, Table.COUNTS, b"s"):  # The prefix of the counters by queue and state.
+        _prefix, _queue, state, _band = keys.COUNT_STATE.unpack(key)
+        counts[State(state).name.lower()] += keys.unpack_u64(value)
     return counts
 
 
@@ -260,10 +270,10 @@ def queue_pages(
         start: bytes | None = keys.U32.pack(number)
         stop = keys.U32.pack(number + 1)
         while start is not None:
-            if reads >= PAGE_READS:
+            if reads >= PAGE_READS:  # This can interrupt a queue, whose row then goes into the next page.
                 yield page
                 page, reads = [], 0
-            since_ms, type_, start = _read_head(txn, start, stop)
+            since_ms, type_, start = _read_first_ready(txn, start, stop)
             reads += 1
             if type_ is not None and type_ not in types and len(types) < READY_TYPES_MAX:
                 types[type_] = find_name(txn, keys.KIND_TYPE, type_)
@@ -291,18 +301,25 @@ def _iter_queue_numbers(txn: ReadTxn) -> Iterator[int]:
 
 def _next_queue(txn: ReadTxn, start: int) -> int | None:
     """Return the lowest queue number from ``start`` that has tasks or settings."""
+    # The task counters' keys start with "s" and are sorted by queue, so "t" is the end of their range.
     count_row = txn.first(Table.COUNTS, keys.count_state(start, 0, 0), b"t")
     settings_row = txn.first(Table.META, keys.QUEUE_SETTINGS + keys.U32.pack(start), _SETTINGS_RANGE_END)
     candidates = []
     if count_row is not None:
-        candidates.append(keys.COUNT_STATE.unpack(count_row[0])[1])
+        _prefix, queue, _state, _band = keys.COUNT_STATE.unpack(count_row[0])
+        candidates.append(queue)
     if settings_row is not None:
         candidates.append(keys.U32.unpack(settings_row[0][len(keys.QUEUE_SETTINGS) :])[0])
     return min(candidates, default=None)
 
 
 def _read_queue(txn: ReadTxn, number: int) -> dict[str, Any]:
-    """Return a queue's name, settings and task counts by state. Pending tasks are counted by priority range."""
+    """Return a queue's name, settings and task counts by state.
+
+    Counters are kept per *band*, which is a priority range or the special band of suspended tasks. Pending tasks are
+    reported by priority range. ``asleep`` counts the suspended durable tasks, and ``diverged`` those that are paused
+    because their code no longer matches their history.
+    """
     row: dict[str, Any] = {"name": find_name(txn, keys.KIND_QUEUE, number)}
     row |= _NO_TASKS
     pending = row["pending"] = dict.fromkeys(BANDS, 0)
@@ -320,10 +337,10 @@ def _read_queue(txn: ReadTxn, number: int) -> dict[str, Any]:
     return row
 
 
-def _read_head(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | None, int | None, bytes | None]:
+def _read_first_ready(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | None, int | None, bytes | None]:
     """Return ``(ready since, type number, next start key)`` for the first ready task in a key range, or three Nones.
 
-    The next start key skips the other tasks of the same lane and priority, because none of them can be the oldest.
+    The next start key skips the other tasks of the same type and priority, because none of them can be the oldest.
     """
     row = txn.first(Table.READY, start, stop)
     if row is None:
@@ -331,8 +348,10 @@ def _read_head(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | None, int
     key, id = row
     raw = txn.get(Table.TASKS, id)
     assert raw is not None, f"ready task {id.hex()} is missing from the store"
-    type_ = feature_queues.type_of(keys.READY_PAIR.unpack_from(key)[1])
-    return keys.U64.unpack_from(raw, t.DUE_OFFSET)[0], type_, keys.prefix_end(key[: keys.READY_PAIR.size + 1])
+    _queue, lane = keys.READY_PAIR.unpack_from(key)  # A lane is a type number plus bits for required worker features.
+    type_ = feature_queues.type_of(lane)
+    same_priority_prefix = key[: keys.READY_PAIR.size + 1]
+    return keys.U64.unpack_from(raw, t.DUE_OFFSET)[0], type_, keys.prefix_end(same_priority_prefix)
 
 
 _NO_TASKS: Final = dict.fromkeys((*STATE_NAMES, "asleep"), 0)

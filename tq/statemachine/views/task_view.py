@@ -81,6 +81,7 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> d
     assert raw is not None, f"task {task.id.hex()} has no spec"
     spec = parse(raw)
     saved_checkpoint = checkpoint.load(txn, task)
+    has_due_time = task.state is State.SCHEDULED or task.reason in SUSPENDED_REASONS
     view: dict[str, Any] = {
         "id": task.id,
         "type": spec.type,
@@ -94,7 +95,7 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> d
         "stale": task.stale_count,
         "fence": task.fence,
         "created_ms": task.created_ms,
-        "due_ms": task.due_ms or None if task.state is State.SCHEDULED or task.reason in SUSPENDED_REASONS else None,
+        "due_ms": (task.due_ms or None) if has_due_time else None,
         "started_ms": task.started_ms or None,
         "ended_ms": task.ended_ms or None,
         "expires_ms": task.expires_ms or None,
@@ -111,7 +112,7 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> d
         "group": None if task.member is None else task.member.group,
         **opaque_options(spec),
     }
-    if task.flags & t.HAS_CHECKPOINT:
+    if task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         view |= durable_fields(txn, task)
     if payload_bytes:
         view["payload_start"] = spec.payload[:payload_bytes]
@@ -156,7 +157,10 @@ def task_error(txn: ReadTxn, task: Task) -> list[str] | None:
 
 
 def _history_view(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
-    """Return the HISTORY_FIELDS of each attempt, including the one that completed, ordered by end time."""
+    """Return the HISTORY_FIELDS of each attempt, including the one that completed, ordered by end time.
+
+    ``times`` is how often a worker repeated an outcome that was rejected as stale. It is 1 for a real attempt.
+    """
     attempts = [
         {
             "outcome": outcome,
@@ -183,7 +187,8 @@ def _history_view(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
                 "times": 1,
             }
         )
-        attempts.sort(key=lambda row: row["ended_ms"])  # The sort is stable, so stale outcomes stay after the end.
+        # Stale reports can arrive after the completion, so it is not necessarily the last row.
+        attempts.sort(key=lambda row: row["ended_ms"])
     return attempts
 
 

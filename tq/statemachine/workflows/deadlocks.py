@@ -28,15 +28,16 @@ VISITS_MAX: Final = 100
 
 
 class DeadlockDetector:
-    """The tasks and groups that wait for one task or group, including itself.
+    """Finds out whether a task or group would wait for itself if it waited for certain other items.
 
-    ``order_key_holders`` maps the limit ID of each order key that they hold to its holder.
+    ``waiters`` holds the item itself and everything that waits for it.
     """
 
     def __init__(self, txn: ReadTxn, id: bytes) -> None:
         """Collect the unfinished tasks and groups that transitively wait for ``id``, and their order keys."""
         self._txn = txn
         self.waiters: set[bytes] = set()
+        # Tasks with the same order key run one at a time. This maps each key that a waiter has to that waiter.
         self.order_key_holders: dict[bytes, bytes] = {}
         remaining = [id]
         while remaining and len(self.waiters) < VISITS_MAX:
@@ -60,7 +61,8 @@ class DeadlockDetector:
         """
         seen: set[bytes] = set()
         remaining = list(reversed(ids))
-        while remaining and len(seen) < VISITS_MAX + len(ids) - 1:
+        visits_max = VISITS_MAX + len(ids) - 1  # Each additional ID gets one more visit.
+        while remaining and len(seen) < visits_max:
             current = remaining.pop()
             item = _read_unfinished(self._txn, current)
             if item is None or current in seen:
@@ -77,9 +79,10 @@ class DeadlockDetector:
             holder = None if key is None else self.find_holder(item.queue, key)
             if holder is not None:
                 return _order_key_held(current, key, holder)
-            if key is not None and item.limits is not None:  # It also waits for the key's holder.
-                first = key_limits.find_order_holder(self._txn, item.limits.order)
-                remaining += [] if first is None else [first]
+            # The key's holder is not one of the waiters, but the task waits for it, so the search continues there.
+            if key is not None and item.limits is not None:
+                other_holder = key_limits.find_order_holder(self._txn, item.limits.order)
+                remaining += [] if other_holder is None else [other_holder]
         return self._find_order_key_deadlock(set(ids))
 
     def _find_order_key_deadlock(self, ids: set[bytes]) -> str | None:

@@ -23,7 +23,7 @@ from tq.statemachine.durable import undo
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import (
-    ENDED,
+    PARENT_ENDED,
     emit,
     load,
     pause_retention,
@@ -63,12 +63,13 @@ def delegate(ctx: ApplyContext, task: Task, id: bytes, parameter: str) -> None:
     """
     history.record(ctx, task, history.FOLLOWED, Outcome.FOLLOW, None)
     task.attempt -= 1  # The same attempt continues when the task runs again.
-    clear(ctx, task)
+    clear(ctx, task)  # The task may have delegated before.
     txn = ctx.txn
+    # A delegation is stored like a dependency, so the task needs the flag and the rows of a task that has dependencies.
     if not task.flags & t.HAS_PARENTS:
         task.flags |= t.HAS_PARENTS
         txn.put(Table.KEYS, keys.parents(task.id), NO_TIMES)
-    txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
+    txn.put(Table.KEYS, keys.skip_cause(task.id), b"")  # Its own dependencies count as permanently met.
     mark_parent(ctx, id)
     target = load(ctx, id)
     if target is not None and target.state in FINAL_STATES and not inputs.has_consumer(txn, target):
@@ -84,6 +85,7 @@ def _wait_for(ctx: ApplyContext, task: Task, id: bytes, *, is_retried: bool = Fa
     ``is_retried`` means that a target that failed is being restarted in this log entry, so the task waits for it again.
     """
     txn = ctx.txn
+    # A new position identifies this wait, so that notifications for earlier waits are ignored.
     task.ready_index, task.ready_ordinal = ctx.next_position()
     target = load(ctx, id)
     state = group.state_of(txn, id) if target is None else target.state
@@ -91,8 +93,9 @@ def _wait_for(ctx: ApplyContext, task: Task, id: bytes, *, is_retried: bool = Fa
         resume(ctx, task)
         return
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
-    txn.put(Table.KEYS, keys.child(id, ENDED, position, task.id, ON_DONE), b"")
-    task.state_value = 1
+    # This row makes the target notify the task when it finishes in any state.
+    txn.put(Table.KEYS, keys.child(id, PARENT_ENDED, position, task.id, ON_DONE), b"")
+    task.state_value = 1  # The number of items that the task is waiting for.
     save(ctx, task)
     emit(ctx, EventKind.WAITING, task, 1)
 
@@ -137,9 +140,11 @@ def _find_incomplete(ctx: ApplyContext, id: bytes) -> list[bytes] | None:
         visited[current] = None
         task = load(ctx, current)
         parents = [] if task is None else unmet_parents(ctx.txn, task)
-        if parents is None or len(visited) > RETRY_SCAN_MAX or (task is None and group.load(ctx, current) is None):
+        if parents is None or len(visited) > RETRY_SCAN_MAX:  # None means that retrying the parents cannot help.
             return None
-        if task is not None and undo.validate_retry(ctx.txn, task):
+        if task is None and group.load(ctx, current) is None:  # The item was purged.
+            return None
+        if task is not None and undo.validate_retry(ctx.txn, task) is not None:  # Its steps were compensated.
             return None
         remaining += parents
     return list(reversed(visited))
@@ -154,9 +159,10 @@ def _retry_delegate(ctx: ApplyContext, id: bytes, delay_ms: int, retry: RetryFun
             group.retry(ctx, found_group, delay_ms)  # Rejected if there is nothing to retry.
     elif task.state in FINAL_STATES and task.state is not State.COMPLETED:
         parents = unmet_parents(ctx.txn, task)
-        # A retry now would only skip the task again. Arrange for it to be restored when its parent resumes.
+        # The task depends on a group, whose retry takes effect only at the end of this log entry. Retrying the task now
+        # would skip it again, so arrange for it to be retried together with that group.
         if parents and task.state is State.SKIPPED:
-            set_skip_cause(ctx, task, parents[0])  # The parent is a group, which resumes at the end of the entry.
+            set_skip_cause(ctx, task, parents[0])
         else:
             retry(ctx, task, delay_ms)
 
@@ -166,7 +172,8 @@ def clear(ctx: ApplyContext, task: Task) -> None:
     delegated = inputs.read_delegate(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
     if delegated is None:
         return
-    id, _to = delegated
+    id, _parameter = delegated
     ctx.txn.delete(Table.KEYS, keys.followed(task.id))
+    # The result must stay retained if the task also takes it as an ordinary input.
     if id not in [parent for parent, _ in inputs.read_inputs(ctx.txn, task.id)]:
         release_input(ctx, id, task.id)

@@ -30,8 +30,8 @@ from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.id_resolution import with_resolved_parents
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import (
-    ENDED,
-    RETRIED,
+    PARENT_ENDED,
+    PARENT_RETRIED,
     emit,
     enqueue,
     load,
@@ -54,7 +54,7 @@ from tq.statemachine.workflows.dependency_edges import (
     Edges,
     SkipCause,
     evaluate,
-    is_unreleased,
+    has_open_dependencies,
     notification_range,
     read_edges,
     read_skip_cause,
@@ -75,10 +75,12 @@ _RESUMED_ORDINAL_BASE: Final = 1 << 31  # Higher than any ordinal that an entry 
 def begin_waiting(ctx: ApplyContext, task: Task, spec: Spec) -> None:
     """Store a new task's dependencies, then make it wait, run or be skipped according to its parents' states."""
     task.flags |= t.HAS_PARENTS
-    # A task of this very batch may have replaced a parent since the batch was validated.
-    spec = with_resolved_parents(spec, debounce.find_replacements(ctx.txn, [parent for parent, _on in spec.depends_on]))
+    # Since the batch was validated, one of its own tasks may have replaced a parent through debouncing.
+    spec = with_resolved_parents(
+        spec, debounce.find_replacements(ctx.txn, [parent for parent, _condition in spec.depends_on])
+    )
     times = TIMES.pack(spec.delay_ms, spec.not_before_ms or 0, spec.expires_in_ms or 0, spec.deadline_ms or 0)
-    _put_edges(ctx, task.id, times, (), spec.depends_on)
+    _put_edges(ctx, task.id, times, previous=(), edges=spec.depends_on)
     if spec.inputs:
         _register_inputs(ctx, task, spec.inputs)
     _evaluate_edges(ctx, task, Event.SUBMIT, None)
@@ -90,17 +92,18 @@ def retry(ctx: ApplyContext, task: Task, delay_ms: int | None) -> bool:
     Returns False without a change if the task has no dependencies or they were all met before. ``delay_ms`` is the
     delay if the task can be queued now. With None, the task's own delay applies.
     """
-    if not is_unreleased(ctx.txn, task):
+    if not has_open_dependencies(ctx.txn, task):
         return False
     _delete_skip_cause(ctx.txn, task)
     _evaluate_edges(ctx, task, Event.RETRY, delay_ms)
     return True
 
 
-def transfer_children(ctx: ApplyContext, replacement: bytes, task: Task) -> None:
+def retain_replacement(ctx: ApplyContext, replacement: bytes, task: Task) -> None:
     """Keep the task that replaces a debounced ``task`` from being purged until the dependents have moved to it.
 
-    The dependents are moved later, when the notification that ``task`` has ended is delivered.
+    For that purpose, the old task is registered as needing the replacement's result. The dependents are moved later,
+    when the notification that ``task`` has ended is delivered.
     """
     if task.flags & t.HAS_CHILDREN:
         mark_parent(ctx, replacement)
@@ -108,13 +111,16 @@ def transfer_children(ctx: ApplyContext, replacement: bytes, task: Task) -> None
 
 
 def delete_edges(ctx: ApplyContext, task: Task) -> Edges:
-    """Delete and return the edges of a task that is being purged."""
+    """Delete the dependency rows of a task that is being purged, and return its ``(parent, condition)`` pairs.
+
+    The record of why the task was skipped is deleted too.
+    """
     if not task.flags & t.HAS_PARENTS:
         return ()
     edges = read_edges(ctx.txn, task.id)
     _delete_skip_cause(ctx.txn, task)
     ctx.txn.delete(Table.KEYS, keys.parents(task.id))
-    for parent, _on in edges:
+    for parent, _condition in edges:
         ctx.txn.delete(Table.KEYS, keys.dependent(parent, task.id))
     return edges
 
@@ -127,8 +133,11 @@ def request_delivery(ctx: ApplyContext, _command: DependentsStep) -> None:
 def deliver_notification(ctx: ApplyContext, budget: int) -> int:
     """Update up to ``budget`` dependents of the task or group with the oldest queued notification.
 
-    If that parent ENDED, its waiting children are resumed, released or skipped. If it was RETRIED, the children that
-    were skipped because of it are restored. A row whose position no longer matches the child's header is obsolete.
+    If that parent ended, its waiting children are resumed, queued or skipped. If debouncing replaced it, they wait for
+    the replacement instead. If it was retried, the children that were skipped because of it are restored.
+
+    Each child has a row under the parent, with the *position* that identifies the child's current wait. A row whose
+    position no longer matches the child's header is obsolete.
 
     Returns the amount of ``budget`` used, or 0 if no notification is queued.
     """
@@ -138,7 +147,8 @@ def deliver_notification(ctx: ApplyContext, budget: int) -> int:
         return 0
     key, raw = first
     kind, parent, state, reason, until, *replacements = notification = cbor.loads(raw)
-    if kind == RETRIED and until is None:  # Cover every child that has been skipped so far.
+    if kind == PARENT_RETRIED and until is None:  # Cover every child that has been skipped so far.
+        # The limit is saved in the notification, because its delivery can take several log entries.
         until = notification[4] = keys.POSITION.pack(*ctx.next_position())
         txn.put(Table.KEYS, key, cbor.dumps(notification))
     rows = txn.scan(Table.KEYS, *notification_range(key, notification), budget)
@@ -148,13 +158,13 @@ def deliver_notification(ctx: ApplyContext, budget: int) -> int:
         child = load(ctx, id)
         if child is None or keys.POSITION.pack(child.ready_index, child.ready_ordinal) != position:
             continue
-        if kind == ENDED and child.state is State.WAITING and is_suspended(child):
+        if kind == PARENT_ENDED and child.state is State.WAITING and is_suspended(child):
             resume(ctx, child)
-        elif kind == ENDED and child.state is State.WAITING and reason == Reason.REPLACED:
+        elif kind == PARENT_ENDED and child.state is State.WAITING and reason == Reason.REPLACED:
             _follow_replacement(ctx, child, parent, condition, debounce.find_replacement(txn, *replacements))
-        elif kind == ENDED and child.state is State.WAITING:
+        elif kind == PARENT_ENDED and child.state is State.WAITING:
             _resolve_edge(ctx, child, SkipCause(parent, condition, State(state)), reason)
-        elif kind == RETRIED and child.state is State.SKIPPED:
+        elif kind == PARENT_RETRIED and child.state is State.SKIPPED:
             _restore_skipped(ctx, child)
     if len(rows) < budget:
         txn.delete(Table.KEYS, key)
@@ -170,40 +180,46 @@ def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int |
     """Check the parents of a submitted or retried task, and decide what happens to the task.
 
     It is skipped if a dependency can never be met, and queued if all are met. Otherwise it waits, and is registered
-    with each unfinished parent. ``delay_ms`` overrides the task's own delay. Field 3 of TIMES is the deadline.
+    with each unfinished parent. ``delay_ms`` overrides the task's own delay.
     """
     txn = ctx.txn
     raw = txn.get(Table.KEYS, keys.parents(task.id))
     assert raw is not None, f"task {task.id.hex()} has no dependency record"
-    start_time_limits(ctx, task, None, TIMES.unpack_from(raw)[3] or None)
+    _delay_ms, _not_before_ms, _expires_in_ms, deadline_ms = TIMES.unpack_from(raw)
+    start_time_limits(ctx, task, None, deadline_ms or None)
     to_waiting(ctx, task, event)
     task.ready_index, task.ready_ordinal = ctx.next_position()
     previous = read_edges(txn, task.id)
-    edges = with_replacements(txn, previous)
+    edges = with_replacements(txn, previous)  # Debouncing may have replaced some parents.
     if event is not Event.SUBMIT or edges != previous:  # A submission has just written its edges.
         _put_edges(ctx, task.id, raw, previous, edges)
     result = evaluate(txn, edges)
-    if isinstance(result, tuple):
+    if isinstance(result, tuple):  # A dependency can never be met.
         (parent, condition, state), reason = result
         assert state is not None, f"task {task.id.hex()} depends on {parent.hex()}, which does not exist"
         _skip(ctx, task, SkipCause(parent, condition, state), reason)
-    elif not result:
+    elif not result:  # No parent is unfinished, so all dependencies are met.
         _release(ctx, task, delay_ms)
     else:
         position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
         txn.put_many(
-            Table.KEYS, [(keys.child(parent, ENDED, position, task.id, condition), b"") for parent, condition in result]
+            Table.KEYS,
+            [(keys.child(parent, PARENT_ENDED, position, task.id, condition), b"") for parent, condition in result],
         )
         if ctx.state_format < WORKFLOW_RULES_FORMAT:  # Otherwise _put_edges has marked every parent.
-            mark_parents(ctx, [parent for parent, _on in result])
+            mark_parents(ctx, [parent for parent, _condition in result])
         task.state_value = len(result)
         save(ctx, task)
         emit(ctx, EventKind.WAITING, task, len(result))
 
 
 def _register_inputs(ctx: ApplyContext, task: Task, task_inputs: Inputs) -> None:
-    """Record that a task needs its parents' results, and stop the retention timers of parents that have finished."""
-    ids = list(dict.fromkeys([id for id, _to in task_inputs]))
+    """Record that a task needs its parents' results, which are given as ``(parent, parameter)`` pairs.
+
+    The retention timer of a finished parent is stopped, unless another task that needs its result has stopped it
+    already.
+    """
+    ids = list(dict.fromkeys([id for id, _parameter in task_inputs]))
     for id, raw in mark_parents(ctx, ids).items():
         if t.state_of(raw) in FINAL_STATES:
             parent = must_load(ctx, id)
@@ -218,9 +234,10 @@ def mark_parent(ctx: ApplyContext, parent: bytes) -> None:
 
 
 def mark_parents(ctx: ApplyContext, parents: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Flag tasks and groups as parents. Return the previous headers of the tasks among them, by ID.
+    """Flag tasks and groups as having dependents. Return the previous headers of the tasks among them, by ID.
 
-    One entry can name 10,000 parents, so the flag is set in the packed header wherever nothing else can change.
+    One log entry can name 10,000 parents, so the flag is set directly in the packed header. Only a group member is
+    unpacked and saved normally, because that can also update its group.
     """
     headers = ctx.txn.get_many(Table.TASKS, parents)
     flagged = []
@@ -247,10 +264,11 @@ def _put_edges(ctx: ApplyContext, child: bytes, times: bytes, previous: Edges, e
     """
     txn = ctx.txn
     txn.put(Table.KEYS, keys.parents(child), times[: TIMES.size] + b"".join([EDGE.pack(*edge) for edge in edges]))
-    if ctx.state_format >= WORKFLOW_RULES_FORMAT:  # See ``retention_refs``.
-        txn.delete_many(Table.KEYS, [keys.dependent(parent, child) for parent, _on in previous])
-        txn.put_many(Table.KEYS, [(keys.dependent(parent, child), b"") for parent, _on in edges])
-        mark_parents(ctx, [parent for parent, _on in edges])
+    # The reverse rows keep each parent from being purged while the child may need it (see `retention_refs`).
+    if ctx.state_format >= WORKFLOW_RULES_FORMAT:
+        txn.delete_many(Table.KEYS, [keys.dependent(parent, child) for parent, _condition in previous])
+        txn.put_many(Table.KEYS, [(keys.dependent(parent, child), b"") for parent, _condition in edges])
+        mark_parents(ctx, [parent for parent, _condition in edges])
 
 
 def _redirect_edge(ctx: ApplyContext, child: Task, parent: bytes, condition: int, replacement: bytes) -> bool:
@@ -267,7 +285,8 @@ def _redirect_edge(ctx: ApplyContext, child: Task, parent: bytes, condition: int
     is_duplicate = (replacement, condition) in edges
     _put_edges(ctx, child.id, raw, previous, tuple(sorted(edges | {(replacement, condition)})))
     task_inputs = inputs.read_inputs(txn, child.id)
-    if parent in [id for id, _to in task_inputs]:
+    if parent in [id for id, _parameter in task_inputs]:
+        # Register the whole list again, which releases the old parent's result and retains the replacement's.
         release_inputs(ctx, child)
         _register_inputs(
             ctx, child, tuple([(replacement if id == parent else id, parameter) for id, parameter in task_inputs])
@@ -285,14 +304,14 @@ def _follow_replacement(ctx: ApplyContext, child: Task, parent: bytes, condition
     delegated = inputs.read_delegate(txn, child.id)
     if delegated is None:
         is_duplicate = _redirect_edge(ctx, child, parent, condition, replacement)
-    elif (
-        deadlocks.DeadlockDetector(txn, child.id).find_deadlock(replacement) is not None
-    ):  # The replacement would deadlock on an order key, so use the replaced task.
+    elif deadlocks.DeadlockDetector(txn, child.id).find_deadlock(replacement) is not None:
+        # Waiting for the replacement would deadlock on an order key, so the child gets the replaced task's outcome.
         resume(ctx, child)
         return
     else:
         release_input(ctx, parent, child.id)
-        inputs.save_delegate(txn, child.id, replacement, delegated[1])
+        _delegate, parameter = delegated
+        inputs.save_delegate(txn, child.id, replacement, parameter)
     task = must_load(ctx, replacement)
     # There is nothing new to wait for if the replacement has finished or the child already depends on it. ON_DONE is
     # met by any outcome, so a duplicate dependency is simply counted as met.
@@ -302,17 +321,18 @@ def _follow_replacement(ctx: ApplyContext, child: Task, parent: bytes, condition
         )
         return
     position = keys.POSITION.pack(child.ready_index, child.ready_ordinal)
-    txn.put(Table.KEYS, keys.child(replacement, ENDED, position, child.id, condition), b"")
+    txn.put(Table.KEYS, keys.child(replacement, PARENT_ENDED, position, child.id, condition), b"")
     mark_parent(ctx, replacement)
 
 
 def _resolve_edge(ctx: ApplyContext, child: Task, cause: SkipCause, reason: int) -> None:
-    """Update a waiting task after one of its parents has finished, as described by ``cause``.
+    """Update a waiting task after one of its parents has finished.
 
-    The task is skipped if the parent's outcome does not meet the condition, and queued if this was its last dependency.
-    ``child.state_value`` counts the dependencies that remain.
+    ``cause`` has the parent, its final state, and the outcome that the task requires of it. ``reason`` is why the
+    parent ended in that state. The task is skipped if the requirement is not met, and queued if this was its last
+    dependency. ``child.state_value`` counts the dependencies that remain.
     """
-    skip_reason_code = skip_reason(cause.on, cause.state, reason)
+    skip_reason_code = skip_reason(cause.condition, cause.state, reason)
     if skip_reason_code is not None:
         _skip(ctx, child, cause, skip_reason_code)
     elif child.state_value > 1:
@@ -325,15 +345,17 @@ def _resolve_edge(ctx: ApplyContext, child: Task, cause: SkipCause, reason: int)
 def _release(ctx: ApplyContext, task: Task, delay_ms: int | None) -> None:
     """Queue a waiting task whose dependencies are all met. Its delay and expiry start counting now.
 
-    ``delay_ms`` overrides the task's own delay. An empty skip cause records that the dependencies are permanently met.
+    ``delay_ms`` overrides the task's own delay. The row for the task's skip cause is set to an empty value, which
+    records that the dependencies are permanently met.
     """
-    if inputs.read_delegate(ctx.txn, task.id) is not None:
+    if inputs.read_delegate(ctx.txn, task.id) is not None:  # The task has run before, and waited for its delegate.
         resume(ctx, task)
         return
     raw = ctx.txn.get(Table.KEYS, keys.parents(task.id))
     assert raw is not None, f"task {task.id.hex()} has no dependency record"
     own_delay_ms, not_before_ms, expires_in_ms, _ = TIMES.unpack_from(raw)
-    due = not_before_ms or ctx.time_ms + own_delay_ms if delay_ms is None else ctx.time_ms + delay_ms
+    own_due_ms = not_before_ms or (ctx.time_ms + own_delay_ms)
+    due = own_due_ms if delay_ms is None else ctx.time_ms + delay_ms
     ctx.txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
     enqueue(ctx, task, expires_in_ms or None, None, Event.DEPENDENCY, due)
 
@@ -354,15 +376,22 @@ def _skip(ctx: ApplyContext, task: Task, cause: SkipCause, reason: Reason) -> No
 
 
 def _record_skip_cause(ctx: ApplyContext, task: Task, cause: SkipCause) -> None:
-    """Record the parent whose retry will restore this task. The caller saves the task."""
+    """Record which parent made this task be skipped, so that retrying that parent also retries the task.
+
+    The caller saves the task.
+    """
+    # A new position makes the task's rows under its other parents obsolete.
     task.ready_index, task.ready_ordinal = ctx.next_position()
-    ctx.txn.put(Table.KEYS, keys.skip_cause(task.id), cbor.dumps([cause.parent, cause.on, int(cause.state)]))
-    ctx.txn.put(Table.KEYS, _skipped_key(task, cause.parent, cause.on), b"")
+    ctx.txn.put(Table.KEYS, keys.skip_cause(task.id), cbor.dumps([cause.parent, cause.condition, int(cause.state)]))
+    ctx.txn.put(Table.KEYS, _skipped_key(task, cause.parent, cause.condition), b"")
     mark_parent(ctx, cause.parent)
 
 
 def set_skip_cause(ctx: ApplyContext, task: Task, parent: bytes) -> None:
-    """Record ``parent`` as the reason why this task was skipped, so that retrying ``parent`` also retries the task."""
+    """Record ``parent`` as the reason why this task was skipped, so that retrying ``parent`` also retries the task.
+
+    The new cause is stored as a parent that had to succeed but is dead. Nothing changes if the task has no skip cause.
+    """
     cause = read_skip_cause(ctx.txn, task.id)
     if cause is not None and cause.parent != parent:
         _delete_skip_cause(ctx.txn, task)
@@ -371,15 +400,18 @@ def set_skip_cause(ctx: ApplyContext, task: Task, parent: bytes) -> None:
 
 
 def _delete_skip_cause(txn: Txn, task: Task) -> None:
+    """Delete the record of why a task was skipped, and the row that lets a retry of that parent restore it."""
     cause = read_skip_cause(txn, task.id)
     if cause is not None:
-        txn.delete(Table.KEYS, _skipped_key(task, cause.parent, cause.on))
+        txn.delete(Table.KEYS, _skipped_key(task, cause.parent, cause.condition))
     txn.delete(Table.KEYS, keys.skip_cause(task.id))
 
 
 def _skipped_key(task: Task, parent: bytes, condition: int) -> bytes:
     """Return the key of the row that makes a retry of ``parent`` restore this skipped task."""
-    return keys.child(parent, RETRIED, keys.POSITION.pack(task.ready_index, task.ready_ordinal), task.id, condition)
+    return keys.child(
+        parent, PARENT_RETRIED, keys.POSITION.pack(task.ready_index, task.ready_ordinal), task.id, condition
+    )
 
 
 def _restore_skipped(ctx: ApplyContext, task: Task) -> None:
@@ -388,18 +420,18 @@ def _restore_skipped(ctx: ApplyContext, task: Task) -> None:
     If another parent's outcome still prevents it from running, the task stays skipped with that parent as the cause.
     """
     result = evaluate(ctx.txn, with_replacements(ctx.txn, read_edges(ctx.txn, task.id)))
-    if isinstance(result, tuple):
+    if isinstance(result, tuple):  # A dependency can never be met.
         (parent, condition, state), reason = result
-        if state is not None:
+        if state is not None:  # A parent that no longer exists can never be retried.
             task.reason = reason
             _record_skip_cause(ctx, task, SkipCause(parent, condition, state))
             save(ctx, task)
         if ctx.state_format >= WORKFLOW_RULES_FORMAT and task.flags & t.HAS_CHILDREN:
-            notify_children(ctx, task, ENDED)  # A task that delegated to it may be waiting again.
+            notify_children(ctx, task, PARENT_ENDED)  # A task that delegated to it may be waiting again.
         return
     emit(ctx, EventKind.RETRIED, task)
     task.attempt = task.crashes = task.snoozes = 0
     task.reason = Reason.NONE
     retry(ctx, task, None)
     if task.flags & t.HAS_CHILDREN:
-        notify_children(ctx, task, RETRIED)
+        notify_children(ctx, task, PARENT_RETRIED)

@@ -4,9 +4,9 @@ Rows in KEYS:
 
 - Parents of a child: its TIMES, then its edges.
 - Skip cause of a child: CBOR ``[parent, condition, parent state]``, or empty once its edges are permanently met.
-- Child of a parent, kind ENDED: empty. It marks an unresolved edge.
-- Child of a parent, kind RETRIED: empty. It marks a skipped child that a retry of the parent restores.
-- Notification: CBOR ``[ENDED or RETRIED, parent, state, reason, position limit]``, plus the replacement if there is
+- Child of a parent, kind PARENT_ENDED: empty. It marks an unresolved edge.
+- Child of a parent, kind PARENT_RETRIED: empty. It marks a skipped child that a retry of the parent restores.
+- Notification: CBOR ``[kind, parent, state, reason, position limit]``, plus the replacement if there is
   one.
 
 The rows under a parent contain the position from the child's header. A child that is cancelled, or skipped because of
@@ -29,7 +29,7 @@ from tq.statemachine.durable import suspension_record, undo
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.tasks.transitions import ENDED, RETRIED
+from tq.statemachine.tasks.transitions import PARENT_ENDED, PARENT_RETRIED
 from tq.statemachine.workflows import group, inputs
 from tq.store import keys
 from tq.store.tables import Table
@@ -50,7 +50,7 @@ class SkipCause(NamedTuple):
     """The edge that caused a task to be skipped, and the state of its parent at that time."""
 
     parent: bytes
-    on: int
+    condition: int  # ON_SUCCESS, ON_FAILURE or ON_DONE.
     state: State
 
 
@@ -140,29 +140,31 @@ def unresolved_edges(txn: ReadTxn, task: Task) -> list[tuple[bytes, int]]:
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     edges: Iterable[tuple[bytes, int]]
     if suspension_record.is_suspended(task):
-        last = suspension_record.read(txn, task.id)
-        edges = [] if last is None else [(id, ON_DONE) for id in last.ids]
+        suspension = suspension_record.read(txn, task.id)
+        edges = [] if suspension is None else [(id, ON_DONE) for id in suspension.ids]
     else:
         delegated = inputs.read_delegate(txn, task.id)
         edges = read_edges(txn, task.id) if delegated is None else ((delegated[0], ON_DONE),)
+    # The task has a row under each parent until that parent's notification has been delivered.
     return [
         (parent, condition)
         for parent, condition in edges
-        if txn.get(Table.KEYS, keys.child(parent, ENDED, position, task.id, condition)) is not None
+        if txn.get(Table.KEYS, keys.child(parent, PARENT_ENDED, position, task.id, condition)) is not None
     ]
 
 
 def iter_children(txn: ReadTxn, parent: bytes, max_count: int) -> Iterator[Task]:
     """Yield the children that wait for ``parent`` or were skipped because of it, up to ``max_count`` of each."""
-    for kind, state in ((ENDED, State.WAITING), (RETRIED, State.SKIPPED)):
-        for child, _on in _scan_children(txn, parent, kind, state, max_count):
+    for kind, state in ((PARENT_ENDED, State.WAITING), (PARENT_RETRIED, State.SKIPPED)):
+        for child, _condition in _scan_children(txn, parent, kind, state, max_count):
             yield child
 
 
 def is_awaited(txn: ReadTxn, parent: bytes) -> bool:
     """Return whether another task waits for ``parent``, other than as a failure handler."""
     return any(
-        condition != ON_FAILURE for _, condition in _scan_children(txn, parent, ENDED, State.WAITING, _CAUSES_MAX)
+        condition != ON_FAILURE
+        for _, condition in _scan_children(txn, parent, PARENT_ENDED, State.WAITING, max_count=_CAUSES_MAX)
     )
 
 
@@ -204,8 +206,10 @@ def count_edges_ahead(txn: ReadTxn, task: Task, max_count: int) -> int | None:
     """
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     remaining = {
-        keys.child(parent, ENDED, position, task.id, condition) for parent, condition in unresolved_edges(txn, task)
+        keys.child(parent, PARENT_ENDED, position, task.id, condition)
+        for parent, condition in unresolved_edges(txn, task)
     }
+    # Go through the queued notifications in order, and count their dependents until all of this task's rows are seen.
     before = 0
     for key, raw in txn.scan(Table.KEYS, keys.PROPAGATION_PREFIX, NOTIFICATIONS_END, max_count):
         for row, _ in txn.scan(Table.KEYS, *notification_range(key, cbor.loads(raw)), max_count - before):
@@ -226,7 +230,10 @@ def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
     """
     if undo_error := undo.validate_retry(txn, task):
         return undo_error
-    result = None if not is_unreleased(txn, task) else evaluate(txn, with_replacements(txn, read_edges(txn, task.id)))
+    if not has_open_dependencies(txn, task):
+        return None
+    edges = with_replacements(txn, read_edges(txn, task.id))
+    result = evaluate(txn, edges)
     # ``evaluate`` returns a tuple only for a dependency that cannot be met.
     if not isinstance(result, tuple):
         return None
@@ -241,14 +248,16 @@ def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
 def notification_range(key: bytes, notification: list[Any]) -> tuple[bytes, bytes]:
     """Return the key range of the dependents that a queued "parent ended" or "parent retried" notification covers.
 
-    Children added later, for example after a retry, are excluded and wait for the parent's next end.
+    Children that register later, for example after the parent was retried, are excluded. They are notified when the
+    parent finishes again.
     """
-    kind, parent, _state, _reason, until, *_heirs = notification
+    kind, parent, _state, _reason, until, *_replacement = notification
     prefix = keys.children(parent, kind)
+    # The range ends at the saved limit, or else at the notification's own position, which is the end of its key.
     return prefix, prefix + (until or key[len(keys.PROPAGATION_PREFIX) :])
 
 
-def is_unreleased(txn: ReadTxn, task: Task) -> bool:
+def has_open_dependencies(txn: ReadTxn, task: Task) -> bool:
     """Return whether the task has dependencies that have never all been met. An empty skip cause means they were."""
     return bool(task.flags & t.HAS_PARENTS) and txn.get(Table.KEYS, keys.skip_cause(task.id)) != b""
 
@@ -288,7 +297,7 @@ def evaluate(txn: ReadTxn, edges: Edges) -> list[tuple[bytes, int]] | tuple[tupl
     met, returns the tuple ``((parent, condition, parent state), skip reason)`` instead.
     """
     remaining = []
-    headers = txn.get_many(Table.TASKS, [parent for parent, _on in edges])
+    headers = txn.get_many(Table.TASKS, [parent for parent, _condition in edges])
     for parent, condition in edges:
         raw = headers.get(parent)
         state, reason = read_state(txn, parent) if raw is None else (t.state_of(raw), t.reason_of(raw))
@@ -313,13 +322,11 @@ def unmet_parents(txn: ReadTxn, task: Task) -> list[bytes] | None:
     fail.
     """
     if task.state is State.WAITING:
-        return [parent for parent, _on in unresolved_edges(txn, task)]
+        return [parent for parent, _condition in unresolved_edges(txn, task)]
+    if task.state not in FINAL_STATES or not has_open_dependencies(txn, task):
+        return []
     unmet = []
-    for parent, condition in (
-        with_replacements(txn, read_edges(txn, task.id))
-        if task.state in FINAL_STATES and is_unreleased(txn, task)
-        else ()
-    ):
+    for parent, condition in with_replacements(txn, read_edges(txn, task.id)):
         state, reason = read_state(txn, parent)
         if state is None or (state is State.COMPLETED and condition == ON_FAILURE):
             return None
@@ -330,7 +337,7 @@ def unmet_parents(txn: ReadTxn, task: Task) -> list[bytes] | None:
 
 def with_replacements(txn: ReadTxn, edges: Edges) -> Edges:
     """Redirect edges from debounced parents to their replacements."""
-    replacements = debounce.find_replacements(txn, [parent for parent, _on in edges])
+    replacements = debounce.find_replacements(txn, [parent for parent, _condition in edges])
     return (
         tuple(sorted({(replacements.get(parent, parent), condition) for parent, condition in edges}))
         if replacements

@@ -1,7 +1,7 @@
 """The group record and its member counts.
 
 A group ends when it is closed and all members have finished. To detect that without scanning a million members, it
-keeps one count (a *column*) per member status. Each member records the column it is counted in, so recounting is
+keeps one count per member status. Each member records which count includes it, so recounting is
 idempotent, and ``transitions.save`` does it on every write. An entry caches the groups it touches and writes each once
 at its end (see ``group_transitions``).
 
@@ -108,8 +108,9 @@ class Group:
     is_dirty: bool = False
 
     def pack(self) -> bytes:
+        """Encode the group as CBOR. The ID is the row's key, and the last two fields last only for one log entry."""
         fields = attrs.astuple(self, recurse=False)
-        _id, name, created, state, reason, *rest, placeholder_rows, member, _is_alone, _is_touched = fields
+        _id, name, created, state, reason, *rest, placeholder_rows, member, _is_retried_alone, _is_dirty = fields
         rest += [placeholder_rows] if placeholder_rows else []  # Omitted when zero, to match the rows of older formats.
         return cbor.dumps([name, created, int(state), int(reason), *rest, None if member is None else member.pack()])
 
@@ -128,6 +129,10 @@ class Group:
 
     @property
     def unfinished_count(self) -> int:
+        """The number of unfinished members, including intermediate tasks of chains, plus the retries in progress.
+
+        A retry counts until it has reached every member, so that the group cannot finish before then.
+        """
         return (
             sum([self.counts[state] for state in UNFINISHED_STATES])
             + self.counts[STEP_UNFINISHED]
@@ -181,7 +186,11 @@ def emit(ctx: ApplyContext, kind: EventKind, group: Group, extra: object = None)
 
 
 def read_members(txn: ReadTxn, group: bytes, after: bytes, max_count: int) -> list[MemberRow]:
-    """Return member rows in submission order. A purged member has nothing but its row."""
+    """Return the group's members after the position ``after``, in submission order.
+
+    The list includes purged members, intermediate tasks of chains (STEP), and the extra positions of duplicates
+    (ALIAS).
+    """
     prefix = keys.members(group)
     rows = txn.scan(Table.KEYS, prefix + after + b"\x00", keys.prefix_end(prefix), max_count)
     return [
@@ -195,14 +204,15 @@ def member_at(txn: ReadTxn, group: bytes, position: bytes) -> bytes | None:
     return None if raw is None else raw[:ID_BYTES]
 
 
-def has_row_for(txn: ReadTxn, group: bytes, calls: Container[bytes]) -> bool:
+def has_recent_duplicate(txn: ReadTxn, group: bytes, submitted_ids: Container[bytes]) -> bool:
     """Return whether one of these submitted IDs was recently added to the group as a duplicate of another task.
 
-    Such a member row stores the submitted ID after the member's ID and one byte of flags.
+    Such a member row stores the submitted ID after the member's ID and one byte of flags. Only as many of the newest
+    rows are checked as one request can add.
     """
     prefix = keys.members(group)
     rows = txn.scan_back(Table.KEYS, prefix, keys.prefix_end(prefix), BATCH_TASKS_MAX)
-    return any(raw[ID_BYTES + 1 :] in calls for _key, raw in rows)
+    return any(raw[ID_BYTES + 1 :] in submitted_ids for _key, raw in rows)
 
 
 def state_of(txn: ReadTxn, id: bytes) -> State | None:
@@ -241,7 +251,7 @@ def clear_timer(ctx: ApplyContext, group: Group) -> None:
 
 def close(ctx: ApplyContext, group: Group) -> None:
     """Close the group. From now on, only its running members can add to it."""
-    if group.open_ms:
+    if group.open_ms:  # An open group has an idle timeout, and a closed one has 0.
         clear_timer(ctx, group)
         group.open_ms = 0
         mark_dirty(ctx, group)
@@ -255,41 +265,49 @@ def _timer_key(group: Group) -> bytes:
 # ---- Members ----
 
 
-def join(ctx: ApplyContext, item: Task | Group, member: Membership, call: bytes = b"") -> None:
-    """Add a task or nested group to a group. The caller must update the counts, which saving a task does.
+def join(ctx: ApplyContext, item: Task | Group, member: Membership, submitted_id: bytes = b"") -> None:
+    """Add a task or nested group to a group. ``submitted_id`` is the ID that was deduplicated to this item, if any.
 
-    ``call`` is the ID that was submitted, if it was deduplicated to this item.
+    The item is not counted yet. For a task, that happens when the caller saves it. For a group, call ``update_counts``.
     """
     group = must_load(ctx, member.group)
     item.member = member
     if isinstance(item, Task):
         item.flags |= IN_GROUP
     group.member_rows += 1
-    ctx.txn.put(Table.KEYS, keys.members(group.id) + member.position, item.id + bytes((member.is_step * STEP,)) + call)
+    flags = STEP if member.is_step else 0
+    ctx.txn.put(Table.KEYS, keys.members(group.id) + member.position, item.id + bytes((flags,)) + submitted_id)
 
 
-def add_alias(ctx: ApplyContext, group: Group, id: bytes, call: bytes, *, is_step: bool) -> None:
-    """Give the existing member ``id`` another position in the group, for the submitted duplicate ``call``."""
+def add_alias(ctx: ApplyContext, group: Group, id: bytes, submitted_id: bytes, *, is_step: bool) -> None:
+    """Give the existing member ``id`` another position in the group, because ``submitted_id`` was a duplicate of it.
+
+    Its result then appears at both positions. The extra position counts as a placeholder, not as a member.
+    """
     position = keys.POSITION.pack(*ctx.next_position())
     group.placeholder_rows += 1
-    ctx.txn.put(Table.KEYS, keys.members(group.id) + position, id + bytes((is_step * STEP | ALIAS,)) + call)
+    flags = ALIAS | (STEP if is_step else 0)
+    ctx.txn.put(Table.KEYS, keys.members(group.id) + position, id + bytes((flags,)) + submitted_id)
 
 
 def update_counts(ctx: ApplyContext, item: Task | Group, member: Membership) -> None:
     """Update a group's per-status member counts after one of its members has changed state."""
-    column = _column(item, member)
-    if column == member.counted_as:
+    counter_index = _counter_index(item, member)
+    if counter_index == member.counted_as:
         return
     group = must_load(ctx, member.group)
     if member.counted_as != UNCOUNTED:
         group.counts[member.counted_as] -= 1
-    group.counts[column] += 1
-    member.counted_as = column
+    group.counts[counter_index] += 1
+    member.counted_as = counter_index
     mark_dirty(ctx, group)
 
 
 def mark_retried_alone(ctx: ApplyContext, member: Membership) -> None:
-    """Prevent the member's group from restoring skipped tasks if it resumes in this entry."""
+    """Note that a member was retried without its dependents, so that its group's dependents are not retried either.
+
+    The mark lasts until the end of this log entry, which is when a finished group starts running again.
+    """
     group = must_load(ctx, member.group)
     group.is_retried_alone = True
 
@@ -320,17 +338,20 @@ def remove_member(ctx: ApplyContext, member: Membership) -> None:
 
 
 def delete_placeholder(ctx: ApplyContext, group: Group, position: bytes) -> None:
-    """Delete a position in a group that is being purged. The position belongs to a duplicate or a purged member."""
+    """Delete a member row that has no member of its own, from a group that is being purged.
+
+    Such a row keeps the place of a duplicate or a purged member in the group's results.
+    """
     ctx.txn.delete(Table.KEYS, keys.members(group.id) + position)
     group.placeholder_rows -= 1
     mark_dirty(ctx, group)
 
 
-def _column(item: Task | Group, member: Membership) -> int:
+def _counter_index(item: Task | Group, member: Membership) -> int:
     """Return the index in ``Group.counts`` under which a member is counted.
 
-    This is normally its state. Intermediate tasks of a chain (steps) and members whose end is not a failure have their
-    own counters.
+    This is normally its state. Intermediate tasks of a chain (steps) have their own counters. So do members that did
+    not run but did not fail either (``NO_FAILURE``): unneeded failure handlers, and tasks that debouncing replaced.
     """
     if member.is_step:
         return STEP_ENDED if item.state in FINAL_STATES else STEP_UNFINISHED
@@ -350,7 +371,10 @@ def cancel(ctx: ApplyContext, group: Group, grace_ms: int) -> None:
 
 
 def retry(ctx: ApplyContext, group: Group, delay_ms: int, *, is_alone: bool = False) -> TqError | None:
-    """Retry the group's failed members."""
+    """Queue a retry of the group's failed members, or return an error if it has none.
+
+    With ``is_alone``, the tasks that were skipped because of the group or its members stay skipped.
+    """
     if group.state is State.COMPLETED or (group.state is State.RUNNING and not group.failure_count):
         return InvalidState(stored_text.GROUP_HAS_NO_FAILURES.format(id=group.id.hex()))
     group.pending_retries += 1
@@ -360,18 +384,23 @@ def retry(ctx: ApplyContext, group: Group, delay_ms: int, *, is_alone: bool = Fa
 
 
 def purge(ctx: ApplyContext, group: Group) -> TqError | None:
+    """Queue the purge of a finished group's members, after which the group is deleted. Reject an unfinished group."""
     if group.state not in FINAL_STATES:
         return InvalidState(stored_text.GROUP_UNFINISHED.format(id=group.id.hex()))
     group.is_purging = True
-    _queue_member_work(ctx, group, PURGE, 0)
+    _queue_member_work(ctx, group, PURGE, argument=0)
     return None
 
 
 def _queue_member_work(ctx: ApplyContext, group: Group, action: int, argument: int) -> None:
-    """Queue an action, such as CANCEL, for all current members of a group. It is applied in slices."""
+    """Queue an action, such as CANCEL, for all current members of a group. A large group takes several log entries.
+
+    ``argument`` is the grace period of a cancellation or the delay of a retry.
+    """
     mark_dirty(ctx, group)
-    until = keys.POSITION.pack(*ctx.next_position())
-    queue_work(ctx, [action, group.id, b"", until, argument])
+    # The work covers the members from the start of the group up to this moment, but none that are added later.
+    resume_position, last_position = b"", keys.POSITION.pack(*ctx.next_position())
+    queue_work(ctx, [action, group.id, resume_position, last_position, argument])
 
 
 def queue_work(ctx: ApplyContext, work: list[Any]) -> None:

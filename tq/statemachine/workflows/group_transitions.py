@@ -22,7 +22,14 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Timer
 from tq.statemachine.durable import undo, undo_submit
 from tq.statemachine.tasks import cancel, retention, retry_purge
-from tq.statemachine.tasks.transitions import ENDED, RETRIED, load, notify_children, recheck_delay_ms, retention_ms
+from tq.statemachine.tasks.transitions import (
+    PARENT_ENDED,
+    PARENT_RETRIED,
+    load,
+    notify_children,
+    recheck_delay_ms,
+    retention_ms,
+)
 from tq.statemachine.workflows import dependencies, dependency_edges, group, inputs, retention_refs
 from tq.statemachine.workflows.group import Group
 from tq.store import keys
@@ -41,7 +48,7 @@ def finish_entry(ctx: ApplyContext) -> None:
     share a fixed budget. Work that does not fit stays queued for a later entry.
     """
     budget = limits.DEPENDENTS_SLICE
-    done = 1
+    done = 1  # The budget that the last round used. It is 0 when no work is left.
     while budget > 0 and done:
         _settle_groups(ctx)
         done = dependencies.deliver_notification(ctx, budget) or _run_work_slice(ctx, budget)
@@ -54,7 +61,8 @@ def finish_entry(ctx: ApplyContext) -> None:
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
     """Purge a finished group whose retention is over, or abandon a group that was left open and idle.
 
-    The timer is set again if the group is still referenced or still has unfinished members.
+    The timer is set again if the group still has unfinished members, is nested in a group that is retained, or is still
+    needed by another task or group.
     """
     record = group.must_load(ctx, id)
     group.clear_timer(ctx, record)
@@ -75,7 +83,7 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
     elif record.unfinished_count:
         group.set_timer(ctx, record, record.open_ms)
     else:
-        record.open_ms, record.is_abandoned = 0, True
+        record.open_ms, record.is_abandoned = 0, True  # An `open_ms` of 0 closes the group.
     group.mark_dirty(ctx, record)
 
 
@@ -89,10 +97,12 @@ def _settle_groups(ctx: ApplyContext) -> None:
         record.is_dirty = False
         state = _derive_state(record)
         if state is not record.state:
+            # A retry can change one final state into another, in which case the group resumes and then finishes again.
             if record.state in FINAL_STATES:
                 _resume(ctx, record)
             if state in FINAL_STATES:
                 _to_final(ctx, record, state)
+        # A group that is being purged is deleted once the rows of all its members are gone.
         if (
             record.is_purging
             and record.state in FINAL_STATES
@@ -119,14 +129,14 @@ def _to_final(ctx: ApplyContext, record: Group, state: State) -> None:
         record.reason = int(Reason.ABANDONED if record.is_abandoned else Reason.MEMBERS)
     settings = ctx.settings
     if ctx.state_format >= WORKFLOW_RULES_FORMAT:
-        _evict_groups(ctx)
+        _evict_groups(ctx)  # This group's members may have pushed the number of finished tasks over the limit.
         group.set_timer(ctx, record, retention_ms(ctx, record, state))
-    else:
+    else:  # Older state formats ignore the retention settings of the members' queues.
         group.set_timer(ctx, record, settings.dead_keep_ms if state is State.DEAD else settings.finished_keep_ms)
     _publish_state(ctx, record)
     group.emit(ctx, EventKind.GROUP_ENDED, record, state.name.lower())
     if record.has_children:
-        notify_children(ctx, record, ENDED)
+        notify_children(ctx, record, PARENT_ENDED)
 
 
 def _evict_groups(ctx: ApplyContext) -> None:
@@ -139,30 +149,34 @@ def _evict_groups(ctx: ApplyContext) -> None:
     excess = txn.count(Table.ENDED) - ctx.counts.by_state[State.DEAD] - ctx.settings.finished_keep_tasks
     if excess <= 0:
         return
-    ctx.referrer_cache = {}
+    ctx.referrer_cache = {}  # Earlier changes may have affected which items are still referenced.
     for key, _ in txn.scan(
         Table.TIMERS, bytes((Timer.GROUP_KEPT,)), bytes((Timer.GROUP_KEPT + 1,)), EVICTED_GROUPS_MAX
     ):
-        old = group.load(ctx, key[-limits.ID_BYTES :])
-        is_outermost = (
-            old is not None
-            and old.state in retention.FINISHED_STATES
-            and retention_refs.find_outermost_group(ctx, old) is None
+        candidate = group.load(ctx, key[-limits.ID_BYTES :])
+        is_finished_outermost = (
+            candidate is not None
+            and candidate.state in retention.FINISHED_STATES
+            and retention_refs.find_outermost_group(ctx, candidate) is None
         )
         if (
-            old is None
+            candidate is None
             or excess <= 0
-            or not is_outermost
-            or retention_refs.find_referrer(ctx, old, is_over_capacity=True) is not None
+            or not is_finished_outermost
+            or retention_refs.find_referrer(ctx, candidate, is_over_capacity=True) is not None
         ):
             continue
-        excess -= old.member_rows
-        group.clear_timer(ctx, old)
-        group.purge(ctx, old)
+        excess -= candidate.member_rows
+        group.clear_timer(ctx, candidate)
+        group.purge(ctx, candidate)
 
 
 def _resume(ctx: ApplyContext, record: Group) -> None:
-    """Return a finished group to the running state after a retry, and restore the tasks skipped because of it."""
+    """Return a finished group to the running state after a retry.
+
+    The tasks that were skipped because of it are retried too, unless the retry excluded dependents
+    (``is_retried_alone``).
+    """
     group.clear_timer(ctx, record)
     record.state, record.reason, record.ended_ms = State.RUNNING, 0, 0
     record.is_cancelled = record.is_abandoned = record.is_purging = False
@@ -171,7 +185,7 @@ def _resume(ctx: ApplyContext, record: Group) -> None:
     _publish_state(ctx, record)
     group.emit(ctx, EventKind.GROUP_RESUMED, record)
     if record.has_children and not record.is_retried_alone:
-        notify_children(ctx, record, RETRIED)
+        notify_children(ctx, record, PARENT_RETRIED)
 
 
 def _publish_state(ctx: ApplyContext, record: Group) -> None:
@@ -216,9 +230,10 @@ def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
         done = UNDO_COST * undo_submit.submit_slice(ctx, id, -(-budget // UNDO_COST))
         return budget if ctx.is_read_budget_spent else done
     if action == group.ABANDON:
+        since_ms, grace_ms = until, argument
         ids = [id[offset : offset + limits.ID_BYTES] for offset in range(0, len(id), limits.ID_BYTES)][:max_count]
         for orphan in ids:
-            cancel.cancel_if_orphaned(ctx, orphan, until, argument)
+            cancel.cancel_if_orphaned(ctx, orphan, since_ms, grace_ms)
         if rest := id[len(ids) * limits.ID_BYTES :]:  # Stay first in the queue, before an undo can wait for these.
             txn.put(Table.KEYS, key, cbor.dumps([action, rest, after, until, argument]))
         else:
@@ -228,6 +243,7 @@ def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
     for row in rows:
         if ctx.is_read_budget_spent:
             break
+        # A duplicate's extra position, and the position of a purged member, only need to be deleted in a purge.
         if not row.is_alias and _exists(ctx, row.id):
             _MEMBER_ACTIONS[action](ctx, row.id, argument)
         elif action == group.PURGE:
@@ -248,14 +264,19 @@ def _exists(ctx: ApplyContext, id: bytes) -> bool:
 
 
 def _delete_placeholder(ctx: ApplyContext, id: bytes, position: bytes) -> None:
-    """Delete the position of a duplicate or purged member, if its group is still being purged."""
+    """Delete the row that keeps the place of a duplicate or purged member, if its group is still being purged."""
     record = group.must_load(ctx, id)
-    if record.is_purging:  # Otherwise the group has resumed.
+    if record.is_purging:  # A retry of the group stops the purge.
         group.delete_placeholder(ctx, record, position)
 
 
 def _retry_member(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = False) -> None:
-    """Retry one member of a group, which is a task or a nested group, if it failed and can run again."""
+    """Retry one member of a group, which is a task or a nested group, if it failed and can run again.
+
+    Unneeded failure handlers and replaced debounced tasks did not fail (``NO_FAILURE``). A task whose dependency is
+    still unmet is left alone, because it is retried along with that dependency. With ``is_alone``, tasks that were
+    skipped because of the member stay skipped.
+    """
     task = load(ctx, id)
     if task is None:
         group.retry(ctx, group.must_load(ctx, id), delay_ms, is_alone=is_alone)
@@ -263,7 +284,7 @@ def _retry_member(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool
         task.state in retry_purge.RETRYABLE
         and task.reason not in NO_FAILURE
         and dependency_edges.validate_retry(ctx.txn, task) is None
-    ):  # A task whose dependency is still unmet is retried along with that dependency.
+    ):
         retry_purge.retry_task(ctx, task, delay_ms, is_alone=is_alone)
 
 

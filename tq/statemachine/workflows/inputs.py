@@ -49,12 +49,15 @@ def next_attempt_inputs(txn: ReadTxn, task: Task) -> Inputs:
 
 
 def read_delegate(txn: ReadTxn, id: bytes) -> tuple[bytes, str] | None:
-    """Return the task or group that this task delegated to, and the parameter for its result."""
+    """Return ``(ID, parameter)`` if this task delegated its result to another task or group, otherwise None.
+
+    When the task runs again, its worker receives the delegate's result under that parameter name.
+    """
     raw = txn.get(Table.KEYS, keys.followed(id))
     if raw is None:
         return None
-    other, parameter = cbor.loads(raw)
-    return other, parameter
+    delegate_id, parameter = cbor.loads(raw)
+    return delegate_id, parameter
 
 
 def read_inputs(txn: ReadTxn, id: bytes) -> Inputs:
@@ -81,8 +84,9 @@ def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
     if next_attempt_inputs(txn, task):
         lane |= NEEDS_INPUTS
     header = step_log.read_header(txn, task)
+    # Only a task that has continued as new has this row. Older workers would reuse the step IDs of its earlier runs.
     has_continued = task.flags & t.HAS_EXTENDED_OPTIONS and txn.get(Table.KEYS, keys.original_content(task.id))
-    if header.is_durable or has_continued:  # Older workers would reuse the step IDs of the first run.
+    if header.is_durable or has_continued:
         lane |= NEEDS_STEPS | NEEDS_DURABLE
     elif header.record_count:
         lane |= NEEDS_STEPS
@@ -92,22 +96,26 @@ def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
 def save(txn: Txn, id: bytes, inputs: Inputs) -> None:
     """Store which parents' results a task receives, and register the task as a consumer so that they are retained."""
     txn.put(Table.KEYS, keys.inputs(id), cbor.dumps(inputs))
-    txn.put_many(Table.KEYS, [(keys.input_consumer(parent, id), b"") for parent, _to in inputs])
-    txn.delete_many(Table.KEYS, txn.get_many(Table.KEYS, [keys.freed(parent) for parent, _to in inputs]))
+    txn.put_many(Table.KEYS, [(keys.input_consumer(parent, id), b"") for parent, _parameter in inputs])
+    # These parents are needed again, so delete the times at which they had stopped being needed.
+    txn.delete_many(Table.KEYS, txn.get_many(Table.KEYS, [keys.freed(parent) for parent, _parameter in inputs]))
 
 
-def save_delegate(txn: Txn, id: bytes, other: bytes, parameter: str) -> None:
-    """Record that task ``id`` delegated to ``other``, and retain the result of ``other`` for it."""
-    txn.put(Table.KEYS, keys.followed(id), cbor.dumps([other, parameter]))
-    txn.put(Table.KEYS, keys.input_consumer(other, id), b"")
-    txn.delete(Table.KEYS, keys.freed(other))
+def save_delegate(txn: Txn, id: bytes, delegate_id: bytes, parameter: str) -> None:
+    """Record that task ``id`` delegated its result to ``delegate_id``, whose result is now retained for it.
+
+    The task's next run receives that result under the name ``parameter``.
+    """
+    txn.put(Table.KEYS, keys.followed(id), cbor.dumps([delegate_id, parameter]))
+    txn.put(Table.KEYS, keys.input_consumer(delegate_id, id), b"")
+    txn.delete(Table.KEYS, keys.freed(delegate_id))  # This was the time at which its result had stopped being needed.
 
 
 def remove_consumer(txn: Txn, task: Task) -> list[bytes]:
     """Record that a task no longer needs its parents' results. Return the parents that no other task needs."""
     unneeded = []
     for parent in dict.fromkeys(
-        [parent for parent, _to in (*read_inputs(txn, task.id), *next_attempt_inputs(txn, task))]
+        [parent for parent, _parameter in (*read_inputs(txn, task.id), *next_attempt_inputs(txn, task))]
     ):
         if txn.delete(Table.KEYS, keys.input_consumer(parent, task.id)) and find_consumer(txn, parent) is None:
             unneeded.append(parent)
@@ -121,6 +129,7 @@ def find_consumer(txn: ReadTxn, parent: bytes) -> bytes | None:
 
 def list_consumers(txn: ReadTxn, parent: bytes, max_count: int) -> list[bytes]:
     """Return up to ``max_count`` tasks that may still need this parent's result."""
+    # A consumer's key is this prefix plus its ID. The row at the bare prefix has another purpose, so it is skipped.
     start = keys.freed(parent)
     return [key[len(start) :] for key, _ in txn.scan(Table.KEYS, start + b"\0", keys.prefix_end(start), max_count)]
 
@@ -131,7 +140,11 @@ def has_consumer(txn: ReadTxn, task: Task) -> bool:
 
 
 def find_purge_blocker(txn: ReadTxn, task: Task) -> bytes | None:
-    """Return a task that may still need the result of this task or of an enclosing group."""
+    """Return a task that prevents the purge of this task, or None.
+
+    Such a task needs this task or an enclosing group (see ``find_direct_blocker``). Only a task with the HAS_CHILDREN
+    flag can be needed directly.
+    """
     consumer = find_direct_blocker(txn, task.id, task.state) if task.flags & t.HAS_CHILDREN else None
     member = task.member
     while consumer is None and member is not None:
@@ -173,8 +186,9 @@ def _find_durable_owner(txn: ReadTxn, id: bytes) -> bytes | None:
             raw = txn.get(Table.TASKS, owner)
             if raw is None or t.state_of(raw) in FINAL_STATES:
                 continue
-            last = suspension_record.read(txn, owner) if current == id else None
-            if value == keys.KEPT_FOR or (last is not None and id in last.ids):
+            # A wait counts only if it names the item itself, not one of its members.
+            latest_wait = suspension_record.read(txn, owner) if current == id else None
+            if value == keys.KEPT_FOR or (latest_wait is not None and id in latest_wait.ids):
                 return owner
         first = next(iter(group.read_members(txn, current, b"", 1)), None)
         if first is None:
@@ -183,14 +197,17 @@ def _find_durable_owner(txn: ReadTxn, id: bytes) -> bytes | None:
     return None
 
 
-def purge_error(consumer: bytes | None) -> InvalidState | None:
-    """Return the error for a purge that ``consumer`` blocks, or None if there is no consumer."""
-    if consumer is None:
+def purge_error(blocker: bytes | None) -> InvalidState | None:
+    """Return the error for a purge that the task ``blocker`` prevents, or None if there is no such task."""
+    if blocker is None:
         return None
-    return InvalidState(stored_text.RESULT_NEEDED.format(id=consumer.hex()), detail={"task": consumer.hex()})
+    return InvalidState(stored_text.RESULT_NEEDED.format(id=blocker.hex()), detail={"task": blocker.hex()})
 
 
 def retention_start_ms(txn: ReadTxn, task: Task) -> int:
-    """Return the time from which a finished task's retention and result TTL count."""
+    """Return the time from which a finished task's retention and result TTL count.
+
+    That is when other tasks stopped needing its result (stored under ``keys.freed``), or else when it ended.
+    """
     raw = txn.get(Table.KEYS, keys.freed(task.id)) if task.flags & t.HAS_CHILDREN else None
     return task.ended_ms if raw is None else keys.unpack_u64(raw)

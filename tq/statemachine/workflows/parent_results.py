@@ -42,13 +42,14 @@ def attach_inputs(txn: ReadTxn, grants: list[Any]) -> list[Any]:
 
     Only as much as fits a byte budget is attached. A cursor lets the worker fetch the rest.
     """
-    extended = [number for number, grant in enumerate(grants) if len(grant) > GRANT_INPUTS]
-    if not extended:
+    # A grant has these optional trailing fields only if its task takes other tasks' results or has step records.
+    grants_with_extras = [number for number, grant in enumerate(grants) if len(grant) > GRANT_INPUTS]
+    if not grants_with_extras:
         return grants
     grants = list(grants)  # The response is shared, so it must not be modified.
     budget = limits.GRANT_INPUTS_BYTES_MAX
     reader = _ResultReader(txn)
-    for number in extended:
+    for number in grants_with_extras:
         grant = grants[number] = list(grants[number])
         task_inputs = grant[GRANT_INPUTS]
         if task_inputs is not None:
@@ -56,9 +57,9 @@ def attach_inputs(txn: ReadTxn, grants: list[Any]) -> list[Any]:
             budget -= sum(map(_row_bytes, rows))
             grant[GRANT_INPUTS] = [_parameter_names(txn, grant[GRANT_SPEC], task_inputs), rows, cursor]
         if len(grant) > GRANT_STEP_LOG:
-            max_count = min(budget, limits.GRANT_STEP_LOG_BYTES_MAX)
+            max_bytes = min(budget, limits.GRANT_STEP_LOG_BYTES_MAX)
             id = parse(grant[GRANT_SPEC]).id
-            records, cursor, read_bytes = step_log.read_page(txn, id, b"", max_count, rows_min=0)
+            records, cursor, read_bytes = step_log.read_page(txn, id, b"", max_bytes, rows_min=0)
             budget -= read_bytes
             grant[GRANT_STEP_LOG] = [grant[GRANT_STEP_LOG], records, cursor]
             if (pause := pause_record.read(txn, id)) is not None:
@@ -77,7 +78,7 @@ def _parameter_names(txn: ReadTxn, spec: bytes, task_inputs: Inputs) -> list[str
         if (
             parameter
             and parameter[0] not in (OMIT_FAILED, INCLUDE_FAILED, DELEGATED)
-            and txn.get(Table.TASKS, id) is None
+            and txn.get(Table.TASKS, id) is None  # A parent that is not a task is a group.
         ):
             conditions = (
                 conditions if conditions is not None else dict(dependency_edges.read_edges(txn, parse(spec).id))
@@ -96,6 +97,7 @@ def read_more(txn: ReadTxn, id: bytes, fence: int, cursor: bytes) -> tuple[list[
     task = None if raw is None else t.unpack(id, raw)
     if task is None or task.state is not State.RUNNING or task.fence != fence:
         return None, None
+    # The cursor is the number of the next input, followed by the last member position read if that input is a group.
     first, after = int.from_bytes(cursor[: keys.U32.size], "big"), cursor[keys.U32.size :]
     return _ResultReader(txn).read_rows(
         inputs.next_attempt_inputs(txn, task), first, limits.GRANT_BYTES_MAX, after, rows_min=1
@@ -124,7 +126,8 @@ class _ResultReader:
         """
         rows: list[Row] = []
         for number in range(first, len(task_inputs)):
-            for position, outcome in self._read_input(task_inputs[number][0], after):
+            parent_id, _parameter = task_inputs[number]
+            for position, outcome in self._read_input(parent_id, after):
                 row = [number, *outcome]
                 budget -= _row_bytes(row)
                 if (budget < 0 or len(rows) >= limits.INPUTS_MAX) and len(rows) >= rows_min:
@@ -135,7 +138,10 @@ class _ResultReader:
         return rows, None
 
     def _read_input(self, id: bytes, after: bytes) -> Iterator[tuple[bytes, Row]]:
-        """Yield ``(position, row)`` for a task, or for each call of a group."""
+        """Yield ``(position, result row)`` for a parent task, or for each member of a parent group.
+
+        A position is a member's place in its group, and is empty for a task. A group is read from after ``after``.
+        """
         if self._txn.get(Table.TASKS, id) is not None:
             yield b"", self._read_task(id)
         else:
@@ -147,13 +153,14 @@ class _ResultReader:
         The position of a nested member is its group's position followed by its own, so reading can resume inside a
         nested group. Intermediate tasks of chains (steps) and unneeded failure handlers are omitted.
         """
-        depth_field = [depth] if depth else []
+        depth_field = [depth] if depth else []  # Only the rows of nested members end with their depth.
         current, nested_position = after[: keys.POSITION.size], after[keys.POSITION.size :]
-        last = group.member_at(self._txn, id, current) if current else None
-        if last is not None and group.read(self._txn, last) is not None:
-            yield from self._read_nested(last, current, nested_position, depth)
+        # If the previous page ended at or inside a nested group, finish that group first.
+        last_member = group.member_at(self._txn, id, current) if current else None
+        if last_member is not None and group.read(self._txn, last_member) is not None:
+            yield from self._read_nested(last_member, current, nested_position, depth)
         while page := group.read_members(self._txn, id, current, _PAGE_ROWS):
-            for current, member, is_step, _is_again in page:
+            for current, member, is_step, _is_alias in page:
                 if is_step:
                     continue
                 raw = self._txn.get(Table.TASKS, member)
@@ -166,10 +173,13 @@ class _ResultReader:
                     yield current, [member, GROUP, None, None, None, *depth_field]
                     yield from self._read_nested(member, current, b"", depth)
 
-    def _read_nested(self, id: bytes, current: bytes, after: bytes, depth: int) -> Iterator[tuple[bytes, Row]]:
-        """Yield the rows of the nested group at position ``current``."""
-        for position, end in self._read_members(id, after, depth + 1):
-            yield current + position, end
+    def _read_nested(self, id: bytes, group_position: bytes, after: bytes, depth: int) -> Iterator[tuple[bytes, Row]]:
+        """Yield the rows of the nested group ``id``, prefixing their positions with its position in the outer group.
+
+        ``after`` is the position within the nested group after which to start.
+        """
+        for position, row in self._read_members(id, after, depth + 1):
+            yield group_position + position, row
 
     def _read_task(self, id: bytes) -> Row:
         """Return ``[id, state, content type, result, error]`` for a parent task.

@@ -51,8 +51,12 @@ _WORKFLOW_FLAGS: Final = t.HAS_CHILDREN | t.HAS_PARENTS | t.IN_GROUP
 def find_referrer(ctx: ApplyContext, item: Task | Group, *, is_over_capacity: bool = False) -> bytes | None:
     """Return a task or group that still needs this finished item, directly or transitively, or None.
 
-    This is a bounded breadth-first search for a referrer that is unfinished or within its own retention. With
-    ``is_over_capacity``, only unfinished and dead referrers count. Results are cached for the items on the way.
+    An item is needed by its dependents, its group, and the durable task that submitted or awaited it. This is a bounded
+    breadth-first search for such a referrer that is unfinished or within its own retention. Results are cached for the
+    items on the way.
+
+    ``is_over_capacity`` applies the stricter rule for when too many finished tasks are stored: only unfinished and dead
+    referrers count.
     """
     if isinstance(item, Task) and not item.flags & _WORKFLOW_FLAGS:
         return None
@@ -63,17 +67,20 @@ def find_referrer(ctx: ApplyContext, item: Task | Group, *, is_over_capacity: bo
     while remaining and len(predecessors) < VISITS_MAX:
         current = remaining.popleft()
         candidate = _load(ctx, current)
+        # A group that is being purged no longer needs anything.
         if candidate is None or (isinstance(candidate, Group) and candidate.is_purging):
             continue
         if current != item.id and _is_retained(ctx, candidate, is_over_capacity=is_over_capacity):
-            step = predecessors[current]
-            while step not in cache:
-                cache[step], step = current, predecessors[step]
+            # Every item on the path back to the start is needed by this referrer too.
+            on_path = predecessors[current]
+            while on_path not in cache:
+                cache[on_path], on_path = current, predecessors[on_path]
             return current
         for referrer in _direct_referrers(ctx, candidate):
             if referrer not in predecessors:
                 predecessors[referrer] = current
                 remaining.append(referrer)
+    # A complete search shows that none of the visited items is needed. An aborted one decides only this item.
     cache |= dict.fromkeys(predecessors if not remaining else [item.id], None)
     return None
 
@@ -85,7 +92,10 @@ def _load(ctx: ApplyContext, id: bytes) -> Task | Group | None:
 
 
 def find_outermost_group(ctx: ApplyContext, item: Task | Group) -> Group | None:
-    """Return the outermost group that the item will be purged with."""
+    """Return the outermost group that the item will be purged with, or None.
+
+    A group whose purge has already begun no longer retains its members, so the search stops below it.
+    """
     outermost = None
     while item.member is not None:
         outer = group.must_load(ctx, item.member.group)
@@ -109,7 +119,11 @@ def _is_retained(ctx: ApplyContext, referrer: Task | Group, *, is_over_capacity:
 
 
 def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
-    """Return the IDs of the tasks and groups that refer directly to this item."""
+    """Return the IDs of the tasks and groups that refer directly to this item, and so may keep it from being purged.
+
+    These are its dependents, the tasks that need its result, its group, and the durable task that submitted it. For a
+    skipped task, they include the parent that caused the skip, because retrying that parent restores the task.
+    """
     txn = ctx.txn
     prefix = keys.dependent(item.id)
     referrers = [key[len(prefix) :] for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISITS_MAX)]

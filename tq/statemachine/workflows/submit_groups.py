@@ -85,22 +85,23 @@ class GroupSubmission:
         ID refers to the task's own group. ``specs`` holds all submitted tasks, and ``created`` the new ones.
         """
         self._ctx = ctx
-        self._adding_lease = by
+        self._adding_lease = by  # [task ID, fencing token] of the running task that adds members, or None.
         self._specs = specs
         self._created = created
         self._resolver = resolver
         self._plans: dict[bytes, GroupPlan] = {}  # Inner groups first.
         self._planned_groups: dict[bytes, bytes] = {}  # The group that each new member joins.
         self._extended_group: bytes | None = None  # The existing group that gains members.
-        self._positions: dict[bytes, int] = {}
-        self._keeps_aliases = ctx.state_format >= WORKFLOW_RULES_FORMAT  # Every call gets a position.
+        self._positions: dict[bytes, int] = {}  # Each group's index in the request and in `items`.
+        # In newer state formats, a duplicate of a member gets its own position in the results (an *alias*).
+        self._keeps_aliases = ctx.state_format >= WORKFLOW_RULES_FORMAT
         self.items: list[SubmitItem] = [None] * len(rows)
         self.indirect_rejections: set[int] = set()  # Positions rejected only because of a member.
         self.requests: dict[bytes, GroupRequest] = {}
         seen_ids: set[bytes] = set()
         for position, row in enumerate(rows):
             request = GroupRequest(*row)
-            if by is not None and request.id == by[0]:
+            if by is not None and request.id == by[0]:  # The adding task's ID stands for its own group.
                 own_group = self._group_of(by[0])
                 if own_group is None:
                     self.items[position] = _rejection_item(
@@ -160,18 +161,22 @@ class GroupSubmission:
     def _plan(self, request: GroupRequest) -> tuple[SubmitOutcome, State, bytes]:
         """Validate a request to create or extend a group, and save the planned changes for ``create``.
 
-        A *call* is a member as it was submitted. Deduplication can resolve its ID to that of an existing task. Returns
-        ``(outcome, group state, group ID)``, and raises TqError if the request is invalid.
+        A *call* is a member as it was submitted. Deduplication can resolve its ID to that of an existing task. Each
+        resolved member is new to the group, is in it already, or belongs to another group. In the last case, the
+        request can only be a repeat of that other group.
+
+        Returns ``(outcome, group state, group ID)``, and raises TqError if the request is invalid.
         """
         ctx, id = self._ctx, request.id
         resolved = {
-            call_id: self._resolve_member(call_id) for call_id in request.all_ids
+            submitted_id: self._resolve_member(submitted_id) for submitted_id in request.all_ids
         }  # An invalid member is reported before an ID conflict.
         existing = group.load(ctx, id)
         if existing is None:
             tombstone = ctx.txn.get(Table.TOMBSTONES, id)
             if tombstone is not None:
-                return self._check_tombstone(request, resolved, *cbor.loads(tombstone)[:2])
+                purged_hash, purged_state, *_more = cbor.loads(tombstone)
+                return self._check_tombstone(request, resolved, purged_hash, purged_state)
             if ctx.txn.get(Table.TASKS, id) is not None:
                 raise Conflict(f"cannot create group {id.hex()}: a task already has this ID")
             if request.name is None:
@@ -180,30 +185,31 @@ class GroupSubmission:
         elif request.name not in (None, existing.name):
             raise Conflict(f"cannot create group {id.hex()}: the group {existing.name!r} already has this ID")
         steps = set(request.steps)
-        new: dict[bytes, bool] = {}
+        new: dict[bytes, bool] = {}  # The joining members, each with whether it is an intermediate task of a chain.
         existing_calls: set[bytes] = set()  # Calls that resolve to an existing member.
         other_groups: set[bytes] = set()
         queues: set[str] = set()
-        for call_id, member_id in resolved.items():
-            owner = self._check_membership(member_id, call_id, existing)
+        for submitted_id, member_id in resolved.items():
+            owner = self._check_membership(member_id, submitted_id, existing)
             if owner is None:
-                new.setdefault(member_id, call_id in steps)
+                new.setdefault(member_id, submitted_id in steps)
                 inner = self._plans.get(member_id)
-                queues |= {self._specs[call_id].queue} if inner is None else inner.queues
+                queues |= {self._specs[submitted_id].queue} if inner is None else inner.queues
             elif owner != id:
                 other_groups.add(owner)
             else:
-                existing_calls.add(call_id)
+                existing_calls.add(submitted_id)
         if other_groups:
             return self._match_existing_group(request, resolved, other_groups, new)
         has_new_aliases = self._keeps_aliases and existing is not None and self._has_new_aliases(existing, request, new)
         calls = {
-            call_id: member_id
-            for call_id, member_id in resolved.items()
-            if call_id not in existing_calls or (has_new_aliases and call_id != member_id)
+            submitted_id: member_id
+            for submitted_id, member_id in resolved.items()
+            if submitted_id not in existing_calls or (has_new_aliases and submitted_id != member_id)
         }
         if calls and existing is not None:
             self._check_addition(existing, new)
+        # The number of levels of groups that this request creates, from this group downward.
         height = 1 + max([self._plans[inner].height for inner in new if inner in self._plans], default=0)
         self._check_limits(existing, calls if self._keeps_aliases else new, queues, height)
         self._plans[id] = GroupPlan(request, existing, new, calls, queues, height)
@@ -215,25 +221,27 @@ class GroupSubmission:
         )
 
     def _has_new_aliases(self, existing: Group, request: GroupRequest, new: Mapping[bytes, bool]) -> bool:
-        """Return whether submitted duplicates of existing members must get their own positions in the group.
+        """Return whether submitted duplicates of existing members must get their own places in the group's results.
 
         They must if the request adds to an existing group (it has no name) and is not a repeat of an earlier request.
+        It is not a repeat if it has ``new`` members, or if none of its IDs was recently added as a duplicate.
         """
         return request.name is None and (
-            bool(new) or not group.has_row_for(self._ctx.txn, existing.id, set(request.all_ids))
+            bool(new) or not group.has_recent_duplicate(self._ctx.txn, existing.id, set(request.all_ids))
         )
 
-    def _resolve_member(self, call_id: bytes) -> bytes:
+    def _resolve_member(self, submitted_id: bytes) -> bytes:
         """Return the task or group that a submitted member ID refers to after deduplication and debouncing.
 
-        A debounced task that already belongs to a group is not swapped for its replacement.
+        A duplicate resolves to its original. If debouncing has replaced that task, the result is the replacement,
+        unless the original already belongs to a group.
         """
-        resolved = self._resolver.get(call_id)
+        resolved = self._resolver.get(submitted_id)
         if resolved is None:
             raise InvalidRequest(
-                f"group member {call_id.hex()} must be a task or group that is submitted in the same request"
+                f"group member {submitted_id.hex()} must be a task or group that is submitted in the same request"
             )
-        replacement = self._resolver.resolve(call_id)
+        replacement = self._resolver.resolve(submitted_id)
         return resolved if replacement == resolved or self._group_of(resolved) is not None else replacement
 
     def _check_tombstone(
@@ -241,57 +249,63 @@ class GroupSubmission:
     ) -> tuple[SubmitOutcome, State, bytes]:
         """Handle a request whose group ID belongs to a purged item, and return ``(DUPLICATE, state, ID)`` for a repeat.
 
-        ``content`` and ``state`` are the hash and final state that were kept for the purged item. Raises Conflict if
-        that item was a task or a group with another name, or if the request has new members.
+        ``resolved`` maps the submitted member IDs to their actual IDs. ``content`` and ``state`` are the hash and final
+        state that were kept for the purged item. Raises Conflict if that item was a task or a group with another name,
+        or if the request has new members.
         """
-        is_other = (
-            content != group.content_hash(request.name)
-            if request.name is not None
-            else not group.is_group_hash(content)
-        )
-        if is_other or any(member_id in self._created or self.is_new(member_id) for member_id in resolved.values()):
+        if request.name is None:  # The request extends a group, so any purged group matches.
+            is_different_item = not group.is_group_hash(content)
+        else:
+            is_different_item = content != group.content_hash(request.name)
+        if is_different_item or any(
+            member_id in self._created or self.is_new(member_id) for member_id in resolved.values()
+        ):
             raise Conflict(f"cannot submit group {request.id.hex()}: its ID belongs to a task or group that was purged")
         return SubmitOutcome.DUPLICATE, State(state), request.id
 
-    def _check_membership(self, id: bytes, call_id: bytes, existing: Group | None) -> bytes | None:
+    def _check_membership(self, id: bytes, submitted_id: bytes, existing: Group | None) -> bytes | None:
         """Return the ID of the group to which the member ``id`` belongs, or None if the member is free to join one.
 
-        ``call_id`` is the ID that was submitted, which differs from ``id`` for a duplicate. ``existing`` is the group
-        being extended, or None for a new group. Raises Conflict if the member has no group but may not join this one.
+        ``submitted_id`` differs from ``id`` for a duplicate. ``existing`` is the group being extended, or None for a
+        new group.
+
+        An existing task without a group may join only if it is in the queue that the request names. To join an existing
+        group, it must also be unable to wait for that group. Raises Conflict otherwise.
         """
         if id in self._planned_groups:
             return self._planned_groups[id]
         if id in self._created or self.is_new(id):
             return None
         task = load(self._ctx, id)
-        inner = group.load(self._ctx, id) if task is None else None
-        member = task.member if task is not None else inner.member if inner is not None else None
+        nested_group = group.load(self._ctx, id) if task is None else None
+        member = task.member if task is not None else nested_group.member if nested_group is not None else None
         if member is not None:
             return member.group
-        if task is not None and self._ctx.queues.name_of(task.queue) == self._specs[call_id].queue:
-            if existing is None or _can_never_wait(task):
+        if task is not None and self._ctx.queues.name_of(task.queue) == self._specs[submitted_id].queue:
+            if existing is None or _cannot_wait_for_group(task):
                 return None
             raise Conflict(
-                f"group member {call_id.hex()} duplicates an existing task that has dependencies. Such a task can join "
+                f"group member {submitted_id.hex()} duplicates an existing task that has dependencies. Such a task can join "
                 "only a new group"
             )
-        if inner is not None:
+        if nested_group is not None:
             raise Conflict(
-                f"group member {call_id.hex()} is an existing group. A group can be nested only when it is created"
+                f"group member {submitted_id.hex()} is an existing group. A group can be nested only when it is created"
             )
         if task is not None:
-            raise Conflict(f"group member {call_id.hex()} duplicates an existing task in a different queue")
+            raise Conflict(f"group member {submitted_id.hex()} duplicates an existing task in a different queue")
         # The member was purged. Assume that it belonged to this group and that the request is a repeat.
         if existing is not None:
             return existing.id
-        raise Conflict(f"group member {call_id.hex()} duplicates a task that was purged")
+        raise Conflict(f"group member {submitted_id.hex()} duplicates a task that was purged")
 
     def _match_existing_group(
         self, request: GroupRequest, resolved: dict[bytes, bytes], other_groups: set[bytes], new: dict[bytes, bool]
     ) -> tuple[SubmitOutcome, State, bytes]:
         """Handle a request with members that already belong to ``other_groups``. Return ``(DUPLICATE, state, ID)``.
 
-        The request is a duplicate only if a single group has the same name and exactly these members. Any other overlap
+        ``resolved`` maps the submitted member IDs to their actual IDs, and ``new`` has the members without a group. The
+        request is a duplicate only if a single group has the same name and exactly these members. Any other overlap
         raises Conflict.
         """
         existing = group.load(self._ctx, min(other_groups))
@@ -308,7 +322,11 @@ class GroupSubmission:
         return SubmitOutcome.DUPLICATE, existing.state, existing.id
 
     def _check_addition(self, existing: Group, new: Iterable[bytes]) -> None:
-        """Raise an error unless the ``new`` members may be added to an existing group without a risk of deadlock."""
+        """Raise an error unless the ``new`` members may be added to an existing group without a risk of deadlock.
+
+        A running task that adds members must still hold its lease. A closed group (``open_ms`` is 0) accepts members
+        only from its own tasks.
+        """
         id = existing.id.hex()
         if self._extended_group not in (None, existing.id):
             raise InvalidRequest(
@@ -317,19 +335,19 @@ class GroupSubmission:
         self._extended_group = existing.id
         if existing.is_cancelled:
             raise InvalidState(f"cannot add members to group {id}: it was cancelled")
-        if self._adding_lease is not None and not self._is_adder_running():
+        if self._adding_lease is not None and not self._is_adding_task_running():
             raise InvalidState(
                 f"cannot add members to group {id}: the attempt that is adding them is no longer running"
             )
-        if not existing.open_ms and not self._is_adder_inside(existing):
+        if not existing.open_ms and not self._is_adding_task_inside(existing):
             raise InvalidState(
                 f"cannot add members to group {id}: it is closed, so only its own running tasks can add members"
             )
         self._check_order_keys(existing.id, new)
-        waiting = self._find_risky_dependency(existing.id, new)
-        if waiting is not None:
+        risky_dependency = self._find_risky_dependency(existing.id, new)
+        if risky_dependency is not None:
             raise InvalidRequest(
-                f"cannot add a member to group {id}: it depends on {waiting.hex()}, which may be waiting for the group. "
+                f"cannot add a member to group {id}: it depends on {risky_dependency.hex()}, which may be waiting for the group. "
                 "That could cause a deadlock",
                 detail={"field": "depends_on"},
             )
@@ -352,7 +370,7 @@ class GroupSubmission:
         task = load(self._ctx, id)
         return None if task is None or task.member is None else task.member.group
 
-    def _is_adder_running(self) -> bool:
+    def _is_adding_task_running(self) -> bool:
         """Return whether the attempt that is adding the members still holds its lease."""
         task = None if self._adding_lease is None else load(self._ctx, self._adding_lease[0])
         return (
@@ -362,7 +380,7 @@ class GroupSubmission:
             and task.fence == self._adding_lease[1]
         )
 
-    def _is_adder_inside(self, existing: Group) -> bool:
+    def _is_adding_task_inside(self, existing: Group) -> bool:
         """Return whether the task that adds members belongs to this group or to a nested one."""
         own_group = None if self._adding_lease is None else self._group_of(self._adding_lease[0])
         return own_group is not None and _is_within(self._ctx, own_group, existing.id)
@@ -381,36 +399,44 @@ class GroupSubmission:
                 continue
             seen.add(current)
             if current in self._created:
-                remaining += [parent for parent, _on in self._created[current][0].depends_on]
+                spec, _raw, _state = self._created[current]
+                remaining += [parent for parent, _condition in spec.depends_on]
             elif self.is_new(current):
                 remaining += self._plans[current].new_members
             elif self._may_wait_for_group(id, current) and not self._has_member_waiting_for(id, current):
                 return current
         return None
 
-    def _may_wait_for_group(self, id: bytes, current: bytes) -> bool:
-        """Return whether the existing task or group ``current`` could be waiting for the group ``id``.
+    def _may_wait_for_group(self, group_id: bytes, dependency: bytes) -> bool:
+        """Return whether the existing task or group ``dependency`` could be waiting for the group ``group_id``.
 
         The check is conservative. It rules out only completed items, tasks without dependencies and the group's own
         tasks.
         """
-        task = load(self._ctx, current)
+        task = load(self._ctx, dependency)
         if task is None:
-            return group.state_of(self._ctx.txn, current) not in (None, State.COMPLETED)
-        return not _can_never_wait(task) and (task.member is None or task.member.group != id)
+            return group.state_of(self._ctx.txn, dependency) not in (None, State.COMPLETED)
+        return not _cannot_wait_for_group(task) and (task.member is None or task.member.group != group_id)
 
-    def _has_member_waiting_for(self, id: bytes, current: bytes) -> bool:
-        """Return whether a member already waits for ``current``, so that another one cannot add a cycle."""
+    def _has_member_waiting_for(self, group_id: bytes, dependency: bytes) -> bool:
+        """Return whether a member of the group already waits for ``dependency``.
+
+        The dependency then cannot be waiting for the group, so a new member may depend on it too without causing a
+        deadlock.
+        """
         return any(
-            child.member is not None and _is_within(self._ctx, child.member.group, id)
-            for child in dependency_edges.iter_children(self._ctx.txn, current, VISITS_MAX)
+            child.member is not None and _is_within(self._ctx, child.member.group, group_id)
+            for child in dependency_edges.iter_children(self._ctx.txn, dependency, VISITS_MAX)
         )
 
     def _check_limits(self, existing: Group | None, new: Sized, queues: set[str], height: int) -> None:
-        """Raise InvalidRequest if the group would have too many members or queues, or would be nested too deeply."""
-        if (0 if existing is None else sum(existing.counts) + existing.placeholder_rows) + len(
-            new
-        ) > limits.GROUP_MEMBERS_MAX:
+        """Raise InvalidRequest if the group would have too many members or queues, or would be nested too deeply.
+
+        ``height`` is the number of group levels from this group downward, and ``existing.depth`` the number above it.
+        """
+        # Duplicates and purged members keep their positions (placeholders), so they count too.
+        existing_count = 0 if existing is None else sum(existing.counts) + existing.placeholder_rows
+        if existing_count + len(new) > limits.GROUP_MEMBERS_MAX:
             raise InvalidRequest(
                 f"a group can have at most {limits.GROUP_MEMBERS_MAX:,} members. Split it into several groups"
             )
@@ -433,24 +459,25 @@ class GroupSubmission:
         """
         ctx = self._ctx
         members: dict[bytes, Membership] = {}
-        calls: dict[bytes, bytes] = {}
+        submitted_ids: dict[bytes, bytes] = {}  # The ID under which each member was submitted, if that differs.
         for id, plan in reversed(self._plans.items()):  # Outer groups first.
             record = plan.group
             if record is None:
                 record = self._create_group(plan.request, members.pop(id, None))
-            elif plan.request.open_ms is None and not self._is_adder_inside(record):
+            # A request without `open_ms` closes the group, unless one of the group's own tasks is adding to it.
+            elif plan.request.open_ms is None and not self._is_adding_task_inside(record):
                 group.close(ctx, record)
             if plan.request.open_ms is not None and record.open_ms:  # Submitting an open group again extends its timer.
                 record.open_ms = plan.request.open_ms
                 group.set_timer(ctx, record, record.open_ms)
             steps = set(plan.request.steps)
-            for call_id, member_id in plan.calls.items():
+            for submitted_id, member_id in plan.calls.items():
                 if member_id in plan.new_members and member_id not in members:
                     position = keys.POSITION.pack(*ctx.next_position())
                     members[member_id] = Membership(id, position, plan.new_members[member_id], group.UNCOUNTED)
-                    calls[member_id] = b"" if call_id == member_id else call_id
-                elif self._keeps_aliases:
-                    group.add_alias(ctx, record, member_id, call_id, is_step=call_id in steps)
+                    submitted_ids[member_id] = b"" if submitted_id == member_id else submitted_id
+                elif self._keeps_aliases:  # The member already has a position, and this duplicate gets another one.
+                    group.add_alias(ctx, record, member_id, submitted_id, is_step=submitted_id in steps)
             for outer in _with_ancestors(ctx, record):
                 outer.queues = sorted(plan.queues.union(outer.queues))
             group.mark_dirty(ctx, record)
@@ -458,11 +485,15 @@ class GroupSubmission:
         for id, member in members.items():
             if id not in self._created:
                 task = must_load(ctx, id)
-                group.join(ctx, task, member, calls[id] if self._keeps_aliases else b"")
+                group.join(ctx, task, member, submitted_ids[id] if self._keeps_aliases else b"")
                 save(ctx, task)
         return members
 
     def _create_group(self, request: GroupRequest, member: Membership | None) -> Group:
+        """Create a new group, which stays open for more members if the request has an idle timeout (``open_ms``).
+
+        ``member`` is the new group's own membership in an enclosing group, or None.
+        """
         assert request.name is not None
         ctx = self._ctx
         created = ctx.groups[request.id] = Group(request.id, request.name, ctx.time_ms, open_ms=request.open_ms or 0)
@@ -479,8 +510,10 @@ class GroupSubmission:
 def inherit_membership(ctx: ApplyContext, previous: bytes, spec: Spec) -> Membership | None:
     """Move the debounced task ``previous`` out of its group, and return the membership for the task that replaces it.
 
-    Returns None without a change if ``previous`` is not in a group or the group was cancelled. It also returns None if
-    the new task (``spec``) needs an order key whose holder waits for the group, because that would deadlock.
+    Returns None without a change if ``previous`` is not in a group or the group was cancelled.
+
+    It also returns None if joining would deadlock. That happens if the new task (``spec``) has an order key, and the
+    task that holds the key is waiting for the group.
     """
     task = must_load(ctx, previous)
     if task.member is None:
@@ -515,7 +548,7 @@ def _is_within(ctx: ApplyContext, inner_id: bytes, id: bytes) -> bool:
     return True
 
 
-def _can_never_wait(task: Task) -> bool:
+def _cannot_wait_for_group(task: Task) -> bool:
     """Return whether a task cannot be part of a dependency cycle, because it has completed or has no parents."""
     return task.state is State.COMPLETED or not task.flags & t.HAS_PARENTS
 

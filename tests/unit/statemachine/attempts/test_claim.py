@@ -217,7 +217,7 @@ def test_claim_checks_aged_tasks_once(monkeypatch: pytest.MonkeyPatch) -> None:
         driver.submit(n, type=types[n % 20])
     driver.now_ms += 5_000
     lookups = []
-    first = priority_aging._read_head
-    monkeypatch.setattr(priority_aging, "_read_head", lambda *at: lookups.append(at) or first(*at))
+    first = priority_aging._read_first_task
+    monkeypatch.setattr(priority_aging, "_read_first_task", lambda *at: lookups.append(at) or first(*at))
     assert [id for id, _ in driver.claim(50)] == [id_of(n) for n in range(50)]
     assert len(lookups) <= 2 * 20 + 50, "for each type, and each grant"

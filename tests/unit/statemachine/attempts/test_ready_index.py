@@ -49,7 +49,7 @@ def test_heads_track_additions_and_removals(script: list[tuple[int, int, int, bo
                 (expected_heads[t], t) for t in expected_heads.keys() & query
             )
             only = expected_heads.keys() & query
-            assert ready.find_only_type(queue, query) == (next(iter(only)) if len(only) == 1 else None)
+            assert ready.find_only_lane(queue, query) == (next(iter(only)) if len(only) == 1 else None)
     assert ready.counts_by_lane == {pair: len(positions) for pair, positions in positions_by_pair.items() if positions}
 
 

@@ -93,7 +93,7 @@ def test_restart_during_sweep_changes_nothing(at: int) -> None:
 def test_name_numbers_span_32_bits() -> None:
     d = Driver()
     names = NameTable(d.txn, keys.KIND_QUEUE)
-    names._last = (1 << 32) - 2
+    names._highest_number = (1 << 32) - 2
     assert names.has_capacity(1)
     assert names.intern(d.txn, "last") == (1 << 32) - 1
     assert not names.has_capacity(1)
