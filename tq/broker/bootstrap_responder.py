@@ -34,39 +34,37 @@ RETRY_AFTER_S = 0.5
 
 
 class BootstrapResponder:
-    """A stand-in for the broker that tells clients why this node cannot serve yet, for example because no cluster is
-    formed.
+    """A stand-in for the broker that tells clients why this node cannot serve yet.
 
-    It is the ``ConnectionOwner`` of the client listener until the node has a broker.
+    The node may be waiting for its cluster to form, for example. This object is the ``ConnectionOwner`` of the client
+    listener until the node has a broker.
 
     Args:
-        waits_for: Returns the nodes that must respond before the cluster is formed.
         peer_states: Returns the state of each peer connection (``PeerNetwork.statistics``).
         admin_keys: Returns the keys in ``auth.admin_key_file``. No other key can be validated without a state.
-        revision: Returns the source revision (``tq/revision.py``).
         is_joining: Returns whether the node is waiting to be added to an existing cluster.
         leader_address: Returns the client address of that cluster's leader, if known, so that clients can be
             redirected.
-        obstacle: Returns why waiting is not enough and what the operator must do, or None.
     """
 
     def __init__(
-        self, config: Config, clock: Clock, waits_for: Callable[[], Sequence[str]], peer_states: Callable[[], PeerStates],
+        self, config: Config, clock: Clock, awaited_nodes: Callable[[], Sequence[str]], peer_states: Callable[[], PeerStates],
         admin_keys: AdminKeys = no_admin_keys, revision: Callable[[], str | None] = lambda: None,
         is_joining: Callable[[], bool] = lambda: False, leader_address: Callable[[], str | None] = lambda: None,
         obstacle: Callable[[], str | None] = lambda: None,
     ) -> None:  # fmt: skip
         self.config = config
-        self.connections: dict[Connection, None] = {}
-        self.unflushed: dict[Connection, None] = {}
+        self.connections: dict[Connection, None] = {}  # The open client connections, as an ordered set.
+        self.unflushed: dict[Connection, None] = {}  # The connections that have output to write.
         self._clock = clock
         self._started_ms = clock.monotonic_ms()
-        self._waits_for = waits_for
+        self._awaited_nodes = awaited_nodes  # Returns the nodes that must respond before the cluster is formed.
         self._peer_states = peer_states
         self._admin_keys = admin_keys
-        self._revision = revision
+        self._revision = revision  # Returns the source revision of this build of tq.
         self._is_joining = is_joining
         self._leader_address = leader_address
+        # Returns a problem that an operator must fix before this node can serve, or None.
         self._obstacle = obstacle
 
     # ---- called by the listener --------------------------------------------------------------------
@@ -112,7 +110,7 @@ class BootstrapResponder:
         """Return a human-readable description of what this node is waiting for."""
         node_id, peer_states = self.config.node.id, self._peer_states()
         if not self._is_joining():
-            reasons = [f"{id} ({_wait_reason(peer_states.get(id, {}))})" for id in self._waits_for()]
+            reasons = [f"{id} ({_wait_reason(peer_states.get(id, {}))})" for id in self._awaited_nodes()]
             if (obstacle := self._obstacle()) is not None:
                 return f"{obstacle}. {node_id} is also waiting for {', '.join(reasons)}" if reasons else obstacle
             if not reasons:
@@ -172,12 +170,24 @@ class BootstrapResponder:
             connection.send_error(message.rid, error)
 
     def _hello_reply(self, rid: int) -> m.HelloReply:
+        """Build the reply to a client's HELLO for a node that has no cluster yet, and so no features or leader."""
         return m.HelloReply(
-            rid, m.PROTOCOL_VERSION, [], HELLO_LIMITS, self.config.retention.tombstone_keep_ms, NO_CLUSTER, self.config.node.id,
-            None, f"tq/{VERSION}", self._clock.wall_ms(),
-        )  # fmt: skip
+            rid,
+            version=m.PROTOCOL_VERSION,
+            features=[],
+            limits=HELLO_LIMITS,
+            memory_window_ms=self.config.retention.tombstone_keep_ms,
+            cluster_id=NO_CLUSTER,
+            node=self.config.node.id,
+            leader=None,
+            server=f"tq/{VERSION}",
+            time_ms=self._clock.wall_ms(),
+        )
 
 
 def _wait_reason(state: Mapping[str, Any]) -> str:
-    """Return why this node is still waiting for a peer, given the state of the connection to that peer."""
+    """Return why this node is still waiting for a peer, given the state of the connection to that peer.
+
+    ``refused`` is why this node rejects the peer, and ``reason`` is why the connection is down.
+    """
     return str(state.get("refused") or state.get("reason") or "it has not confirmed yet that it belongs to the cluster")

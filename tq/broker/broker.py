@@ -78,8 +78,7 @@ def send_nowhere(_peer: str, _channel: int, _message: bytes) -> bool:
 
 
 class Broker:
-    """The broker of one cluster node, which passes client requests, Raft events and timer ticks to the node's
-    components.
+    """The broker of one cluster node, which passes requests, Raft events and timer ticks to the node's components.
 
     The module docstring lists the components and the calls that drive the broker.
     """
@@ -259,9 +258,10 @@ class Broker:
         return max(RATE_LIMIT_TICK_MS, self.leadership.timers.rate_limit_delay_ms()) if self.is_serving else math.inf
 
     def advance_rate_limits(self) -> None:
-        """Run the timers between two ticks.
+        """Fire the stored timers that are due, so that tasks that a rate limit has blocked can start on time.
 
-        A rate limit that allows a task every 10 ms cannot wait for the next tick.
+        ``tick`` normally fires the timers, but only every ``TICK_MS``. That is too slow for a rate limit that allows a
+        task every 10 ms, so the driver also calls this method between ticks.
         """
         if self.is_serving and not self.dispatcher.is_stopping:
             self.leadership.timers.run_once()
@@ -355,15 +355,15 @@ class Broker:
 
     @property
     def is_ready(self) -> bool:
-        """Whether clients can be sent to this node.
+        """Whether clients can be sent to this node. A rolling restart waits for this before it restarts the next node.
 
         A leader is ready when it is serving. A follower is ready when it has applied everything that was committed
-        before it started. A rolling restart can therefore proceed to the next node.
+        before it started.
         """
-        if self.router.is_removed:
+        if self.router.is_removed or self.dispatcher.is_stopping:
             return False
-        if self.dispatcher.is_stopping or self.is_serving:
-            return self.is_serving and not self.dispatcher.is_stopping
+        if self.is_serving:
+            return True
         needed_index = self.node.catch_up_index
         return needed_index is not None and self.applied_index >= needed_index
 

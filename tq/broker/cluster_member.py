@@ -39,8 +39,9 @@ def new_node(
 ) -> Node:  # fmt: skip
     """Create this member's Raft node from the configuration. ``overrides`` replaces configured arguments of ``Node``.
 
-    ``identity`` is the node's persistent record. It stores that a Raft log now exists, and whether the node was removed
-    from the cluster, so that both facts survive a restart.
+    ``identity`` is the node's persistent record. It lists the cluster's initial members, and shows whether this node
+    joined later (``is_joiner``). It also stores that a Raft log now exists, and whether the node was removed from the
+    cluster, so that both facts survive a restart.
     """
     configured: dict[str, Any] = {
         "election_ms": ELECTION_MS[config.cluster.profile],
@@ -79,9 +80,11 @@ class Member:
         self._identity = identity
         self._table = table
         self._connect = connect
-        self._leaving: dict[str, PeerEntry] = {}
-        self._unlisted_peers = UnlistedPeers(broker.config, broker.deadlines, self._connect_all)
-        self._is_alone = node.membership.is_only_voter
+        # Removed nodes that stay connected for a while, so that they learn of their removal.
+        self._recently_removed: dict[str, PeerEntry] = {}
+        self._unlisted_peers = UnlistedPeers(broker.config, broker.deadlines, self._update_connections)
+        self._was_only_voter = node.membership.is_only_voter
+        # The node, the identity, the broker and the peer table were created separately, so connect their callbacks.
         node.send = self._send_raft
         node.membership.on_change = broker.router.address_book.on_address_change = self._on_members_changed
         identity.check_incarnation = node.check_incarnation
@@ -91,12 +94,14 @@ class Member:
         broker.leadership.membership.last_rejection = table.rejections.get_last_reason
         table.on_bye = self._on_peer_rejection
         self._join_requests = broker.leadership.membership.join_requests
-        self._join_requests.on_change = self._connect_all
+        self._join_requests.on_change = self._update_connections
         broker.status.peer_statistics = self._join_requests.peer_states = table.report
         self._on_members_changed()
+        # A node that has just joined accepted its connections without validating them as members' connections. The
+        # peers must reconnect, so that they are validated.
         if identity.was_added:
             table.close_inbound()
-        for peer in table.reachable:
+        for peer in table.reachable:  # These peers connected before the broker existed.
             broker.on_peer(peer, True)
 
     def on_message(self, ident: Ident, channel: int, message: bytes) -> None:
@@ -131,15 +136,15 @@ class Member:
         self.broker.router.address_book.refresh()
         # A removed node stays connected for a while, so that it learns that its removal was committed.
         for id in sorted(previous_peers.keys() - self._peer_entries().keys()):
-            self._leaving[id] = previous_peers[id]
+            self._recently_removed[id] = previous_peers[id]
             self.broker.deadlines.call_later(REMOVED_PEER_LINGER_MS, partial(self._disconnect_removed, id))
-        self._connect_all()
+        self._update_connections()
         self._drop_outdated_peers()
-        if self._is_alone and not self.node.membership.is_only_voter:
+        if self._was_only_voter and not self.node.membership.is_only_voter:
             # The cluster has grown beyond one voter. If this node were restored from an earlier VM snapshot, it would
             # still be the only voter and would elect itself. A new token lets the peers detect such an outdated copy.
             self.broker.deadlines.call_later(0, self.rotate_rollback_token)
-        self._is_alone = self.node.membership.is_only_voter
+        self._was_only_voter = self.node.membership.is_only_voter
 
     def rotate_rollback_token(self) -> None:
         """Create and announce a new rollback token, which lets peers detect an older copy of this data directory."""
@@ -148,9 +153,9 @@ class Member:
 
     def _disconnect_removed(self, id: str) -> None:
         """Disconnect from a removed node, after it has had time to learn that its removal was committed."""
-        self._leaving.pop(id, None)
-        self._connect_all()
-        self._drop_outdated_peers()
+        self._recently_removed.pop(id, None)
+        self._update_connections()  # The new list of peers omits the node, which closes the connection to it.
+        self._drop_outdated_peers()  # This closes the connection that the node has opened.
 
     def _drop_outdated_peers(self) -> None:
         """Disconnect peers that were removed from the cluster, or whose data directory has been replaced.
@@ -158,7 +163,7 @@ class Member:
         A node that was only just removed stays connected, so that it learns about its removal.
         """
         self._table.disconnect_rejected(
-            lambda ident: ident.node_id not in self._leaving and self._identity.should_disconnect(ident)
+            lambda ident: ident.node_id not in self._recently_removed and self._identity.should_disconnect(ident)
         )
 
     def _on_peer_rejection(self, code: bytes, reason: str) -> None:
@@ -172,13 +177,15 @@ class Member:
         """
         if code == REMOVED:  # The leader may have failed before it could notify this node.
             self.node.membership.set_removed(is_removed=True)
-        elif self.node.membership.is_only_voter:
+        elif self.node.membership.is_only_voter:  # Any other code means that this node's data is outdated.
             raise DataDamaged(describe_rejected_single_voter(reason))
 
-    def _connect_all(self) -> None:
+    def _update_connections(self) -> None:
         """Connect to all members, and to unlisted, joining and recently removed nodes."""
         joining = {entry.id: entry for entry in self._join_requests.entries}
-        self._connect(list((self._unlisted_peers.entries | joining | self._leaving | self._peer_entries()).values()))
+        self._connect(
+            list((self._unlisted_peers.entries | joining | self._recently_removed | self._peer_entries()).values())
+        )
 
     def _peer_entries(self) -> dict[str, PeerEntry]:
         """Return the addresses of the other members, by node ID."""

@@ -121,9 +121,9 @@ async def serve(config: Config) -> bool:
     with ExitStack() as stack:
         disk = open_disk(config.node.data_dir, may_be_remote=config.storage.remote_disk == "allow")
         stack.callback(disk.unlock)
-        DiskReserve(disk).adjust(
-            disk.free_bytes(), disk.reserved_bytes, is_tight=True
-        )  # On a full disk, release the reserve first, so that the rollback token can be written.
+        # Loading the node's identity writes to the disk. If the disk is full, first release the preallocated reserve.
+        # ``is_tight`` prevents this call from allocating a new one.
+        DiskReserve(disk).adjust(disk.free_bytes(), disk.reserved_bytes, is_tight=True)
         node_ids = [entry.id for entry in config.cluster.peers]
         budget = process_budget(config.limits.connections_max, max(0, len(node_ids) - 1))
         connection_limits = ConnectionLimits(budget.clients, budget.handshakes, config.limits.connections_address_max)
@@ -171,15 +171,14 @@ async def serve(config: Config) -> bool:
                 if peers is not None:
                     nursery.start_soon(peers.run, *peer_listeners)
                     await process.wait_for_cluster(peers)
-                # A pass ends without a shutdown when a conflict with another cluster begins or ends. The next pass
-                # starts over.
+                # ``serve_as_member`` also returns when peers turn out to belong to another cluster, and when that
+                # conflict ends. It is then called again.
                 while identity.is_formed and not (was_removed or process.stopping.is_set()):
                     was_removed = await process.serve_as_member()
                 nursery.cancel_scope.cancel()
+            # Consume late signals, which trio would otherwise raise again.
             with trio.move_on_after(LAST_SIGNALS_S):
-                await _handle_stop_signals(
-                    signals, process
-                )  # Consume late signals, which trio would otherwise raise again.
+                await _handle_stop_signals(signals, process)
         return was_removed and not process.stopping.is_set()
 
 
@@ -194,13 +193,14 @@ class BrokerProcess:
         self.disk = disk
         self.identity = identity
         self.peers = peers
-        self.clients = clients
+        self.clients = clients  # The listening sockets for clients and workers.
         self.connection_limits = connection_limits
         self.tls = tls
         self.clock = clock
         self.random = random
         self.web_launcher = web_launcher
         self.admin_file = AdminKeyFile(config)
+        # Returns the source revision of this build of tq, which a background thread determines.
         self.revision = revision.begin()
         self.systemd = SystemdNotifier()
         self.stopping = trio.Event()
@@ -228,11 +228,11 @@ class BrokerProcess:
         if self.identity.is_formed:
             return
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._end_contact_wait)
+            nursery.start_soon(self._allow_new_cluster_after_delay)
             await self._reject_clients_until(peers, peers.wait_until_formed, lambda: self.identity.bootstrap_obstacle)
             nursery.cancel_scope.cancel()
 
-    async def _end_contact_wait(self) -> None:
+    async def _allow_new_cluster_after_delay(self) -> None:
         """End the initial period in which a new node waits to hear from its peers before it forms a cluster."""
         await trio.sleep(limits.BOOTSTRAP_WAIT_MS / 1000)
         self.identity.end_contact_wait()
@@ -267,9 +267,13 @@ class BrokerProcess:
                 logged = reason
 
     async def _reject_clients_until(
-        self, peers: PeerNetwork, until: AsyncWait, obstacle: Callable[[], str | None]
+        self, peers: PeerNetwork, wait_until_resolved: AsyncWait, describe_obstacle: Callable[[], str | None]
     ) -> None:
-        """Reject clients with the reason until ``until`` returns or shutdown is requested."""
+        """Reject clients until ``wait_until_resolved`` returns or shutdown is requested, and tell them why.
+
+        The explanation lists the initial members that have not responded yet. ``describe_obstacle`` returns a further
+        problem that an operator must fix, or None.
+        """
         responder = BootstrapResponder(
             self.config,
             self.clock,
@@ -279,14 +283,14 @@ class BrokerProcess:
             self.revision,
             lambda: self.identity.is_waiting_to_join,
             lambda: peers.leader_address,
-            obstacle,
+            describe_obstacle,
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
                 listen.accept_clients, responder, self.clients, nursery, self.connection_limits, self.tls
             )
-            nursery.start_soon(self._log_obstacles, obstacle)
-            await _wait_for_either(until, self.stopping.wait)
+            nursery.start_soon(self._log_obstacles, describe_obstacle)
+            await _wait_for_either(wait_until_resolved, self.stopping.wait)
             responder.close()
             nursery.cancel_scope.cancel()
 
@@ -306,7 +310,8 @@ class BrokerProcess:
                     config, self.identity, self.disk, self.clock, self.random, sync, store.checkpointed_index
                 )
             except DataDamaged:
-                if self.peers is not None and await self.peers.was_removed([]):
+                # The log's member list is unreadable, so only the configured peers can be asked about a removal.
+                if self.peers is not None and await self.peers.was_removed(logged_members=[]):
                     return True  # The corrupt data no longer matters.
                 raise
             stack.callback(node.close)
@@ -318,15 +323,9 @@ class BrokerProcess:
                     "secret"
                 )
             if self.peers is not None:
-                address_book = AddressBook(config, node)
-                if await self.peers.was_removed(
-                    entry for entry in address_book.nodes if entry.id in address_book.peer_ids
-                ):
+                if await self._contact_peers(self.peers, node):
                     return True
-                if node.membership.is_only_voter:
-                    await self.peers.check_alone()
-                elif self.identity.find_peers_to_check(node.membership.members):
-                    await self.peers.wait_for_first_attempts()
+                # Peers belong to another cluster, so reject clients until that ends. The caller then starts over.
                 if self._describe_conflict(node) is not None:
                     resolved = partial(self._wait_for_conflict, node, exists=False)
                     await self._reject_clients_until(self.peers, resolved, partial(self._describe_conflict, node))
@@ -341,28 +340,7 @@ class BrokerProcess:
             stack.callback(broker.authenticator.password_checker.close)
             stack.callback(broker.replica.backups.close)
             _freeze_garbage()
-            self._log.info(
-                "broker started",
-                version=VERSION,
-                listen=config.node.listen,
-                connections_max=self.connection_limits.clients_max,
-                metrics=config.node.metrics_listen,
-                web_ui=self.web_launcher.description,
-                data=config.node.data_dir,
-                applied=broker.applied_index,
-            )
-            if self.is_plaintext_exposed:
-                self._log.warning(addresses.PLAINTEXT_WARNING)
-            if self.disk.file_system == "tmpfs":
-                self._log.warning(
-                    "the data directory is in memory (tmpfs) and is lost when the machine restarts. Move it to a disk"
-                )
-            if self.disk.is_remote:
-                self._log.warning(
-                    "the data directory is on a network file system, so accepted tasks may be lost. Move it to a "
-                    "local disk",
-                    type=self.disk.file_system,
-                )
+            self._log_start(broker)
             stack.callback(self._detach_broker)
             self.endpoints.routes.update(_broker_routes(broker))
             self.endpoints.visible_queues = lambda key: _visible_queues(broker.authenticator.authenticate_http(key))
@@ -372,7 +350,8 @@ class BrokerProcess:
                 nursery.start_soon(_tick_loop, broker)
                 accepting = trio.CancelScope()
                 nursery.start_soon(_accept, accepting, broker, self.clients, nursery, self.connection_limits, self.tls)
-                await _wait_for_either(self.stopping.wait, partial(self._wait_for_conflict, node, exists=True))
+                wait_until_peers_conflict = partial(self._wait_for_conflict, node, exists=True)
+                await _wait_for_either(self.stopping.wait, wait_until_peers_conflict)
                 accepting.cancel()
                 self._log.info("broker stopping", connections=len(broker.connections))
                 await _shut_down(broker, lambda: self.is_stop_forced)
@@ -380,6 +359,48 @@ class BrokerProcess:
             broker.replica.checkpoint()
             self._log.info("broker stopped", applied=broker.applied_index)
         return False
+
+    async def _contact_peers(self, peers: PeerNetwork, node: Node) -> bool:
+        """Contact the peers before this node starts serving, and return True if it was removed from the cluster.
+
+        Raises:
+            DataDamaged: This node is the only voter in its own log, but its peers report that its data is outdated.
+        """
+        address_book = AddressBook(self.config, node)
+        if await peers.was_removed(entry for entry in address_book.nodes if entry.id in address_book.peer_ids):
+            return True
+        if node.membership.is_only_voter:
+            await peers.check_alone()
+        elif self.identity.find_peers_to_check(node.membership.members):
+            # Many configured peers are not members. Wait to learn whether they belong to another cluster.
+            await peers.wait_for_first_attempts()
+        return False
+
+    def _log_start(self, broker: Broker) -> None:
+        """Log that the broker has started, and warn about unencrypted connections and unsafe file systems."""
+        config = self.config
+        self._log.info(
+            "broker started",
+            version=VERSION,
+            listen=config.node.listen,
+            connections_max=self.connection_limits.clients_max,
+            metrics=config.node.metrics_listen,
+            web_ui=self.web_launcher.description,
+            data=config.node.data_dir,
+            applied=broker.applied_index,
+        )
+        if self.is_plaintext_exposed:
+            self._log.warning(addresses.PLAINTEXT_WARNING)
+        if self.disk.file_system == "tmpfs":
+            self._log.warning(
+                "the data directory is in memory (tmpfs) and is lost when the machine restarts. Move it to a disk"
+            )
+        if self.disk.is_remote:
+            self._log.warning(
+                "the data directory is on a network file system, so accepted tasks may be lost. Move it to a "
+                "local disk",
+                type=self.disk.file_system,
+            )
 
     def _detach_broker(self) -> None:
         """Stop using the broker for health checks and for the systemd watchdog, because the broker has stopped.
@@ -409,14 +430,18 @@ class BrokerProcess:
 
 
 async def _finish_installation(disk: RealDisk, store: LmdbStore) -> None:
-    """Finish an interrupted snapshot installation. The slow parts run on a thread, so that health checks still pass."""
-    pending = await trio.to_thread.run_sync(open_pending_snapshot, disk)
-    loader = find_unfinished_load(pending, store)
+    """Finish installing a received snapshot, if a crash interrupted that.
+
+    The snapshot is loaded into a staging copy (``intake``), which then replaces the store's state. The slow parts run
+    on a thread, so that health checks still pass.
+    """
+    snapshot_file = await trio.to_thread.run_sync(open_pending_snapshot, disk)
+    loader = find_unfinished_load(snapshot_file, store)
     if loader is not None:
         await trio.to_thread.run_sync(loader.run)
         store.adopt(loader.intake)
-    if pending is not None:
-        pending.close()
+    if snapshot_file is not None:
+        snapshot_file.close()
 
 
 def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:
@@ -522,8 +547,9 @@ async def _shut_down(broker: Broker, is_forced: Callable[[], bool]) -> None:
     when ``is_forced`` returns True, which it does after a second stop signal.
     """
     if broker.leadership.transfer.try_start("this broker is stopping"):
-        with trio.move_on_after(ELECTION_MS[broker.config.cluster.profile][1] / 1000):
-            # Wait for the new leader, so that GOAWAY can name it. Do not wait if all other nodes are stopping too.
+        _shortest_election_ms, longest_election_ms = ELECTION_MS[broker.config.cluster.profile]
+        with trio.move_on_after(longest_election_ms / 1000):
+            # Wait for the new leader, so that GOAWAY can name it. If no peer is reachable, there cannot be one.
             while (
                 broker.router.reachable and broker.node.leader_id in (None, broker.config.node.id) and not is_forced()
             ):
@@ -531,9 +557,8 @@ async def _shut_down(broker: Broker, is_forced: Callable[[], bool]) -> None:
     broker.stop()
     with trio.move_on_after(limits.GRACEFUL_STOP_MS / 1000):
         previous_count = -1
-        while not is_forced() and not (
-            broker.is_idle and previous_count == broker.request_count
-        ):  # Requests may still be arriving.
+        # Requests may still be arriving, so wait until the broker is idle and has received none since the last check.
+        while not is_forced() and not (broker.is_idle and previous_count == broker.request_count):
             previous_count = broker.request_count
             await trio.sleep(0.01)
 
@@ -563,10 +588,13 @@ def _visible_queues(principal: Principal) -> QueueScope | None:
 
 
 def _bootstrap_routes(identity: Identity) -> health.Routes:
-    """Return the health routes of a node that has no broker yet."""
+    """Return the health routes of a node that has no broker yet: it is live, but not ready.
+
+    The readiness response lists the cluster's initial members that this node is still waiting for.
+    """
     return {
-        "/health/live": lambda _visible: health.json_response(200, {"live": True}),
-        "/health/ready": lambda _visible: health.json_response(
+        "/health/live": lambda _visible_queues: health.json_response(200, {"live": True}),
+        "/health/ready": lambda _visible_queues: health.json_response(
             503, {"ready": False, "waits_for": identity.missing_founders}
         ),
     }

@@ -129,7 +129,7 @@ MUTANTS = (
         "the leader is not notified when a relayed client disconnects",
         (
             "broker/cluster/relay.py",
-            "        self._send_close(outgoing.leader, CLOSED, outgoing.id)\n\n    def _send_close",
+            "        self._send_close(outgoing.leader, CLOSED_BY_FOLLOWER, outgoing.id)\n\n    def _send_close",
             "\n    def _send_close",
         ),
     ),

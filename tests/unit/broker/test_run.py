@@ -317,7 +317,7 @@ async def test_removed_node_reports_removal_instead_of_log_corruption(
     for file in (tmp_path / "raft").glob("term-*"):
         file.unlink()
 
-    async def was_removed(_logged: object) -> bool:
+    async def was_removed(logged_members: object) -> bool:
         return is_removed
 
     process: Any = SimpleNamespace(

@@ -169,14 +169,17 @@ class WorkflowHandle(TaskHandle[R]):
         return self._extract_result(info)
 
     def _raise_first_failure(self) -> Effects[None]:
-        """Raise the error of the first step that failed, if there is one."""
+        """Raise the error of the first task or group in the workflow's chain (``steps``) that failed, if there is one.
+
+        Skipped tasks are ignored, because they only reflect an earlier failure.
+        """
         for step in self.steps:
             try:
                 info = yield client_call(self.app, "get", step.id)
             except NotFound:  # The step was purged in the meantime.
                 continue
             if isinstance(step, GroupHandle):
-                yield from step.blaming_member()
+                yield from step.blaming_member()  # Raises the error of the group's first failed member.
             elif info.ended and info.state != "skipped":
                 _raise_outcome_error(info)
 
@@ -203,7 +206,14 @@ class GroupHandle(WorkflowHandle[list[T]]):
         failed: str = "stop",
         returns: Any = None,
     ) -> None:
-        """Create the handle. ``returns`` is the type of the group's results, or None if it is unknown."""
+        """Create the handle of a workflow that is a group or ends in one.
+
+        Args:
+            steps: A handle for each task or group in the workflow's chain, in order.
+            rescues: The handles of the workflow's ``on_failure`` tasks.
+            failed: How ``results`` treats failed members by default: "stop", "skip" or "keep".
+            returns: The type of the group's results, or None if it is unknown.
+        """
         super().__init__(app, submitted, decode, steps, rescues)
         self._failed = failed
         self.returns = returns
@@ -295,8 +305,10 @@ class GroupHandle(WorkflowHandle[list[T]]):
         if not info.ended:
             raise WaitTimeout(f"group {self.id} has not finished yet")
         if info.state != "completed" and self._failed == "stop":
+            # Raise the most specific error: that of an earlier task in the chain, or else that of a failed member.
             yield from self._raise_first_failure()
             yield from self.blaming_member()
+            # No task has failed, for example because the group itself was cancelled.
             raise (TaskCancelled if info.state == "cancelled" else TaskFailed)(
                 f"group {self.id} did not complete (state: {info.state}, reason: {info.reason}). Run `tq explain "
                 f"{self.id}` for details."
@@ -314,9 +326,10 @@ class GroupHandle(WorkflowHandle[list[T]]):
         while True:
             page: Page = yield client_call(self.app, "group_members", group_id, limit=PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
-                if info.step or info.reason == UNNEEDED:
+                is_intermediate_task, is_unused_error_handler = info.step, info.reason == UNNEEDED
+                if is_intermediate_task or is_unused_error_handler:
                     continue
-                if info.members is not None:
+                if info.members is not None:  # The member is a nested group.
                     values.append((yield from self._collect_results(info.id, timeout)))
                     continue
                 # A debounced task of another group replaced this member, and may still be running.
@@ -330,21 +343,25 @@ class GroupHandle(WorkflowHandle[list[T]]):
                     raise NotFound(f"cannot return the results of group {group_id}: its member {info.id} was purged")
                 elif self._failed == "stop":  # The task that replaced this member has failed.
                     _raise_outcome_error(info)
+                # Otherwise the policy is "skip", which omits the failed member.
             cursor = page.cursor
             if cursor is None:
                 return values
 
     def blaming_member(self, group: str | None = None) -> Effects[None]:
-        """Raise the error of the first failed member of this group, or of the nested group with the ID ``group``."""
+        """Find the member that made a group fail, and raise its error. Return normally if no member has failed.
+
+        ``group`` is the ID of the group to search, and defaults to this handle's group.
+        """
         cursor = None
         while True:
             page: Page = yield client_call(self.app, "group_members", group or self.id, limit=PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
                 if not info.ended or info.state in ("completed", "skipped") or info.reason in _NON_FAILURE_REASONS:
                     continue
-                if info.members is None:
+                if info.members is None:  # The failed member is a task.
                     _raise_outcome_error(info)
-                yield from self.blaming_member(info.id)
+                yield from self.blaming_member(info.id)  # The failed member is a nested group, so search its members.
             cursor = page.cursor
             if cursor is None:
                 return

@@ -63,33 +63,41 @@ class TaskNode:
 
     @property
     def order_key(self) -> str | None:
-        """The call's order key, or None if it has none or the key cannot be computed yet."""
+        """The call's ``order_key`` option, or None if it has none or the key cannot be computed yet.
+
+        The option is either a string or a function that computes the key from the call's arguments.
+        """
         key = self.task.chosen.get("order_key")
         if not callable(key):
             return key
-        if self.result_to:  # The key would depend on an unknown result, which submission rejects.
+        # One argument is an earlier task's result, which is not known yet. Submitting such a call is rejected.
+        if self.result_to:
             return None
         computed_key: str | None = self.task.definition.parameters.call_with_arguments(key, self.args, self.kwargs)
         return computed_key
 
-    def shift(self, offset: int, after: tuple[int, str] | None, since: int = 0) -> TaskNode:
-        """Return a copy of this node with its dependency's index adjusted, for merging into a larger workflow.
+    def shift(self, offset: int, default_after: tuple[int, str] | None, shared_count: int = 0) -> TaskNode:
+        """Return a copy of this node for a larger workflow, in which its workflow's nodes start ``offset`` positions
+        later.
 
-        An index of ``since`` or more increases by ``offset``. A node without a dependency gets ``after`` as its
-        dependency.
+        The index of the node's dependency moves by ``offset``, unless it is among the first ``shared_count`` nodes,
+        which both workflows share. A node without a dependency gets the dependency ``default_after``.
         """
         if self.after is not None:
-            index, on = self.after
-            after = (index + offset if index >= since else index, on)
-        return attrs.evolve(self, after=after)
+            index, condition = self.after
+            return attrs.evolve(self, after=(index + offset if index >= shared_count else index, condition))
+        return attrs.evolve(self, after=default_after)
 
     def spec(self, ids: Sequence[str], id: str) -> TaskSpec:
         """Build the node's ``TaskSpec`` with the given ``id``. ``ids`` has the IDs of all nodes, by index."""
-        spec = self.task.call(self.args, self.kwargs, (self.result_to or "").lstrip(GROUP_MARKERS) or None)
+        # The parameter that will receive the dependency's result has no argument yet. Its name may start with a marker
+        # character, which tells the worker how to treat a group's failed members.
+        result_parameter = (self.result_to or "").lstrip(GROUP_MARKERS) or None
+        spec = self.task.call(self.args, self.kwargs, result_parameter)
         dependencies = [*spec.depends_on]
         if self.after is not None:
-            index, on = self.after
-            dependencies.append(After(ids[index], on, self.result_to))  # type: ignore[arg-type]
+            index, condition = self.after
+            dependencies.append(After(ids[index], condition, self.result_to))  # type: ignore[arg-type]
         return attrs.evolve(spec, id=id, depends_on=tuple(dependencies))
 
 
@@ -110,8 +118,11 @@ class GroupNode:
     failed: str
     role: Role = Role.STEP
 
-    def shift(self, offset: int, _after: tuple[int, str] | None, since: int = 0) -> GroupNode:
-        """Return a copy whose member indexes have increased by ``offset``."""
+    def shift(self, offset: int, _default_after: tuple[int, str] | None, _shared_count: int = 0) -> GroupNode:
+        """Return a copy of this group for a larger workflow, in which its members are ``offset`` positions later.
+
+        A group has no dependency of its own, so the other parameters exist only to match ``TaskNode.shift``.
+        """
         members, steps = (tuple([index + offset for index in indexes]) for indexes in (self.members, self.steps))
         return attrs.evolve(self, members=members, steps=steps)
 

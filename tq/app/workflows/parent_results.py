@@ -4,7 +4,7 @@ A group's results become a list, or whichever collection type is declared. A par
 (``AsyncIterable`` in an ``async def`` function) receives them page by page, so that only one page is in memory. Each
 loop over such an iterable starts from the beginning, as it would with a list.
 
-A *target* is a parameter name, prefixed with one of the ``GROUP_MARKERS`` if it receives a group's results.
+A *marked name* is a parameter name, prefixed with one of the ``GROUP_MARKERS`` if it receives a group's results.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from tq.worker.context import Context
 
 def result_parameters(inputs: Inputs) -> frozenset[str]:
     """Return the names of the parameters that receive other tasks' results."""
-    return frozenset([target.lstrip(GROUP_MARKERS) for target in inputs.parameters if target])
+    return frozenset([marked_name.lstrip(GROUP_MARKERS) for marked_name in inputs.parameters if marked_name])
 
 
 class ParentResults:
@@ -49,95 +49,111 @@ class ParentResults:
         self._is_async = is_async
 
     def bind(self, context: Context) -> dict[str, Any]:
-        """Fetch the parents' results, blocking if necessary, and return them by parameter.
+        """Return the results of a task's parents as keyword arguments for its function, blocking to fetch them.
 
-        Raises ``InvalidRequest``.
+        A parameter that is declared as an iterable gets one that fetches a group's results page by page. Otherwise, all
+        results are fetched now. Raises ``InvalidRequest`` if a result does not match its parameter's type.
         """
         inputs = context.inputs
         assert inputs is not None, "only a task with inputs binds results to parameters"
-        target = self._find_stream_parameter(inputs)
-        if target is not None:
-            return self._bind_stream(
-                target, RestartableIterable(lambda: self._iter_items(inputs, iter_pages(context), target))
+        marked_name = self._find_iterable_parameter(inputs)
+        if marked_name is not None:
+            return self._bind_iterable(
+                marked_name, RestartableIterable(lambda: self._iter_items(inputs, iter_pages(context), marked_name))
             )
         fetch_all_inputs(context)
         return self._bind_all(inputs)
 
     async def abind(self, context: Context) -> dict[str, Any]:
-        """Fetch and bind the parents' results from a coroutine. See ``bind``."""
+        """Return the results of a task's parents as keyword arguments for its ``async def`` function.
+
+        A parameter that is declared as an async iterable gets one that fetches a group's results page by page.
+        Otherwise, all results are fetched now. Raises ``InvalidRequest`` if a result does not match its parameter's
+        type.
+        """
         inputs = context.inputs
         assert inputs is not None, "only a task with inputs binds results to parameters"
-        target = self._find_stream_parameter(inputs)
-        if target is not None:
-            return self._bind_stream(
-                target, AsyncRestartableIterable(lambda: self._aiter_items(context, inputs, target))
+        marked_name = self._find_iterable_parameter(inputs)
+        if marked_name is not None:
+            return self._bind_iterable(
+                marked_name, AsyncRestartableIterable(lambda: self._aiter_items(context, inputs, marked_name))
             )
         await afetch_all_inputs(context)
         return self._bind_all(inputs)
 
-    def _bind_stream(self, target: str, iterable: Any) -> dict[str, Any]:
+    def _bind_iterable(self, marked_name: str, iterable: Any) -> dict[str, Any]:
         """Return the argument that lets a function read a group's results lazily, as ``{parameter name: value}``.
 
-        ``target`` is the parameter's name with a group marker as its prefix. The value is ``iterable``, or an iterator
-        over it if the parameter is declared as an iterator.
+        ``marked_name`` is the parameter's name with a group marker as its prefix. The value is ``iterable``, or an
+        iterator over it if the parameter is declared as an iterator.
         """
-        name = target.lstrip(GROUP_MARKERS)
+        name = marked_name.lstrip(GROUP_MARKERS)
         wants_iterator = stream_type(self._hints[name], is_async=self._is_async) in (abc.Iterator, abc.AsyncIterator)
         return {name: (aiter if self._is_async else iter)(iterable) if wants_iterator else iterable}
 
-    async def _aiter_items(self, context: Context, inputs: Inputs, target: str) -> AsyncIterator[Any]:
+    async def _aiter_items(self, context: Context, inputs: Inputs, marked_name: str) -> AsyncIterator[Any]:
         """Yield a group's converted results, fetching each page when it is needed."""
         assembler = GroupAssembler(lambda row, _depth: inputs.parse_parent(row))
         async for rows in aiter_pages(context):
-            for member in assembler.add(_apply_failure_policy(target, rows)):
-                yield self._convert_item(member, target)
+            for member in assembler.add(_apply_failure_policy(marked_name, rows)):
+                yield self._convert_item(member, marked_name)
         for member in assembler.finish():
-            yield self._convert_item(member, target)
+            yield self._convert_item(member, marked_name)
 
-    def _iter_items(self, inputs: Inputs, pages: Iterable[Rows], target: str) -> Iterator[Any]:
+    def _iter_items(self, inputs: Inputs, pages: Iterable[Rows], marked_name: str) -> Iterator[Any]:
         """Yield a group's converted results from the given pages."""
-        for member in iter_member_results(inputs, (_apply_failure_policy(target, rows) for rows in pages)):
-            yield self._convert_item(member, target)
+        for member in iter_member_results(inputs, (_apply_failure_policy(marked_name, rows) for rows in pages)):
+            yield self._convert_item(member, marked_name)
 
-    def _convert_item(self, member: MemberResult, target: str) -> Any:
-        """Convert one member's result to the item type of a streamed parameter."""
-        name = target.lstrip(GROUP_MARKERS)
+    def _convert_item(self, member: MemberResult, marked_name: str) -> Any:
+        """Convert the result of one group member to ``T``, for a parameter that is declared as ``Iterable[T]``.
+
+        ``marked_name`` is the parameter's name, preceded by a marker character for the group's failure policy.
+        """
+        name = marked_name.lstrip(GROUP_MARKERS)
         with _errors_for_argument(name):
-            return self._converter.convert_member(
-                member, self._converter.list_shapes(self._hints[name])[0].item_types[0]
-            )
+            iterable_shape = self._converter.list_shapes(self._hints[name])[0]
+            return self._converter.convert_member(member, iterable_shape.item_types[0])
 
-    def _find_stream_parameter(self, inputs: Inputs) -> str | None:
+    def _find_iterable_parameter(self, inputs: Inputs) -> str | None:
         """Return the parameter that should receive a group's results one page at a time, or None if there is none.
 
-        The group must be the task's only input, and the parameter must be declared as an iterable or iterator. The
-        returned name keeps its prefix from ``GROUP_MARKERS``, which encodes how to treat failed members.
+        The group must be the task's only input, and the parameter must be declared as an iterable or iterator. The name
+        of a parameter that receives a group starts with a marker character, which encodes how to treat failed members.
+        The returned name includes that marker.
         """
-        if len(inputs.parameters) != 1 or inputs.parameters[0][:1] not in tuple(GROUP_MARKERS):
+        if len(inputs.parameters) != 1:
             return None
-        (target,) = inputs.parameters
-        hint = self._hints.get(target.lstrip(GROUP_MARKERS), Any)
-        return None if stream_type(hint, is_async=self._is_async) is None else target
+        (marked_name,) = inputs.parameters
+        receives_group = marked_name[:1] in tuple(GROUP_MARKERS)
+        if not receives_group:
+            return None
+        hint = self._hints.get(marked_name.lstrip(GROUP_MARKERS), Any)
+        return None if stream_type(hint, is_async=self._is_async) is None else marked_name
 
     def _bind_all(self, inputs: Inputs) -> dict[str, Any]:
         """Convert the results of all parent tasks, which are already fetched, and return them by parameter name.
 
-        Each ``target`` is a parameter name, with a marker as its prefix if it receives a group's results. An empty name
-        means that the result is not passed as an argument.
+        Each ``marked_name`` is a parameter name, with a marker as its prefix if it receives a group's results. An empty
+        name means that the result is not passed as an argument.
         """
         arguments: dict[str, Any] = {}
-        for index, target in enumerate(inputs.parameters):
-            name = target.lstrip(GROUP_MARKERS)
+        for index, marked_name in enumerate(inputs.parameters):
+            name = marked_name.lstrip(GROUP_MARKERS)
             if name:
                 results = list(
                     iter_member_results(
                         inputs,
-                        [_apply_failure_policy(target, [row for row in inputs.rows if row[INPUT_PARAMETER] == index])],
+                        [
+                            _apply_failure_policy(
+                                marked_name, [row for row in inputs.rows if row[INPUT_PARAMETER] == index]
+                            )
+                        ],
                     )
                 )
                 with _errors_for_argument(name):
                     arguments[name] = self._convert_argument(
-                        results, self._hints.get(name, Any), is_group=target != name
+                        results, self._hints.get(name, Any), is_group=marked_name != name
                     )
         return arguments
 
@@ -158,17 +174,19 @@ class ParentResults:
             return self._converter.convert(results, hint)
 
 
-def _apply_failure_policy(target: str, rows: Rows) -> Rows:
-    """Drop the rows of a group's failed members if the parameter name ``target`` has the marker for skipping them.
+def _apply_failure_policy(marked_name: str, rows: Rows) -> Rows:
+    """Drop the failed members from a page of a group's results, if the receiving parameter skips failures.
 
-    A purged member may well have succeeded, so it raises ``InvalidRequest`` instead of being dropped.
+    ``marked_name`` is the parameter's name, preceded by a marker character for that policy. Each row describes one
+    member. A row with the state ``GROUP`` only starts a nested group, so it is kept. A purged member may well have
+    succeeded, so it raises ``InvalidRequest`` instead of being dropped.
     """
-    if target[:1] != SKIP_FAILED_MARKER:
+    if marked_name[:1] != SKIP_FAILED_MARKER:
         return rows
     for row in rows:
         if row[INPUT_STATE] == PURGED:
             raise InvalidRequest(
-                f"argument {target[1:]!r} needs the result of task {row[INPUT_ID].hex()}, which was purged"
+                f"argument {marked_name[1:]!r} needs the result of task {row[INPUT_ID].hex()}, which was purged"
             )
     return [row for row in rows if row[INPUT_STATE] in ("completed", GROUP)]
 

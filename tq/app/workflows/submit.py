@@ -41,18 +41,18 @@ def submit_nodes(
     app: App,
     nodes: Nodes,
     ids: Sequence[str],
-    by: AttemptRef | None = None,
+    submitting_task: AttemptRef | None = None,
     *,
     keys: list[bytes] | None = None,
     is_duplicate: DuplicateCheck | None = None,
 ) -> Effects[list[Submitted]]:
-    """Submit a workflow's nodes under the given IDs, and return the outcome of each.
+    """Submit a workflow's nodes (tasks and groups) in batches under the given IDs, and return the outcome of each.
 
     If a batch is rejected, raise the error of the task that caused the rejection.
 
     Args:
-        by: A running task whose group the whole workflow joins.
-        keys: A list to which each node's step key is appended.
+        submitting_task: A running task whose group the whole workflow joins, or None.
+        keys: If given, this list receives the key that identifies each node in a durable task's step history.
         is_duplicate: A check for whether a conflict only means that an earlier run submitted the same batch. A durable
             task passes it, because its replays submit again under the same IDs. If it is None and a batch fails, the
             earlier batches are cancelled.
@@ -65,36 +65,37 @@ def submit_nodes(
         for member in members
     }
     created_groups: set[int] = set()
-    # The index after the last node stands for the group of the submitting task, `by`.
-    own_group = len(nodes)
-    if by is not None:
+    node_count = len(nodes)
+    # The group of the submitting task is not a node, so it gets the index after the last node.
+    callers_group = node_count
+    if submitting_task is not None:
+        # Every node that is not in a group yet joins that group. Only the chain's last node contributes a result.
         last = max(index for index, node in enumerate(nodes) if node.role is Role.STEP)
         memberships |= {
-            index: (own_group, index != last) for index, node in enumerate(nodes) if node.role is not Role.MEMBER
+            index: (callers_group, index != last) for index, node in enumerate(nodes) if node.role is not Role.MEMBER
         }
-        ids = [*ids, to_text(by[0])]  # The broker accepts a running task's ID in place of its group's ID.
-        created_groups.add(own_group)
+        ids = [*ids, to_text(submitting_task[0])]  # The broker accepts a running task's ID in place of its group's ID.
+        created_groups.add(callers_group)
     outcomes: list[Submitted] = []
-    while len(outcomes) < own_group:
+    while len(outcomes) < node_count:
         batch = _Batch(nodes, ids, memberships, created_groups, keys)
-        while len(outcomes) + len(batch) < own_group and batch.try_add(len(outcomes) + len(batch)):
-            pass
+        next_index = len(outcomes)
+        while next_index < node_count and batch.try_add(next_index):
+            next_index += 1
         try:
-            batch_outcomes = yield from batch.submit(app, by if own_group in batch.groups else None)
+            batch_outcomes = yield from batch.submit(app, submitting_task if callers_group in batch.groups else None)
         except (TqError, Stopped) as error:
             if is_duplicate is None:
-                # In an outbox, ``all_or_nothing`` discards the earlier parts.
-                if (outcomes or isinstance(error, Stopped)) and current_outbox() is None:
-                    yield from _cancel_partial_submission(
-                        app,
-                        nodes,
-                        ids,
-                        {*range(len(outcomes) + len(batch)), *created_groups, *batch.groups} - {own_group},
-                    )
+                # An interrupted request may have reached the broker. An outbox discards the earlier batches itself.
+                may_be_partly_submitted = bool(outcomes) or isinstance(error, Stopped)
+                if may_be_partly_submitted and current_outbox() is None:
+                    sent_indexes = {*range(next_index), *created_groups, *batch.groups} - {callers_group}
+                    yield from _cancel_partial_submission(app, nodes, ids, sent_indexes)
                 raise
             new_group_ids = [ids[index] for index in batch.groups if index not in created_groups]
             if not isinstance(error, Conflict) or not (yield from is_duplicate(error, new_group_ids)):
                 raise
+            # An earlier run of the durable task has already submitted this batch.
             batch_outcomes = {
                 index: Submitted(to_bytes("id", ids[index]), "duplicate", None) for index in batch.node_indexes
             }
@@ -135,18 +136,18 @@ class _Batch:
         keys: list[bytes] | None,
     ) -> None:
         self._all_nodes = nodes
-        self._ids = ids
-        self._memberships = memberships
-        self._created_groups = created_groups
-        self._keys = keys
+        self._ids = ids  # The ID of each node, by index.
+        self._memberships = memberships  # The enclosing group of each node that has one.
+        self._created_groups = created_groups  # The indexes of the groups that already exist on the broker.
+        # If it is not None, this list receives the key that identifies each added node in a step history.
+        self._step_keys = keys
         self._extended_group: int | None = None  # The existing group that this batch adds members to.
         self._payload_bytes = 0
-        self.node_indexes: list[int] = []
-        self.specs: dict[int, TaskSpec] = {}
-        self.groups: dict[int, tuple[list[str], list[str]]] = {}  # The member IDs and step IDs of each group.
-
-    def __len__(self) -> int:
-        return len(self.node_indexes)
+        self.node_indexes: list[int] = []  # The nodes in this batch.
+        self.specs: dict[int, TaskSpec] = {}  # The tasks in this batch, by node index.
+        # By the group's node index, the IDs that this batch adds: members whose results are collected, and intermediate
+        # tasks that the group only waits for.
+        self.groups: dict[int, tuple[list[str], list[str]]] = {}
 
     def try_add(self, index: int) -> bool:
         """Add the workflow node at ``index`` to this batch, or return False if it must go into the next batch.
@@ -159,24 +160,26 @@ class _Batch:
             return False
         node = self._all_nodes[index]
         groups_to_join = [] if index in self._created_groups or index in self.groups else self._groups_to_join(index)
-        if groups_to_join and groups_to_join[-1] in self._created_groups:
-            if self._extended_group not in (None, groups_to_join[-1]):
+        outermost_group = groups_to_join[-1] if groups_to_join else None
+        if outermost_group in self._created_groups:
+            if self._extended_group not in (None, outermost_group):
                 return False
-            self._extended_group = groups_to_join[-1]
+            self._extended_group = outermost_group
         member = index
         for group_index in groups_to_join:
-            # The membership's `is_step` flag selects the list: 0 for members, 1 for intermediate steps of a chain.
-            self.groups.setdefault(group_index, ([], []))[self._memberships[member][1]].append(self._ids[member])
+            member_ids, intermediate_ids = self.groups.setdefault(group_index, ([], []))
+            _group, is_intermediate = self._memberships[member]
+            (intermediate_ids if is_intermediate else member_ids).append(self._ids[member])
             member = group_index
         if isinstance(node, TaskNode):
             spec = self.specs[index] = node.spec(self._ids, self._ids[index])
             self._payload_bytes += len(spec.payload)
-            if self._keys is not None:
-                self._keys.append(task_key(spec.type, spec.payload, str(node.after or "")))
+            if self._step_keys is not None:
+                self._step_keys.append(task_key(spec.type, spec.payload, str(node.after or "")))
         else:
             self.groups.setdefault(index, ([], []))
-            if self._keys is not None:
-                self._keys.append(group_key(node.name))
+            if self._step_keys is not None:
+                self._step_keys.append(group_key(node.name))
         self.node_indexes.append(index)
         return True
 
@@ -194,36 +197,42 @@ class _Batch:
                 break
         return groups
 
-    def submit(self, app: App, by: AttemptRef | None) -> Effects[dict[int, Submitted]]:
-        """Send the batch, and return the outcomes by node index."""
+    def submit(self, app: App, submitting_task: AttemptRef | None) -> Effects[dict[int, Submitted]]:
+        """Send the batch, and return the outcomes by node index.
+
+        ``submitting_task`` is the running task whose group this batch adds members to, or None.
+        """
         specs = list(self.specs.values())
         try:
             if not self.groups:
                 return dict(zip(self.specs, (yield client_call(app, "submit_many", specs, atomic=True)), strict=True))
             response = yield client_call(
-                app, "submit_groups", specs, [self._group_spec(index) for index in self.groups], by=by
+                app, "submit_groups", specs, [self._group_spec(index) for index in self.groups], by=submitting_task
             )
         except BatchRefused as error:
             raise self._rejection_cause(error) from error
         return dict(zip([*self.specs, *self.groups], [*response.tasks, *response.groups], strict=True))
 
     def _group_spec(self, index: int) -> GroupSpec:
-        """Build the ``GroupSpec`` that adds this batch's members to a group, which stays open if more batches follow.
+        """Build the ``GroupSpec`` that adds this batch's members to the group at node ``index``.
 
-        The index just past the last node stands for the submitting task's own group. Only a new group is given a name.
+        The group stays open if more batches follow. Only a new group is given a name. A running task can submit a
+        workflow into the group that it belongs to. That group has no node, and is represented by the index after the
+        last node.
         """
-        members, steps = self.groups[index]
+        member_ids, intermediate_ids = self.groups[index]
         is_callers_group = index == len(self._all_nodes)
         name = None if is_callers_group or index in self._created_groups else self._all_nodes[index].name
+        # A group's node follows all its members, so the batch that contains the node completes the group.
         is_complete = is_callers_group or index in self.node_indexes
-        return GroupSpec(self._ids[index], members, name, steps, None if is_complete else GROUP_OPEN_S)
+        return GroupSpec(self._ids[index], member_ids, name, intermediate_ids, None if is_complete else GROUP_OPEN_S)
 
     def _rejection_cause(self, rejection: BatchRefused) -> TqError:
         """Return the error of the node that caused the batch to be rejected, with that node's name added."""
         position = find_rejection_cause(rejection.items)
-        index = [*self.specs, *self.groups][position]
+        index = [*self.specs, *self.groups][position]  # The response lists the tasks first, and then the groups.
         error: TqError = rejection.items[position].error
-        if index < len(self._all_nodes):
+        if index < len(self._all_nodes):  # Otherwise it is the submitting task's group, which has no node.
             error.message = (
                 f"cannot submit the workflow because {self._all_nodes[index].name} was rejected: {error.message}"
             )

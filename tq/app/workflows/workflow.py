@@ -283,10 +283,12 @@ class Workflow(AttributeHints, Generic[R_co]):
         keys: list[bytes] | None = None,
         is_in: DuplicateCheck | None = None,
     ) -> WorkflowHandle[R_co]:
-        """Submit the workflow under the given IDs, one for each node, and return its handle.
+        """Submit the workflow under the given IDs, one for each task or group in it, and return its handle.
 
-        ``by`` is a running task whose group the workflow joins. Each node's identifying key is appended to ``keys``.
-        ``is_in`` lets a durable task recognize batches that an earlier run has already submitted.
+        Args:
+            by: A running task whose group the workflow joins, or None.
+            keys: If given, this list receives the key that identifies each task or group in a step history.
+            is_in: Checks whether a conflict only means that an earlier run of a durable task submitted the same batch.
         """
         return self._make_handle(
             run_effects(submit_nodes(self.app, self.nodes, ids, by, keys=keys, is_duplicate=is_in))
@@ -299,7 +301,13 @@ class Workflow(AttributeHints, Generic[R_co]):
         keys: list[bytes] | None = None,
         is_in: DuplicateCheck | None = None,
     ) -> WorkflowHandle[R_co]:
-        """Submit the workflow under the given IDs from a coroutine, and return its handle. See ``submit_as``."""
+        """Submit the workflow from a coroutine under the given IDs, one for each task or group, and return its handle.
+
+        Args:
+            by: A running task whose group the workflow joins, or None.
+            keys: If given, this list receives the key that identifies each task or group in a step history.
+            is_in: Checks whether a conflict only means that an earlier run of a durable task submitted the same batch.
+        """
         return self._make_handle(
             await arun_effects(submit_nodes(self.app, self.nodes, ids, by, keys=keys, is_duplicate=is_in))
         )
@@ -337,7 +345,9 @@ class Workflow(AttributeHints, Generic[R_co]):
     # ---- Internal ------------------------------------------------------------------------------------
 
     def new_ids(self) -> list[str]:
-        """Return an ID for each node: the one that the user chose, or a new one."""
+        """Return an ID for each task or group in the workflow: the task's ``id`` option if it has one, or else a new
+        ID.
+        """
         explicit_ids = [node.task.chosen.get("id") if isinstance(node, TaskNode) else None for node in self.nodes]
         return [
             explicit or generated
@@ -461,13 +471,14 @@ def group(calls: Iterable[Workflow[Any]], *, name: str = "group", failed: Failur
 def build_group(prefix: Nodes, calls: Iterable[Workflow[T]], name: str, failed: FailurePolicy) -> Group[T]:
     """Build a group by concatenating the nodes of its calls, and appending a node that refers to them by index.
 
-    Each call's last task is a member, whose result is collected. Its other tasks are intermediate steps, which the
-    group only waits for. All calls start with the nodes in ``prefix``, which are included only once.
+    Each call's last task is a member, whose result is collected. Its other tasks are intermediate tasks, which the
+    group only waits for. Both kinds get the role ``MEMBER``, which marks every node that is inside a group. All calls
+    start with the nodes in ``prefix``, which are included only once.
     """
     prefix_length = len(prefix)
     nodes = list(prefix)
     members: list[int] = []
-    steps: list[int] = []
+    intermediate_tasks: list[int] = []
     types: list[Any] = []
     for call in calls:
         if not isinstance(call, Workflow):
@@ -476,14 +487,16 @@ def build_group(prefix: Nodes, calls: Iterable[Workflow[T]], name: str, failed: 
         for index, node in enumerate(call.nodes[prefix_length:], prefix_length):
             if index == last:
                 members.append(offset + index)
-            elif node.role is not Role.MEMBER:
-                steps.append(offset + index)
-            nodes.append(attrs.evolve(node.shift(offset, None, prefix_length), role=Role.MEMBER))
+            elif node.role is not Role.MEMBER:  # A node of a nested group stays in that group only.
+                intermediate_tasks.append(offset + index)
+            # The node moves by ``offset``, so its references to other nodes must move too, except those to the prefix.
+            shifted_node = node.shift(offset, None, prefix_length)
+            nodes.append(attrs.evolve(shifted_node, role=Role.MEMBER))
         types.append(call.nodes[last].result_hint)
     if prefix and not members:
         raise InvalidRequest(EMPTY_GROUP_MESSAGE)
     result_hint = group_result_type(types, failed)
-    return Group((*nodes, GroupNode(name, tuple(members), tuple(steps), result_hint, failed)))
+    return Group((*nodes, GroupNode(name, tuple(members), tuple(intermediate_tasks), result_hint, failed)))
 
 
 def final_result_hint(hint: Any) -> Any:

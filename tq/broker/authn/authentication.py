@@ -26,7 +26,13 @@ from tq.broker.authn.login_signer import LoginSigner
 from tq.broker.authn.password_check import PasswordChecker
 from tq.broker.core.context import NodeContext
 from tq.broker.core.deferred_replies import run_or_send_error
-from tq.broker.core.principal import FILE_ADMIN, LOCAL, UNAUTHENTICATED, UNRESTRICTED, Principal
+from tq.broker.core.principal import (
+    ADMIN_KEY_FILE_CLIENT,
+    KEYLESS_LOCAL_CLIENT,
+    UNAUTHENTICATED,
+    UNRESTRICTED,
+    Principal,
+)
 from tq.broker.core.requester import Requester
 from tq.broker.replica.follower_read import FollowerRead
 from tq.broker.replica.replica import Replica
@@ -91,16 +97,16 @@ class Authenticator:
         self._follower_read = FollowerRead(replica.applier, replica.waits, handle_request)
         self._clock = clock
         self._log = context.log
+        # Identifies this cluster to a client that is rejected for having no key.
         self._fingerprint = fingerprint(context.cluster_id)
         self._signer = LoginSigner(context.cluster_id, secrets, clock, random)
         self._admin_key_users: dict[Requester, ApiKey] = {}  # Connections that used a key from the admin key file.
         self._logins: dict[Requester, Login] = {}  # Connections that used a login token.
         self._last_used_ms: dict[str, int] = {}  # The wall time at which each key was last used on any node.
         self._unlogged_rejections = 0  # Rejections since the last log line.
-        self._next_log_ms = clock.monotonic_ms()
-        self._requesters: dict[
-            str, dict[Requester, None]
-        ] = {}  # By principal ID, and ordered so that simulations are reproducible.
+        self._next_log_ms = clock.monotonic_ms()  # The earliest time for the next log line about a rejection.
+        # The open connections by principal ID. The inner dicts are ordered sets, which keeps simulations reproducible.
+        self._requesters: dict[str, dict[Requester, None]] = {}
 
     @property
     def _keyring(self) -> Keyring:
@@ -127,11 +133,12 @@ class Authenticator:
             self.log_rejection(requester, error)
             raise
         if key is None:
-            self._register(requester, LOCAL if self.is_required else UNRESTRICTED)
+            # If keys are required, only a client on this machine can get this far without one.
+            self._register(requester, KEYLESS_LOCAL_CLIENT if self.is_required else UNRESTRICTED)
             on_success()
             return
 
-        def enter(principal: Principal) -> None:
+        def accept_client(principal: Principal) -> None:
             """Give the connection its identity, track its login token so that it is closed on expiry, and report
             success.
             """
@@ -141,17 +148,20 @@ class Authenticator:
             on_success()
 
         if isinstance(key, PasswordKey):
-            self._authenticate_password(requester, rid, key, enter)
+            self._authenticate_password(requester, rid, key, accept_client)
             return
         principal = self._resolve(key)
         if principal is not None:
-            enter(principal)
-            if principal is FILE_ADMIN and not requester.is_closed:
+            accept_client(principal)
+            # Record a key from the admin key file, so that the connection is closed if the key is removed from it.
+            if principal is ADMIN_KEY_FILE_CLIENT and not requester.is_closed:
                 self._admin_key_users[requester] = self._matching_admin_keys(key)[0]
             return
 
         def caught_up(error: TqError | None) -> None:
-            run_or_send_error(requester, rid, lambda: enter(self._resolve_after_catch_up(requester, key, error)))
+            run_or_send_error(
+                requester, rid, lambda: accept_client(self._resolve_after_catch_up(requester, key, error))
+            )
 
         self._follower_read.catch_up(caught_up)
 
@@ -160,13 +170,12 @@ class Authenticator:
         requester: Requester,
         rid: int,
         key: PasswordKey,
-        enter: Callable[[Principal], None],
+        accept_client: Callable[[Principal], None],
         failed_hash: bytes = b"",
         *,
         is_caught_up: bool = False,
     ) -> None:
-        """Check a name and password in the background, and call ``enter`` with the client's identity if they are
-        correct.
+        """Check a name and password in the background. If they are correct, pass the identity to ``accept_client``.
 
         This node's copy of the keys may be out of date. If the name is unknown or the password is wrong, it therefore
         catches up with the leader, and calls this method again with ``is_caught_up``. Only then is the client rejected.
@@ -187,16 +196,16 @@ class Authenticator:
                 requester.send_error(rid, result)
             elif result and self._keyring.active.get(key.name) != stored_key:
                 # The key was revoked or changed during the check.
-                self._authenticate_password(requester, rid, key, enter, is_caught_up=is_caught_up)
+                self._authenticate_password(requester, rid, key, accept_client, is_caught_up=is_caught_up)
             elif result:
                 principal = _principal_for(stored_key, secret_hash)
-                run_or_send_error(requester, rid, lambda: enter(principal))
+                run_or_send_error(requester, rid, lambda: accept_client(principal))
             else:
-                self._authenticate_password(requester, rid, key, enter, secret_hash, is_caught_up=is_caught_up)
+                self._authenticate_password(requester, rid, key, accept_client, secret_hash, is_caught_up=is_caught_up)
 
         def caught_up(error: TqError | None) -> None:
             if error is None:
-                self._authenticate_password(requester, rid, key, enter, failed_hash, is_caught_up=True)
+                self._authenticate_password(requester, rid, key, accept_client, failed_hash, is_caught_up=True)
             else:
                 requester.send_error(rid, _cannot_validate_error(key.name, error))
 
@@ -288,7 +297,7 @@ class Authenticator:
                 if matching_hashes and stored_key.ended_ms is None
                 else None
             )
-        return FILE_ADMIN if self._matching_admin_keys(key) else None
+        return ADMIN_KEY_FILE_CLIENT if self._matching_admin_keys(key) else None
 
     def _matching_admin_keys(self, key: ApiKey | Login) -> list[ApiKey]:
         """Return the keys in the admin key file that match this API key, or for which this login token was signed."""
@@ -312,14 +321,15 @@ class Authenticator:
         """
         stored_key = self._keyring.keys.get(relayed_id)
         if relayed_id == FILE_ADMIN_ID:
-            requester.principal = FILE_ADMIN
+            requester.principal = ADMIN_KEY_FILE_CLIENT
         elif relayed_id == ANONYMOUS_ID and not self.is_required:
             requester.principal = UNRESTRICTED
         elif relayed_id == LOCAL_ID:
-            requester.principal = LOCAL
+            requester.principal = KEYLESS_LOCAL_CLIENT
         elif stored_key is None or stored_key.ended_ms is not None:
             requester.principal = UNAUTHENTICATED
         else:
+            # The forwarding node has verified the secret and does not pass it on, so its hash is empty.
             self._register(requester, _principal_for(stored_key, b""))
 
     # ---- expired and revoked keys -------------------------------------------------------------------------
@@ -354,11 +364,16 @@ class Authenticator:
                     )
 
     def _is_valid(self, id: str, presented_hash: bytes) -> bool:
-        """Return whether a key is active and still has this secret. An empty hash means that any secret will do."""
+        """Return whether an API key is active and still has the secret that a connected client presented.
+
+        ``presented_hash`` is empty for a client that another node has authenticated and forwards. That node checks the
+        secret, so only the key's state matters here.
+        """
         stored_key = self._keyring.keys.get(id)
-        if stored_key is None or stored_key.ended_ms is not None:
+        if stored_key is None or stored_key.ended_ms is not None:  # The key is unknown, expired or revoked.
             return False
-        return not presented_hash or presented_hash in [secret_hash for _, secret_hash, _ in stored_key.secrets]
+        current_hashes = [secret_hash for _scheme, secret_hash, _ in stored_key.secrets]
+        return not presented_hash or presented_hash in current_hashes
 
     def _register(self, requester: Requester, principal: Principal) -> None:
         """Set a connection's principal, and track the connection until it closes."""
@@ -409,10 +424,12 @@ def _cannot_validate_error(key: str, error: TqError) -> BrokerUnavailable:
 
 
 def principal_id(principal: Principal) -> PrincipalId:
-    """Return the ID that identifies this principal to other nodes."""
-    if principal is FILE_ADMIN:
+    """Return the ID that identifies a client to other nodes: its API key's ID, or a constant if none is stored."""
+    if principal is ADMIN_KEY_FILE_CLIENT:
         return FILE_ADMIN_ID
-    return LOCAL_ID if principal is LOCAL else principal.key or ANONYMOUS_ID
+    if principal is KEYLESS_LOCAL_CLIENT:
+        return LOCAL_ID
+    return principal.key or ANONYMOUS_ID
 
 
 def is_exempt(config: Config, requester: Requester) -> bool:
@@ -441,11 +458,13 @@ def parse_credential(auth: list[Any] | None) -> ApiKey | PasswordKey | Login | N
 
 def is_admin_key(key: ApiKey | PasswordKey | Login, admin_keys: Sequence[ApiKey]) -> bool:
     """Return whether ``key`` is one of the keys in the admin key file."""
+    # Unlike ``any``, the list compares every key, so the time taken does not reveal which one matched.
     return isinstance(key, ApiKey) and True in [key.matches_hash(admin_key.hash) for admin_key in admin_keys]
 
 
 def _has_secret(key: ApiKey, stored_key: StoredKey) -> bool:
     """Return whether the secret that the client presented matches any secret of the stored API key."""
+    # Unlike ``any``, the list compares every secret, so the time taken does not reveal which one matched.
     return True in [key.matches_hash(secret_hash) for _, secret_hash, _ in stored_key.secrets]
 
 

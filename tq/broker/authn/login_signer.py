@@ -12,10 +12,12 @@ RANDOM_SECRET_BYTES = 32
 
 
 class LoginSigner:
-    def __init__(self, cluster_id: bytes, secrets: Sequence[bytes], clock: Clock, random: Random) -> None:
-        """Sign with the first of the cluster's ``secrets``, and accept all of them.
+    """The signer and verifier of one cluster's temporary login tokens."""
 
-        Without secrets, the signer generates a random one, so its tokens become invalid when the process exits.
+    def __init__(self, cluster_id: bytes, secrets: Sequence[bytes], clock: Clock, random: Random) -> None:
+        """Create a signer that signs with the first of the cluster's ``secrets``, and accepts tokens signed with any.
+
+        If there are no secrets, ``sign`` generates a random one on first use.
         """
         self._cluster_id = cluster_id
         self._secrets = secrets
@@ -24,12 +26,14 @@ class LoginSigner:
 
     def sign(self, key_id: str, secret_hash: bytes) -> Login:
         """Create a token for a client that has presented the key with this ID and secret hash."""
+        # A single node has no cluster secret, so it generates one. Its tokens become invalid when the process exits.
         self._secrets = self._secrets or (self._random.bytes(RANDOM_SECRET_BYTES),)
         expires_ms = self._clock.wall_ms() + logins.LOGIN_MS
         return logins.new(self._cluster_id, key_id, expires_ms, self._secrets[0], secret_hash)
 
     def is_valid(self, login: Login, secret_hash: bytes) -> bool:
         """Return whether the token is unexpired and was signed by this cluster for this secret hash."""
+        # Unlike ``any``, the list checks every secret, so the time taken does not reveal which one matched.
         return not self.has_expired(login) and True in [
             login.is_signed_with(secret, secret_hash) for secret in self._secrets
         ]

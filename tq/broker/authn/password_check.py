@@ -42,12 +42,12 @@ class PasswordChecker:
         self._clock = clock
         self._verify = verify
         self._random = random
-        self._salt = b""
+        self._salt = b""  # The salt for cached fingerprints. It is generated on first use.
         self._verified: dict[bytes, bytes] = {}  # Maps a stored hash to the fingerprint of its password.
         self._pending: deque[_Check] = deque()
-        self._current: _Check | None = None
-        self._was_correct = False
-        self._paused_until_ms = 0
+        self._current: _Check | None = None  # The check that is running in the background.
+        self._was_correct = False  # The result of that check, which the background thread sets.
+        self._paused_until_ms = 0  # After a wrong password, no check starts before this time.
 
     @property
     def is_busy(self) -> bool:

@@ -42,9 +42,10 @@ class Auditor:
     def propose(
         self, requester: Requester, command: Command, operations: int, size: int, done: Callable[[object, int], None]
     ) -> None:
-        """Propose a command as ``Proposer.propose`` does, and wrap it in an audit record if auditing is enabled.
+        """Propose a command to the Raft log, wrapped in an audit record if auditing is enabled.
 
-        Older tq versions cannot read audit records. A command that those versions cannot read anyway is always audited.
+        Auditing can be off, because an audit record needs a newer log format, which prevents a downgrade of tq. If the
+        command itself needs that format, the record costs nothing extra, so such a command is always audited.
         """
         if command.format >= Audited.SINCE or self._is_enabled():
             # These commands can reject individual tasks. Such rejections get a second audit record.
@@ -64,8 +65,7 @@ class Auditor:
         The record is written first because the change, such as a leadership transfer, may end this node's leadership.
         """
         if self._is_enabled():
-            note = AuditNote(_actor_name(requester), requester.peer, action, [list(fact) for fact in facts.items()], "")
-            self._propose(note, 1, AUDIT_RECORD_BYTES, lambda _result, _index: proceed())
+            self._propose_note(requester, action, facts, proceed, error_code="")
         else:
             proceed()
 
@@ -76,13 +76,28 @@ class Auditor:
         if not self._is_enabled():
             proceed()
             return
-        note = AuditNote(
-            _actor_name(requester), requester.peer, action, [*map(list, facts.items()), [audit.AMENDS, True]], code
-        )
         try:
-            self._propose(note, 1, AUDIT_RECORD_BYTES, lambda _result, _index: proceed())
+            # ``AMENDS`` makes this record replace the change's earlier record when the audit log is read.
+            self._propose_note(requester, action, {**facts, audit.AMENDS: True}, proceed, error_code=code)
         except (Backpressure, NotLeader):
             proceed()  # The caller needs its response even if the audit record cannot be proposed.
+
+    def _propose_note(
+        self,
+        requester: Requester,
+        action: str,
+        facts: Mapping[str, object],
+        proceed: Callable[[], None],
+        *,
+        error_code: str,
+    ) -> None:
+        """Propose an audit record that accompanies no other command, and call ``proceed`` once it is applied or lost.
+
+        ``error_code`` is empty unless the recorded change was rejected.
+        """
+        fact_pairs = [list(fact) for fact in facts.items()]
+        note = AuditNote(_actor_name(requester), requester.peer, action, fact_pairs, error_code)
+        self._propose(note, operations=1, size=AUDIT_RECORD_BYTES, done=lambda _result, _index: proceed())
 
     def _record_rejected_items(
         self, requester: Requester, command: Command, done: Callable[[object, int], None], result: object, index: int

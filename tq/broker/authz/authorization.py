@@ -34,6 +34,7 @@ class Authorizer:
 
     def __init__(self, leases: LeaseTable, clock: Clock) -> None:
         self._rate_limiter = KeyRateLimiter(clock)
+        # The IDs of API keys whose revocation is proposed but not yet applied.
         self.revoking_keys: set[str] = set()
         self._leases = leases
 
@@ -51,9 +52,10 @@ class Authorizer:
         required = rule.permissions
         if isinstance(message, m.GiveUp) and message.claim is not None:
             required = Permission.WORK  # Abandoning a claim releases its tasks.
-        uses_own_keys = _uses_only_own_keys(principal, message)
-        # Any one permission in ``required`` suffices. Operators may also use their private part of the key-value store.
-        if uses_own_keys:
+        uses_private_entries = _uses_only_private_entries(principal, message)
+        # Any one permission in ``required`` suffices. Each API key has a private prefix in the key-value store, for
+        # which OPERATE is enough too, and to which queue restrictions do not apply.
+        if uses_private_entries:
             required |= Permission.OPERATE
         if required and not principal.permissions & required:
             if principal is UNAUTHENTICATED:
@@ -62,7 +64,7 @@ class Authorizer:
                     "TQ_API_KEY or TQ_API_KEY_FILE in the client"
                 )
             raise _permission_denied(principal, rule, required)
-        if not principal.queues.is_unrestricted and not uses_own_keys:
+        if not principal.queues.is_unrestricted and not uses_private_entries:
             check_queues(requester, rule.queues(message))
         if principal.key in self.revoking_keys:
             raise BrokerUnavailable(
@@ -82,20 +84,28 @@ class Authorizer:
 
         Only the leader tracks sessions. ``queue_filter.find_hidden_leases`` makes the same check for individual tasks.
         """
-        session = message.claim[0] if isinstance(message, m.GiveUp) and message.claim else message.session
+        if isinstance(message, m.GiveUp) and message.claim:  # This request names the session in the abandoned claim.
+            session, _seq = message.claim
+        else:
+            session = message.session
         worker = self._leases.sessions.get(session)
-        if worker is not None and (
-            worker.key not in (None, key_id) or requester.principal.queues.find_hidden(worker.queues)
-        ):
+        if worker is None:
+            return
+        belongs_to_other_key = worker.key is not None and worker.key != key_id
+        if belongs_to_other_key or requester.principal.queues.find_hidden(worker.queues):
             raise session_lost_error()
 
 
-def _uses_only_own_keys(principal: Principal, message: m.Message) -> bool:
-    """Return whether this request accesses the key-value store, and only entries under the client's private prefix."""
+def _uses_only_private_entries(principal: Principal, message: m.Message) -> bool:
+    """Return whether a request reads or writes only key-value entries under the client's private prefix.
+
+    The protocol calls the entries of the key-value store "notes".
+    """
     if not isinstance(message, (m.ChangeNotes, m.ReadNotes)):
         return False
     prefix = note_prefix(principal.name)
-    return all(name.startswith(prefix) for name in ACCESS_RULES[type(message)].queues(message))
+    entry_names = ACCESS_RULES[type(message)].queues(message)  # Access rules treat entry names like queue names.
+    return all(name.startswith(prefix) for name in entry_names)
 
 
 def _permission_denied(principal: Principal, rule: AccessRule, required: Permission) -> PermissionDenied:
@@ -126,7 +136,11 @@ class KeyRateLimiter:
         self._buckets: dict[str, TokenBucket] = {}  # By key ID, so the number of keys limits its size.
 
     def consume(self, key_id: str, rate: int, count: int) -> None:
-        """Take ``count`` tokens from the key's bucket. Raise RateLimited if it is empty."""
+        """Take ``count`` tokens from an API key's bucket, which refills at ``rate`` per second. Raise RateLimited if it
+        is empty.
+
+        The balance may become negative, so that a batch of any size is accepted and delays later requests instead.
+        """
         now_ms, capacity = self._clock.monotonic_ms(), rate * BURST_S
         bucket = self._buckets.get(key_id)
         if bucket is None:

@@ -205,14 +205,21 @@ def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> 
     if outcome == FOLLOW:
         target_id, *_ = body
         if not is_task_visible(txn, requester, target_id):
-            return [id, fence, FAIL, [[*delegation.missing_target_error(target_id), ""], True, None]]
+            error = [*delegation.missing_target_error(target_id), ""]  # The traceback is empty.
+            is_permanent, retry_after_ms = True, None
+            return [id, fence, FAIL, [error, is_permanent, retry_after_ms]]
     if outcome == WAIT:
-        awaited, wake_ms, made_progress, *more = body
-        # The last two fields are optional, so each is kept as a list of zero or one items.
-        owned_lists, signal_lists = more[:1], more[1:]
-        visible = [[other if is_task_visible(txn, requester, other) else NO_ID, is_own] for other, is_own in awaited]
-        visible_owned = [[other for other in ids if is_task_visible(txn, requester, other)] for ids in owned_lists]
-        return [id, fence, outcome, [visible, wake_ms, made_progress, *visible_owned, *signal_lists]]
+        awaited, wake_ms, made_progress, *optional_fields = body
+        # Two optional fields can follow: the IDs of the task's other children, and the signals that it waits for. Each
+        # is kept in a list of zero or one items, so that an absent field stays absent.
+        children_field, signals_field = optional_fields[:1], optional_fields[1:]
+        visible_awaited = [
+            [other if is_task_visible(txn, requester, other) else NO_ID, is_child] for other, is_child in awaited
+        ]
+        visible_children_field = [
+            [other for other in ids if is_task_visible(txn, requester, other)] for ids in children_field
+        ]
+        return [id, fence, outcome, [visible_awaited, wake_ms, made_progress, *visible_children_field, *signals_field]]
     return item
 
 

@@ -59,9 +59,9 @@ def find_orphans(
 ) -> dict[int, TqError]:
     """Return errors, by position, for the submitted tasks that depend directly or indirectly on a rejected task.
 
-    ``rejected`` holds the positions of the rejected tasks, which never enter the log. The state machine would look up
-    such a dependency's ID in all queues, and could find a task that the caller's API key may not see. A dependency is
-    allowed only if its ID belongs to an existing task that the caller may see.
+    ``rejected`` holds the positions of the rejected tasks, which are removed from the submission. Their dependents
+    would still refer to their IDs. The state machine looks an ID up in all queues, so it could link a dependent to a
+    task that the caller's API key may not see. The dependents are therefore rejected too.
     """
     tasks = dict(_parse_valid(specs))
     dependents: dict[bytes, list[int]] = {}
@@ -72,7 +72,8 @@ def find_orphans(
     unvisited = [tasks[position].id for position in rejected if position in tasks]
     while unvisited:
         parent = unvisited.pop()
-        error = find_hidden_tasks(txn, requester, [parent]).get(0)
+        # The error is None if a visible task with this ID already exists, which the dependents may then use.
+        error = next(iter(find_hidden_tasks(txn, requester, [parent]).values()), None)
         for position in dependents.pop(parent, ()):
             if error is not None and position not in rejected and position not in errors:
                 errors[position] = error
@@ -97,15 +98,17 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
             return item
         outcome, _state, id, error = item
         if id is None:
-            # The error for a group whose id or member was purged is the only one that reports a purge.
+            # The item was rejected. An error that mentions a purge would reveal that the ID was in use, perhaps in a
+            # hidden queue.
             is_hidden = (
                 error is not None and error[ERROR_CODE] == Conflict.code and error[ERROR_MESSAGE].endswith("was purged")
             )
         elif outcome == SubmitOutcome.CREATED or is_task_visible(txn, requester, id):
             is_hidden = False
         elif outcome == SubmitOutcome.DUPLICATE and (content := queries.purged_content(txn, id)) is not None:
-            # The duplicate was purged, so its queue is unknown. It may be the caller's own task, so the outcome stays.
-            # Its details are shown only if its content matches a submitted task, which proves that it was.
+            # The submission duplicates a purged task, whose queue is no longer known, so "duplicate" is reported in any
+            # case. The state and ID are included only if the purged task's content hash matches a task in this request,
+            # because that proves that the purged task was in one of the caller's queues.
             return item if content in content_hashes() else [outcome, None, None, None]
         else:
             is_hidden = True

@@ -95,7 +95,11 @@ def _scan_spec(raw: bytes) -> TqError | None:
 
 
 def _text_fields(message_class: type[m.Message]) -> tuple[str, ...]:
-    """Return the names of a request's fields that can contain text."""
+    """Return the names of a request's fields that can contain text, and must therefore be scanned for secrets.
+
+    A worker's self-description (``WORKER_INFO_FIELD``) is left out, because secrets in it are masked instead of
+    rejected.
+    """
     hints = get_type_hints(message_class)
     names = [field.name for field in attrs.fields(message_class)]
     return tuple([name for name in names if name != WORKER_INFO_FIELD and _can_contain_text(hints[name])])

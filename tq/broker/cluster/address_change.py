@@ -46,16 +46,24 @@ class AddressAnnouncer:
     def __init__(self, context: NodeContext, check_format: Callable[[], TqError | None]) -> None:
         self._context = context
         self._address_book = context.router.address_book
+        # Returns an error while some node is too old to read addresses in the log, or else None.
         self._check_format = check_format
         self._next_announce_ms = 0
         own_entry = self._address_book.own_entry
-        self._own_address = b"" if own_entry is None else cbor.dumps([own_entry.peer, own_entry.client])
+        # This node's configured peer and client addresses, encoded as CBOR.
+        self._encoded_own_address = b"" if own_entry is None else cbor.dumps([own_entry.peer, own_entry.client])
+        # The same value as saved in the data directory. A difference means that the node has moved.
         self._saved_address = UNKNOWN_ADDRESS if own_entry is None else self._load_saved_address()
 
     def announce_to(self, peer: str) -> None:
-        """Send this node's address to a reachable peer, if the address has changed or the log records addresses."""
-        if self._has_unlogged_change or self._is_in_log:
-            message = notices.encode(Notice.ADDRESS, {"listens": cbor.loads(self._own_address)})
+        """Send this node's addresses to a reachable peer, if the peer might have outdated ones.
+
+        That is possible if the addresses have changed. It is also possible once the Raft log records them, because a
+        lagging peer may lack that entry. Otherwise nothing is sent, and peers use their own configuration.
+        """
+        if self._is_own_change_unlogged or self._is_in_log:
+            peer_and_client_address = cbor.loads(self._encoded_own_address)
+            message = notices.encode(Notice.ADDRESS, {"listens": peer_and_client_address})
             self._context.send(peer, CHANNEL_STATUS, message)
 
     def on_notice(self, peer: str, message: bytes) -> None:
@@ -73,10 +81,9 @@ class AddressAnnouncer:
             self._next_announce_ms = context.clock.monotonic_ms() + ANNOUNCE_INTERVAL_MS
             for peer in sorted(context.router.reachable):
                 self.announce_to(peer)
-        # Either a peer has announced a new address, or this node has moved. A new data directory is not a move.
-        needs_logging = self._address_book.has_unlogged_change or (
-            self._has_unlogged_change and self._saved_address != UNKNOWN_ADDRESS
-        )
+        # The saved address is unknown if this node started with an empty data directory, which is not a move.
+        has_this_node_moved = self._is_own_change_unlogged and self._saved_address != UNKNOWN_ADDRESS
+        needs_logging = self._address_book.has_unlogged_change or has_this_node_moved
         # Older versions cannot read addresses in the log, so the first such entry needs every node to support it.
         if (
             context.node.is_leader
@@ -97,22 +104,24 @@ class AddressAnnouncer:
         )
 
     @property
-    def _has_unlogged_change(self) -> bool:
+    def _is_own_change_unlogged(self) -> bool:
         """Whether this node's address differs from the one saved in its data directory, and the Raft log has no address
         for the node.
         """
-        return self._own_address != self._saved_address and not self._is_in_log
+        return self._encoded_own_address != self._saved_address and not self._is_in_log
 
     def _load_saved_address(self) -> bytes:
-        """Return the address that is saved in the data directory, creating the file if necessary.
+        """Return the address that is saved in the data directory, creating the file if it is missing.
 
-        A missing file means that the node is new, or that an older version created the directory.
+        A new node may replace one on another machine. It saves ``UNKNOWN_ADDRESS``, which differs from every real
+        address, so that it announces itself. An existing node lacks the file only if an older version created its
+        directory, and saves its current address.
         """
         disk, is_new = self._context.disk, not self._context.node.membership.voters
         try:
             saved = checksummed_file.read(disk, FILE_NAME)
             if saved is None:
-                saved = UNKNOWN_ADDRESS if is_new else self._own_address
+                saved = UNKNOWN_ADDRESS if is_new else self._encoded_own_address
                 checksummed_file.replace(disk, FILE_NAME, saved)
         except OSError as error:
             raise StorageFailed(
@@ -122,11 +131,14 @@ class AddressAnnouncer:
 
 
 def parse_address_notice(peer: str, message: bytes) -> PeerEntry:
-    """Return the addresses in a peer's notice. Raise ProtocolError if it is malformed."""
+    """Return the addresses on which a node listens for peers and for clients, from the notice that it sent.
+
+    Raise ProtocolError if the notice is malformed.
+    """
     try:
         match notices.decode(message):
-            case {"listens": [str(address), str(client), *_]}:
-                return PeerEntry(peer, address, client)
+            case {"listens": [str(peer_address), str(client_address), *_]}:
+                return PeerEntry(peer, peer_address, client_address)
     except ValueError as error:
         raise ProtocolError(f"node {peer} announced an invalid address: {error}") from error
     raise ProtocolError(f"node {peer} sent an address notice without an address")

@@ -52,9 +52,13 @@ class ClockSkewMonitor:
         self._voters = voters
         self._request_status = request_status
         self._on_change = on_change
+        # The monotonic times of the latest request for the peers' clocks, and of the next one.
         self._requested_ms = self._next_poll_ms = clock.monotonic_ms()
-        self._peer_epochs_ms: dict[str, int] = {}
-        self.offset_ms = 0  # This clock minus the median. Positive means ahead.
+        # Each peer's reported wall time minus the local monotonic time of its report. This value stays comparable as
+        # time passes.
+        self._peer_wall_minus_monotonic_ms: dict[str, int] = {}
+        # This node's wall clock minus the median of all voters' clocks. Positive means ahead.
+        self.offset_ms = 0
         self.state = ClockState.OK
 
     def run_once(self) -> None:
@@ -71,20 +75,25 @@ class ClockSkewMonitor:
         """
         now_ms = self._clock.monotonic_ms()
         if peer in self._peer_ids and now_ms - self._requested_ms <= RESPONSE_AGE_MS_MAX:
-            self._peer_epochs_ms[peer] = wall_ms - now_ms
+            self._peer_wall_minus_monotonic_ms[peer] = wall_ms - now_ms
 
     def evaluate(self) -> None:
-        """Update this clock's offset from the voters' median, and call ``on_change`` if the severity changes.
+        """Update this clock's offset from the voters' median. If the severity changes, pass the old one to
+        ``on_change``.
 
         With fewer than ``CLOCKS_MIN`` clocks, the median cannot show which one is wrong. The severity then depends on
         the largest difference to a peer, and is at most a warning.
         """
         offsets_ms = self._offsets_ms()
         self.offset_ms = -self._median_ms(offsets_ms)
-        distance_ms = abs(self.offset_ms)
-        if len(offsets_ms) + 1 < CLOCKS_MIN:
+        clock_count = len(offsets_ms) + 1  # The peers' clocks and this node's.
+        has_enough_clocks = clock_count >= CLOCKS_MIN
+        if has_enough_clocks:
+            distance_ms = abs(self.offset_ms)
+        else:
             distance_ms = max((abs(offset_ms) for offset_ms in offsets_ms.values()), default=0)
-        previous_state, self.state = self.state, self._classify(distance_ms, is_known=len(offsets_ms) + 1 >= CLOCKS_MIN)
+        previous_state = self.state
+        self.state = self._classify(distance_ms, has_enough_clocks=has_enough_clocks)
         if self.state is not previous_state:
             self._on_change(previous_state)
 
@@ -99,16 +108,21 @@ class ClockSkewMonitor:
 
     def _offsets_ms(self) -> dict[str, int]:
         """Return each other voter's wall clock minus this node's."""
-        own_epoch_ms = self._clock.wall_ms() - self._clock.monotonic_ms()
-        peer_epochs_ms = self._peer_epochs_ms
-        return {peer: peer_epochs_ms[peer] - own_epoch_ms for peer in self._voters if peer in peer_epochs_ms}
+        # Peers' times are stored as their wall time minus the local monotonic time, so convert this node's likewise.
+        own_time_ms = self._clock.wall_ms() - self._clock.monotonic_ms()
+        peer_times_ms = self._peer_wall_minus_monotonic_ms
+        return {peer: peer_times_ms[peer] - own_time_ms for peer in self._voters if peer in peer_times_ms}
 
     def _median_ms(self, offsets_ms: dict[str, int]) -> int:
         """Return the median of the peers' clock offsets and this node's own offset, which is 0."""
         return statistics.median_low([0, *offsets_ms.values()])
 
-    def _classify(self, distance_ms: int, *, is_known: bool) -> ClockState:
-        """Classify a clock offset. ``is_known`` means that there are enough clocks to blame this one."""
-        if is_known and distance_ms > limits.CLOCK_OFFSET_LEAD_MS_MAX:
+    def _classify(self, distance_ms: int, *, has_enough_clocks: bool) -> ClockState:
+        """Return the severity of a difference between this node's clock and the others.
+
+        ``FAR`` makes the node give up leadership. It requires at least three clocks (``has_enough_clocks``), because
+        with two, the other clock may be the wrong one.
+        """
+        if has_enough_clocks and distance_ms > limits.CLOCK_OFFSET_LEAD_MS_MAX:
             return ClockState.FAR
         return ClockState.WARN if distance_ms > limits.CLOCK_OFFSET_WARN_MS else ClockState.OK

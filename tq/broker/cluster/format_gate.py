@@ -60,9 +60,10 @@ class FormatGate:
         self._request_status = request_status
         self._is_querying = False
         self._node_id = node_id
+        # The newest log format that each peer has reported it can read.
         self._newest_formats: dict[str, int] = {}
         self._reachable: set[str] = set()
-        self._responsive: set[str] = set()  # Peers that have sent a message since they connected.
+        self._heard_from_since_connect: set[str] = set()  # Peers that have sent a message since they connected.
 
     def supported_range(self) -> list[int]:
         """Return the oldest and newest format that this node can read."""
@@ -85,19 +86,23 @@ class FormatGate:
         return newest >= format_
 
     def on_peer_changed(self, peer: str, is_reachable: bool) -> None:
-        """Handle a new or lost connection. After a new connection, the peer must report its formats again."""
+        """Record that a peer has connected or disconnected.
+
+        A peer that connects may have been restarted with another version of tq. Its earlier report of the log formats
+        that it can read is therefore discarded, and it is queried again.
+        """
         if not is_reachable:
             self._reachable.discard(peer)
             return
         self._reachable.add(peer)
         self._newest_formats.pop(peer, None)
-        self._responsive.discard(peer)
+        self._heard_from_since_connect.discard(peer)
         self._query_peers()
 
     def on_peer_message(self, peer: str) -> None:
         """Query a peer again on its first message, because it may have missed the first query while it was starting."""
-        if peer not in self._newest_formats and peer not in self._responsive:
-            self._responsive.add(peer)
+        if peer not in self._newest_formats and peer not in self._heard_from_since_connect:
+            self._heard_from_since_connect.add(peer)
             self._request_status(self._on_query_finished)
 
     def format_error(self, format_: int, can_ignore: Callable[[str], bool] = _ignore_no_node) -> TqError | None:

@@ -89,7 +89,11 @@ class JoinResponse:
 
     @classmethod
     def decode(cls, message: bytes) -> Self:
-        """Parse a join response. Raise ProtocolError if it is malformed."""
+        """Parse a join response. Raise ProtocolError if it is malformed.
+
+        ``added`` is None while the node is still waiting. Once the node is a member, it holds the index of the log
+        entry that added the node, and the member list.
+        """
         match notices.decode(message):
             case {"cluster": bytes(cluster_id), "added": None, "leader": (str() | None) as leader} if (
                 len(cluster_id) == limits.ID_BYTES
@@ -123,9 +127,10 @@ class JoinClient:
         self._config = config
         self._identity = identity
         self._table = table
-        self._connect = connect
+        self._connect = connect  # Replaces the list of nodes that this node connects to.
+        # Members that have announced their address but are not in ``cluster.peers``, oldest first.
         self._unlisted_peers: dict[str, PeerEntry] = {}
-        self.leader_address: str | None = None
+        self.leader_address: str | None = None  # The leader's client address, once a response has included it.
 
     def send_join_request(self) -> None:
         """Ask every reachable peer to have this node added to the cluster."""

@@ -28,7 +28,7 @@ import attrs
 from tq import limits
 from tq.broker.authn.authentication import PrincipalId, principal_id
 from tq.broker.core.connection import Connection
-from tq.broker.core.principal import FILE_ADMIN, UNRESTRICTED
+from tq.broker.core.principal import ADMIN_KEY_FILE_CLIENT, UNRESTRICTED
 from tq.broker.core.requester import Requester
 from tq.errors import BrokerUnavailable, InternalError, NotLeader
 from tq.model import cbor
@@ -39,11 +39,13 @@ from tq.system import Random
 
 REQUEST: Final = 0  # [kind, id, bytes] from the follower, optionally followed by [principal ID, address].
 REPLY: Final = 1  # [kind, id, bytes] from the leader.
-CLOSED: Final = 2  # [kind, id]: the client has disconnected.
-DROPPED: Final = 3  # [kind, id]: the leader has closed its end.
+CLOSED_BY_FOLLOWER: Final = 2  # [kind, id]: the client has disconnected.
+CLOSED_BY_LEADER: Final = 3  # [kind, id]: the leader has closed its end.
 
-EPOCH_BYTES: Final = 8
+ID_PREFIX_BYTES: Final = 8
 COUNTER_BYTES: Final = 8
+_LONG_POLL_REQUESTS: Final = (m.ClaimTask, m.Hear, m.ReadStream)
+"""The requests that can wait on the leader: for tasks, for published messages and for partial results."""
 
 Send = Callable[[str, bytes], bool]
 """Queues a message for a peer. Returns False if it cannot be queued."""
@@ -103,16 +105,21 @@ class Relay:
         open_connection: Callable[[RelaySink, str, PrincipalId | None], Connection],
         supports_principals: Callable[[str], bool | None] = lambda _peer: False,
     ) -> None:
-        self._epoch = random.bytes(EPOCH_BYTES)
-        self._count = 0
+        # A connection ID is this random prefix and a counter, so that it is not reused after a restart.
+        self._id_prefix = random.bytes(ID_PREFIX_BYTES)
+        self._id_counter = 0
         self._send = send
         self._open_connection = open_connection
+        # Returns whether a node's version accepts client identities, or None if that is not known yet.
         self._supports_principals = supports_principals
+        # This node's clients whose requests it forwards, by connection ID.
         self._outgoing: dict[bytes, OutgoingRelay] = {}
         self._by_requester: dict[Requester, OutgoingRelay] = {}
+        # On the leader, the forwarded clients by follower and connection ID.
         self._incoming: dict[tuple[str, bytes], Connection] = {}
         self._in_flight_count = 0  # Relayed requests in flight, excluding long polls.
-        self._unsent_closes: dict[tuple[str, int, bytes], None] = {}  # (peer, CLOSED or DROPPED, id), in order.
+        # The close messages that must be sent again, as an ordered set of (peer, message kind, connection ID).
+        self._unsent_closes: dict[tuple[str, int, bytes], None] = {}
 
     # ---- local clients ----------------------------------------------------------------------------
 
@@ -128,7 +135,8 @@ class Relay:
         if outgoing is None:
             outgoing = self._open(leader, requester)
         rid: int = message.rid  # type: ignore[attr-defined]  # Every request has a rid.
-        # An unrestricted client is identified to the leader only once. Any other client is identified in every request.
+        # The leader may have closed its end, and would then treat the next request as a new client without a key. An
+        # unrestricted client has no key anyway, so only its first request needs to identify it.
         identity = (
             []
             if outgoing.is_identified and requester.principal is UNRESTRICTED
@@ -139,7 +147,7 @@ class Relay:
         outgoing.is_identified = True
         outgoing.in_flight.add(rid)
         # Long polls are tracked separately, because a graceful shutdown does not wait for them.
-        if isinstance(message, m.ClaimTask | m.Hear | m.ReadStream) and message.wait_ms:
+        if isinstance(message, _LONG_POLL_REQUESTS) and message.wait_ms:
             outgoing.long_polls.add(rid)
         else:
             self._in_flight_count += 1
@@ -171,18 +179,19 @@ class Relay:
         A malformed message is a bug in the other node. It raises InternalError, which stops this node.
         """
         match cbor.loads(data):
+            # A request has the client's principal ID and address only if the follower needed to identify the client.
             case [int(kind), bytes(id), bytes(body)] if kind == REQUEST:
                 return self._on_request(peer, id, body, f"a client of {peer}", None)
-            case [int(kind), bytes(id), bytes(body), [str(relayed_id), str(address)]] if kind == REQUEST:
-                return self._on_request(peer, id, body, f"{address} at {peer}", relayed_id)
+            case [int(kind), bytes(id), bytes(body), [str(client_principal_id), str(address)]] if kind == REQUEST:
+                return self._on_request(peer, id, body, f"{address} at {peer}", client_principal_id)
             case [int(kind), bytes(id), bytes(body)] if kind == REPLY:
                 self._on_reply(peer, id, body)
-            case [int(kind), bytes(id)] if kind == CLOSED:
+            case [int(kind), bytes(id)] if kind == CLOSED_BY_FOLLOWER:
                 connection = self._incoming.get((peer, id))
                 if connection is not None:
                     connection.close()
-                self._unsent_closes.pop((peer, DROPPED, id), None)  # The follower has already closed its end.
-            case [int(kind), bytes(id)] if kind == DROPPED:
+                self._unsent_closes.pop((peer, CLOSED_BY_LEADER, id), None)  # The follower has already closed its end.
+            case [int(kind), bytes(id)] if kind == CLOSED_BY_LEADER:
                 outgoing = self._outgoing.get(id)
                 if outgoing is not None and outgoing.leader == peer:
                     self._fail_in_flight(outgoing, "the leader closed the connection during the request")
@@ -206,8 +215,8 @@ class Relay:
 
         The connection's ID is a random per-process prefix and a counter, so it is not reused after a restart.
         """
-        self._count += 1
-        id = self._epoch + self._count.to_bytes(COUNTER_BYTES)
+        self._id_counter += 1
+        id = self._id_prefix + self._id_counter.to_bytes(COUNTER_BYTES)
         outgoing = OutgoingRelay(id, leader, requester, FrameReader(limits.FRAME_BYTES_MAX))
         self._outgoing[id] = outgoing
         self._by_requester[requester] = outgoing
@@ -223,10 +232,11 @@ class Relay:
         An older leader does no authorization, and would stop if it received these fields. The list is then empty for a
         client that has full access anyway. For any other client, this raises BrokerUnavailable.
         """
-        is_supported = self._supports_principals(leader)
+        is_supported = self._supports_principals(leader)  # None until the leader has reported its version.
         if is_supported:
             return [[principal_id(requester.principal), requester.peer]]
-        if requester.principal is UNRESTRICTED or (is_supported is False and requester.principal is FILE_ADMIN):
+        is_leader_outdated = is_supported is False
+        if requester.principal is UNRESTRICTED or (is_leader_outdated and requester.principal is ADMIN_KEY_FILE_CLIENT):
             return []
         raise BrokerUnavailable(
             f"cannot forward the request: the leader, {leader}, has not confirmed yet that its tq version supports "
@@ -236,7 +246,7 @@ class Relay:
 
     def _on_client_closed(self, outgoing: OutgoingRelay) -> None:
         self._remove(outgoing)
-        self._send_close(outgoing.leader, CLOSED, outgoing.id)
+        self._send_close(outgoing.leader, CLOSED_BY_FOLLOWER, outgoing.id)
 
     def _send_close(self, peer: str, kind: int, id: bytes) -> None:
         """Tell a peer that a relayed connection has closed. If the message cannot be sent, keep it for
@@ -255,7 +265,7 @@ class Relay:
     def _fail_in_flight(self, outgoing: OutgoingRelay, reason: str) -> None:
         """Close a relayed connection, and tell the client that the outcome of its requests in flight is unknown."""
         self._remove(outgoing)
-        self._send_close(outgoing.leader, CLOSED, outgoing.id)
+        self._send_close(outgoing.leader, CLOSED_BY_FOLLOWER, outgoing.id)
         error = BrokerUnavailable(
             f"the outcome of the request is unknown: {reason}. It is safe to send it again with the same IDs",
             retry_after=0,
@@ -272,11 +282,14 @@ class Relay:
         while (frame := outgoing.reader.next_frame()) is not None:
             message: Any = decode(*frame)
             if isinstance(message, m.GoAway):
-                continue  # Only the leader is stopping. Its responses and DROPPED tell the client enough.
+                # The leader is stopping, but the client is connected to this node and need not leave it.
+                continue
             if message.TYPE & REPLY_BIT and message.rid in outgoing.in_flight:
                 outgoing.in_flight.discard(message.rid)
-                self._in_flight_count -= message.rid not in outgoing.long_polls
-                outgoing.long_polls.discard(message.rid)
+                if message.rid in outgoing.long_polls:
+                    outgoing.long_polls.remove(message.rid)
+                else:  # Long polls are not included in this count.
+                    self._in_flight_count -= 1
             outgoing.requester.send(message)
 
     def _on_request(
@@ -295,4 +308,4 @@ class Relay:
         """Forget the leader's end of a relayed connection that has closed, and notify the follower."""
         self._incoming.pop(key, None)
         peer, id = key
-        self._send_close(peer, DROPPED, id)
+        self._send_close(peer, CLOSED_BY_LEADER, id)

@@ -21,6 +21,8 @@ from tq.statemachine.format_version import load
 
 
 class RemoteNodes:
+    """The broker's components that communicate with other nodes, such as the request relay and status queries."""
+
     def __init__(
         self,
         context: NodeContext,

@@ -19,27 +19,28 @@ def _noop() -> None:
 
 
 class AddressBook:
-    """The current members and their addresses. The three lists are updated in place, so keep references, not copies.
+    """The cluster's current members and their addresses.
+
+    ``nodes``, ``peer_ids`` and ``peer_voter_ids`` are updated in place, so keep references to them, not copies.
 
     Attributes:
         nodes: All members. It is empty for a node that has never had peers.
-        peer_ids: The IDs of the other members.
         peer_voter_ids: The IDs of the other voters.
-        own_entry: This node's addresses, or None if it has no peers.
         on_address_change: Called when a member announces a new address. It must call ``refresh``.
     """
 
     def __init__(self, config: Config, node: Node) -> None:
-        self.nodes: list[PeerEntry] = []
-        self.peer_ids: list[str] = []
+        self.nodes: list[PeerEntry] = []  # The addresses of all members, including this node.
+        self.peer_ids: list[str] = []  # The IDs of the other members.
         self.peer_voter_ids: list[str] = []
         self._config = config
         self._node = node
+        # This node's configured addresses, or None if it has no peers.
         self.own_entry = config.peer_entry if config.cluster.peers else None
         self.on_address_change: Callable[[], None] = _noop
-        # Each entry is paired with the logged addresses that it overrides.
+        # By member: the addresses that it announced, and those that the log had for it at that time.
         self._announced: dict[str, tuple[PeerEntry, tuple[str, ...]]] = {}
-        self._subscribers: dict[Requester, None] = {}
+        self._subscribers: dict[Requester, None] = {}  # The clients that are notified when addresses change.
         self._is_multi_node = False
         self.refresh()
 
@@ -55,10 +56,12 @@ class AddressBook:
             logged = self.logged_addresses(id)
             if logged:
                 entries[id] = PeerEntry(id, *logged)
-            # An announcement is valid only until the log records a different address for that member.
-            if id in self._announced and self._announced[id][1] == logged:
-                entries[id] = self._announced[id][0]
-        if self.own_entry is not None:
+            if id in self._announced:
+                announced_entry, logged_when_announced = self._announced[id]
+                # An announcement is valid only until the log records a different address for that member.
+                if logged_when_announced == logged:
+                    entries[id] = announced_entry
+        if self.own_entry is not None:  # This node's own addresses always come from its configuration.
             entries[self.own_entry.id] = self.own_entry
         previous_message = self._nodes_message()
         self.nodes[:] = [entries[id] for id in ids if id in entries]
@@ -82,13 +85,18 @@ class AddressBook:
         """
         if self.find(entry.id) in (None, entry):
             return False
+        # Keep the addresses that the log has now, so that ``refresh`` can tell when the log gets newer ones.
         self._announced[entry.id] = entry, self.logged_addresses(entry.id)
         self.on_address_change()
         return True
 
     @property
     def has_unlogged_change(self) -> bool:
-        """Whether the log lacks the current address of any member."""
+        """Whether the Raft log lacks the current address of a member that has moved.
+
+        A member with neither an announced nor a logged address is ignored. It still uses its configured address, which
+        needs no log entry.
+        """
         return any(
             (entry.peer, entry.client) != self.logged_addresses(entry.id)
             for entry in self.nodes

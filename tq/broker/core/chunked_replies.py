@@ -48,24 +48,27 @@ class ChunkedReplies:
     def __init__(self, context: NodeContext) -> None:
         self._wake = context.wake
         self._deadlines = context.deadlines
-        self._unread = UnreadReplies(context.clock)
-        self._poll_deadline: Deadline | None = None  # Set while all jobs are blocked.
-        self._budget_used = 0  # The immediate work done since the last turn.
-        self._jobs: deque[tuple[Requester | None, Iterator[object]]] = (
-            deque()
-        )  # Each job is paired with its client, or with None if it outlives clients.
+        # Limits the total size of large responses that clients have not read.
+        self._unread_replies = UnreadReplies(context.clock)
+        # The timer for the next try, while every job waits for clients to read their output.
+        self._poll_deadline: Deadline | None = None
+        # The work done for new jobs, without queueing them, since the last call of ``run_once``.
+        self._immediate_work = 0
+        # The unfinished jobs. Each is paired with its client, or with None if it outlives clients.
+        self._jobs: deque[tuple[Requester | None, Iterator[object]]] = deque()
 
-    def reply(self, requester: Requester, rid: int, chunks: Iterator[object], *, is_admitted: bool = False) -> None:
+    def reply(self, requester: Requester, rid: int, chunks: Iterator[object], *, skip_limit: bool = False) -> None:
         """Respond to a request with the generator ``chunks``, which sends the reply when it finishes.
 
-        A long response is rejected if too many are in progress, unless ``is_admitted`` is true. In that case, the
-        caller has already accepted the request and limits the number of such requests itself.
+        A long response is rejected if too many are in progress. ``skip_limit`` turns that check off, for a caller that
+        has already accepted the request and limits the number of such requests itself.
         """
-        if not self._start(requester, _until_closed(requester, rid, chunks)) or is_admitted:
+        is_queued = self._start(requester, _until_closed(requester, rid, chunks))
+        if not is_queued or skip_limit:
             return
         requesters = [other for other, _chunks in self._jobs if other is not None]
         if len(requesters) > REPLIES_MAX or requesters.count(requester) > REPLIES_PER_REQUESTER_MAX:
-            self._jobs.pop()
+            self._jobs.pop()  # Remove the job that was just queued.
             requester.send_error(
                 rid,
                 Backpressure("this node is already computing too many large responses. Try again later", retry_after=1),
@@ -79,17 +82,18 @@ class ChunkedReplies:
         message later, and may call ``build`` again.
         """
         built = None
-        if self._budget_used < IMMEDIATE_BUDGET and not _is_backlogged(requester):
+        if self._immediate_work < IMMEDIATE_BUDGET and not _is_backlogged(requester):
             try:
                 built = build()
             except TqError as error:
                 requester.send_error(rid, error)
                 return
-            if built[1] <= LARGE_BYTES:  # This is the common case.
-                self._budget_used += 1
-                requester.send(built[0])
+            message, size = built
+            if size <= LARGE_BYTES:  # This is the common case.
+                self._immediate_work += 1
+                requester.send(message)
                 return
-        self.reply(requester, rid, self._send_when_possible(requester, build, built), is_admitted=True)
+        self.reply(requester, rid, self._send_when_possible(requester, build, built), skip_limit=True)
 
     def run_job(self, chunks: Iterator[object]) -> None:
         """Run a job to completion even if clients disconnect. The caller must limit the number of such jobs."""
@@ -98,14 +102,14 @@ class ChunkedReplies:
     def run_once(self) -> None:
         """Run one chunk of the response that has waited longest, or finish several short responses.
 
-        This is called once per event loop turn. Responses for clients with too much unread output are skipped. If no
-        response can make progress, a timer triggers the next try.
+        This is called once per iteration of the event loop. Responses for clients with too much unread output are
+        skipped. If no response can make progress, a timer triggers the next try.
         """
-        self._budget_used = 0
+        self._immediate_work = 0  # A new iteration has a new budget for responses that are sent without being queued.
         if self._poll_deadline is not None:
             self._poll_deadline.cancel()
             self._poll_deadline = None
-        finished_count = 0
+        advanced_count = 0
         for _ in range(len(self._jobs)):
             requester, chunks = self._jobs.popleft()
             if _is_backlogged(requester):
@@ -115,10 +119,11 @@ class ChunkedReplies:
             has_more = chunk is not _FINISHED
             if has_more:
                 self._jobs.append((requester, chunks))
-            if chunk is _BLOCKED:
+            if chunk is _BLOCKED:  # The job is waiting for clients to read, and did no work.
                 continue
-            finished_count += 1
-            if has_more or finished_count == SHORT_REPLIES_PER_TURN:
+            advanced_count += 1
+            # An unfinished job has used a whole chunk of time, which is as much as one call may take.
+            if has_more or advanced_count == SHORT_REPLIES_PER_TURN:
                 self._wake()
                 return
         if self._jobs:
@@ -145,31 +150,34 @@ class ChunkedReplies:
         one. The generator yields while it waits, so that other clients are served.
         """
         built = built or build()
-        if built[1] > LARGE_BYTES and not self._unread.has_capacity():
+        if built[1] > LARGE_BYTES and not self._unread_replies.has_capacity():
             built = None  # Discard it, or every waiting job would hold a large message.
-            while not self._unread.has_capacity():
+            while not self._unread_replies.has_capacity():
                 yield _BLOCKED
             built = build()
         message, size = built
+        # This generator stays alive while it yields below, so it must not keep a reference to a large message.
         del built
         requester.send(message)
         del message
         if size > LARGE_BYTES:
-            self._unread.add(requester)
+            self._unread_replies.add(requester)
             yield from range(size // LARGE_BYTES)  # Yield once per MiB, to account for the time that it took.
 
     def _start(self, requester: Requester | None, chunks: Iterator[object]) -> bool:
-        """Run the first chunks of a new job immediately. Queue the job and return True if it has not finished by then.
+        """Run the first chunks of a new job immediately. If the job is then still unfinished, queue it and return True.
 
-        Nothing runs immediately if this event loop turn has used up its work budget, or if the client has too much
-        unread output. The budget is counted in short replies, and a full chunk costs ``SHORT_REPLIES_PER_TURN``.
+        The job is queued without running if the client has too much unread output, or if this iteration of the event
+        loop has used up its budget for immediate work. A job that finishes costs 1 unit of that budget, and each full
+        chunk costs ``SHORT_REPLIES_PER_TURN`` units.
         """
-        if self._budget_used < IMMEDIATE_BUDGET and not _is_backlogged(requester):
+        if self._immediate_work < IMMEDIATE_BUDGET and not _is_backlogged(requester):
             for _ in range(IMMEDIATE_CHUNKS):
-                if not _advance(chunks):
-                    self._budget_used += 1
+                has_more = _advance(chunks)
+                if not has_more:
+                    self._immediate_work += 1
                     return False
-                self._budget_used += SHORT_REPLIES_PER_TURN
+                self._immediate_work += SHORT_REPLIES_PER_TURN
         self._jobs.append((requester, chunks))
         self._wake()
         return True

@@ -78,24 +78,27 @@ class Connection:
         self.protocol = protocol.BrokerConnection()
         self.is_closed = False
         self.is_handshaking = False  # Nothing can be sent until the TLS handshake has finished.
-        self.is_local = False
+        self.is_local = False  # The client connected from this machine without TLS.
         self.is_relayed = False  # The client is connected to another node.
         self.has_sent_request = False  # Any request other than HELLO and PING.
-        self.has_buffered_requests = False  # Requests were read and are waiting for the next turn.
+        # Requests were read, but wait until other connections have been served.
+        self.has_buffered_requests = False
+        # The clock that limits how long this connection's requests are handled in a row.
         self.now_s: Callable[[], float] = _zero_clock
+        # Callbacks, keyed so that their owners can remove them.
         self.on_close: dict[object, Callable[[], object]] = {}
         self.on_write_blocked: Callable[[Connection], None] | None = None
-        self.before_close: Callable[[], object] | None = None
+        self.before_close: Callable[[], object] | None = None  # Called just before the socket is closed.
         self.admit: Callable[[], object] | None = None  # Called when HELLO succeeds. May raise Backpressure.
         self._sink = sink
-        self._unflushed = unflushed
+        self._unflushed = unflushed  # The broker's ordered set of the connections that have output to write.
         self._release_undelivered = release_undelivered
         self._unsent: deque[bytes | memoryview] = deque()
         self._unsent_bytes = 0
         self._sent_bytes = 0  # The total since the connection opened.
-        self._unsent_grants: deque[tuple[int, bytes, list[Any]]] = (
-            deque()
-        )  # Each item is (value of ``_sent_bytes`` once the reply is written, session, grants).
+        # The unwritten replies that lease tasks to a worker, as (value of ``_sent_bytes`` once the reply is written,
+        # session, grants).
+        self._unsent_grants: deque[tuple[int, bytes, list[Any]]] = deque()
 
     # ---- output ------------------------------------------------------------------------------------
 
@@ -104,14 +107,15 @@ class Connection:
         if self.is_closed:
             return False
         if self._unsent_bytes > limits.CONNECTION_OUT_BYTES_MAX:
-            self.close()  # Check here too: one entry's responses can far exceed the limit before a flush.
+            # ``flush`` disconnects a slow reader too, but one log entry's responses can far exceed the limit by then.
+            self.close()
             return False
         try:
             data = self.protocol.send(message)
         except PayloadTooLarge as error:
             # The response does not fit into one frame, but the request still needs one.
             data = self.protocol.send(ErrorReply(message.rid, to_wire(error)))  # type: ignore[attr-defined]
-        if not data:
+        if not data:  # The protocol has ended, for example after a violation, and allows no further messages.
             return False
         self._enqueue(data)
         return True
@@ -132,7 +136,7 @@ class Connection:
         """
         if isinstance(error, DataDamaged | StorageFailed):
             raise error
-        if not self.is_handshaking:  # Skip the work for unauthenticated clients, which can arrive in floods.
+        if not self.is_handshaking:  # Nothing can be sent before the TLS handshake has finished.
             self.send(ErrorReply(rid, to_wire(error)))
 
     def send_events(self, subscription: int, events: bytes) -> None:
@@ -175,11 +179,14 @@ class Connection:
         """
         is_queued = self.send(ClaimReply(rid, index, grants))
         if grants and is_queued:
-            self._unsent_grants.append((self._sent_bytes + self._unsent_bytes, session, grants))
+            # The reply is last in the buffer, so it is fully written when ``_sent_bytes`` reaches this total.
+            reply_end = self._sent_bytes + self._unsent_bytes
+            self._unsent_grants.append((reply_end, session, grants))
         elif grants:
             self._release_undelivered(session, grants)
 
     def _enqueue(self, data: bytes) -> None:
+        """Buffer bytes for sending, and add this connection to the set of connections that the broker must flush."""
         self._unsent.append(data)
         self._unsent_bytes += len(data)
         self._unflushed[self] = None

@@ -61,6 +61,6 @@ class NodeContext:
         return self.router.address_book.peer_voter_ids
 
     def wake(self) -> None:
-        """Ask the driver to run a Raft turn."""
+        """Ask the driver to run the next iteration of the Raft node's loop soon, because there is new work."""
         if self.node.wake is not None:
             self.node.wake()

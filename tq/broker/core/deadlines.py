@@ -28,8 +28,8 @@ class Deadlines:
         """``on_earlier_deadline`` is called when a new timer becomes the earliest one."""
         self._clock = clock
         self._on_earlier_deadline = on_earlier_deadline
-        self._heap: list[tuple[int, int, Deadline]] = []
-        self._sequence = 0
+        self._heap: list[tuple[int, int, Deadline]] = []  # (due time, sequence number, timer)
+        self._sequence = 0  # Makes timers with equal due times run in the order of their creation.
 
     def call_later(self, wait_ms: int, callback: Callable[[], None]) -> Deadline:
         """Schedule ``callback`` to run after ``wait_ms``."""
@@ -46,18 +46,23 @@ class Deadlines:
     def run_due(self) -> None:
         """Run the callbacks that are due."""
         now_ms = self._clock.monotonic_ms()
-        while self._heap and (self._heap[0][2].callback is None or self._heap[0][0] <= now_ms):
-            callback = heapq.heappop(self._heap)[2].callback
+        while self._heap:
+            at_ms, _sequence, earliest = self._heap[0]
+            callback = earliest.callback  # None if the timer was cancelled.
+            if callback is not None and at_ms > now_ms:
+                break
+            heapq.heappop(self._heap)
             if callback is not None:
                 callback()
 
     def wait_ms(self) -> int | None:
         """Return the time until the next deadline, or None if there is none."""
-        while self._heap and self._heap[0][2].callback is None:
-            heapq.heappop(self._heap)
-        if not self._heap:
-            return None
-        return max(0, self._heap[0][0] - self._clock.monotonic_ms())
+        while self._heap:
+            at_ms, _sequence, earliest = self._heap[0]
+            if earliest.callback is not None:
+                return max(0, at_ms - self._clock.monotonic_ms())
+            heapq.heappop(self._heap)  # The timer was cancelled.
+        return None
 
     def __len__(self) -> int:
         return len(self._heap)

@@ -36,8 +36,8 @@ UNRESTRICTED: Final = Principal("", None, ALL)
 UNAUTHENTICATED: Final = Principal("", None, NONE)
 """A client without a valid key, on a node that requires one."""
 
-LOCAL: Final = Principal("", None, ALL)
+KEYLESS_LOCAL_CLIENT: Final = Principal("", None, ALL)
 """A client without a key on the node's own machine, when only remote clients need keys."""
 
-FILE_ADMIN: Final = Principal("file-admin", None, ALL)
+ADMIN_KEY_FILE_CLIENT: Final = Principal("file-admin", None, ALL)
 """A client that used a key from ``auth.admin_key_file``. Nodes also use this principal for their own requests."""

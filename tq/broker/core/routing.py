@@ -73,14 +73,16 @@ class Router:
     """
 
     def __init__(self, config: Config, node: Node, clock: Clock) -> None:
-        self.is_serving = False
+        self.is_serving = False  # This node is the leader, and has applied all entries of earlier terms.
         self.reachable: set[str] = set()
         self.address_book = AddressBook(config, node)
         self._config = config
         self._node_id = config.node.id
         self._node = node
         self._clock = clock
-        self._last_leader_id: str | None = None  # The leader at the previous turn.
+        self._last_leader_id: str | None = None  # The leader at the last call of ``poll_leader_change``.
+        # Requests are held for ``HOLD_MS`` after either of these two times. Both start that far in the past, so that a
+        # node that has never had a leader holds no requests.
         self._leader_changed_ms = clock.monotonic_ms() - HOLD_MS
         self._leader_unreachable_ms = self._leader_changed_ms
 
@@ -126,19 +128,23 @@ class Router:
         if leader in self.reachable:
             return LeaderState.REMOTE
         if leader is None and self._last_leader_id is not None:
-            return LeaderState.ELECTING  # The leader was lost in this turn.
+            return (
+                LeaderState.ELECTING
+            )  # The leader was lost so recently that the time of the loss is not recorded yet.
         since_ms = self._leader_changed_ms if leader is None else self._leader_unreachable_ms
         if self._clock.monotonic_ms() - since_ms < HOLD_MS:
             return LeaderState.ELECTING
-        return (
-            LeaderState.LOST if leader in (None, self._node_id) else LeaderState.REMOTE
-        )  # With REMOTE, the relay reports that the leader is unreachable.
+        if leader is None or leader == self._node_id:  # In the second case, this node has just stepped down.
+            return LeaderState.LOST
+        # Another node is still the leader, but is unreachable. Forwarding a request to it reports that to the client.
+        return LeaderState.REMOTE
 
     @property
     def without_leader_ms(self) -> int | None:
         """How long this node has had no reachable leader, so that its reads may be stale. None if it has one."""
         leader = self._node.leader_id
-        if self.is_serving or self._node.leader_term or leader in self.reachable:
+        is_leader = self.is_serving or self._node.leader_term  # A newly elected leader is not serving yet.
+        if is_leader or leader in self.reachable:
             return None
         since_ms = self._leader_changed_ms if leader is None else self._leader_unreachable_ms
         return self._clock.monotonic_ms() - since_ms

@@ -49,6 +49,8 @@ WORKER_TASK_STATS: Final = frozenset({"running", "stuck", "claimed", "completed"
 
 @attrs.frozen(eq=False)
 class AdminHandlers:
+    """The handlers for HELLO, worker lists, statistics, the cluster status and membership changes."""
+
     _replica: Replica
     _leadership: Leadership
     _statistics: Statistics
@@ -99,11 +101,11 @@ class AdminHandlers:
         """
         visible = requester.principal.queues
         sessions = [
-            worker
-            for worker in self._leadership.leases.sessions.items()
-            if any(queue in visible for queue in worker[1].queues)
+            (session, worker)
+            for session, worker in self._leadership.leases.sessions.items()
+            if any(queue in visible for queue in worker.queues)
         ]
-        sessions.sort(key=lambda item: item[1].name)
+        sessions.sort(key=lambda session_and_worker: session_and_worker[1].name)
         bytes_per_worker = WORKERS_REPLY_BYTES // max(1, len(sessions))
         visible_types: set[str] = set()  # The task types that a restricted caller may learn about.
         if not visible.is_unrestricted:
@@ -125,7 +127,7 @@ class AdminHandlers:
                             bytes_per_worker,
                         )
                     )
-                    yield
+                    yield  # Counting the visible tasks has read every task of this worker, which is slow.
                 else:
                     rows.append(_encode_worker(session, worker, lease_counts.get(session, 0), bytes_per_worker))
                     size += len(rows[-1])

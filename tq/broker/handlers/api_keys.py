@@ -26,6 +26,8 @@ COMMAND_BYTES: Final = 512
 
 @attrs.frozen(eq=False)
 class ApiKeyHandlers:
+    """The handlers that manage API keys and read the audit log."""
+
     _replica: Replica
     _auditor: Auditor
     _confirm_leader: ConfirmLeader
@@ -38,29 +40,30 @@ class ApiKeyHandlers:
         The "index" operation lists no keys. Followers use it to learn the leader's commit index. While a revocation is
         waiting to be applied, the key is in ``_revoking_keys``, so that its requests are already rejected.
         """
-        change = message.change
-        if change in ("list", "index"):
-            self._list_keys(requester, message.rid, is_empty=change == "index")
+        operation = message.change
+        if operation in ("list", "index"):
+            self._list_keys(requester, message.rid, omit_keys=operation == "index")
             return
-        if change not in _COMMANDS:
-            raise Unsupported(f'this broker does not support the API key operation "{change[:80]}"')
+        if operation not in _COMMANDS:
+            raise Unsupported(f'this broker does not support the API key operation "{operation[:80]}"')
         arguments = dict(message.arguments)
+        # No secret may enter the log. A pasted key is reduced to its ID, and a secret anywhere else is rejected.
         if isinstance(arguments.get("key"), str):
             arguments["key"] = self._strip_secret(arguments["key"])
         check_text(arguments)
-        command = _build_command(change, arguments, requester.principal.name or requester.peer)
+        command = _build_command(operation, arguments, requester.principal.name or requester.peer)
         size = COMMAND_BYTES + text_bytes([str(value) for value in arguments.values()])
         done = make_responder(requester, message.rid, lambda key, index: m.KeysReply(message.rid, index, [key]))
         stored_key = self._replica.machine.keyring.find(str(arguments.get("key")))
-        if change != "revoke" or stored_key is None:
-            self._auditor.propose(requester, command, 1, size, done)
+        if operation != "revoke" or stored_key is None:
+            self._auditor.propose(requester, command, operations=1, size=size, done=done)
             return
 
         def on_applied(result: object, index: int) -> None:
             self._revoking_keys.discard(stored_key.id)
             done(result, index)
 
-        self._auditor.propose(requester, command, 1, size, on_applied)
+        self._auditor.propose(requester, command, operations=1, size=size, done=on_applied)
         self._revoking_keys.add(stored_key.id)
 
     def _strip_secret(self, text: str) -> str:
@@ -73,16 +76,16 @@ class ApiKeyHandlers:
         name, colon, _secret = key.partition(":")
         return name if colon and self._replica.machine.keyring.find(key) is None else key
 
-    def _list_keys(self, requester: Requester, rid: int, *, is_empty: bool) -> None:
+    def _list_keys(self, requester: Requester, rid: int, *, omit_keys: bool) -> None:
         """Send all API keys, after a quorum has confirmed that this node is still the leader.
 
-        A stale leader could omit a new key or show a revoked key as valid. With ``is_empty``, the reply lists no keys,
+        A stale leader could omit a new key or show a revoked key as valid. With ``omit_keys``, the reply lists no keys,
         for a follower that needs only the reply's log index.
         """
 
         def confirmed(index: int) -> None:
             used_ms = self._last_used()
-            stored_keys = [] if is_empty else self._replica.machine.keyring.keys.values()
+            stored_keys = [] if omit_keys else self._replica.machine.keyring.keys.values()
             keys = [{**key.to_view(), "used_ms": used_ms.get(key.id)} for key in stored_keys]
             keys.sort(key=lambda key: (key["created_ms"], key["id"]))
             requester.send(m.KeysReply(rid, max(index, self._replica.applied_index), keys))

@@ -38,6 +38,8 @@ PAGE_SIZE: Final = 100
 
 @attrs.frozen(eq=False)
 class JobHandlers:
+    """The handlers that start, list, stop and preview bulk operations (jobs)."""
+
     _replica: Replica
     _auditor: Auditor
     _clock: Clock
@@ -86,7 +88,9 @@ class JobHandlers:
                 index,
             )
 
-        self._auditor.propose(requester, legacy_command if use_legacy else command, 1, COMMAND_BYTES, on_applied)
+        self._auditor.propose(
+            requester, legacy_command if use_legacy else command, operations=1, size=COMMAND_BYTES, done=on_applied
+        )
 
     def stop(self, requester: Requester, message: m.StopJob) -> None:
         """Stop a bulk operation and reply with its status. Raise NotFound if the caller may not see it."""
@@ -95,9 +99,11 @@ class JobHandlers:
         self._auditor.propose(
             requester,
             commands.JobStop(message.id, requester.principal.name or message.by or requester.peer),
-            1,
-            COMMAND_BYTES,
-            make_responder(requester, rid, lambda job, index: m.StopJobReply(rid, index, _redact_job(requester, job))),
+            operations=1,
+            size=COMMAND_BYTES,
+            done=make_responder(
+                requester, rid, lambda job, index: m.StopJobReply(rid, index, _redact_job(requester, job))
+            ),
         )
 
     def list_jobs(self, requester: Requester, message: m.Jobs) -> None:
@@ -123,6 +129,7 @@ class JobHandlers:
             while True:
                 page, cursor = bulk_jobs.list_page(self._replica.txn, PAGE_SIZE, cursor)
                 visible_jobs += [_redact_job(requester, job) for job in page if _is_job_visible(requester, job)]
+                # A cursor can point only at a finished operation, so a restricted caller's page must end with one.
                 if cursor is None or (len(visible_jobs) >= PAGE_SIZE and (sees_all or visible_jobs[-1]["ended_ms"])):
                     break
                 yield
@@ -189,7 +196,11 @@ class JobHandlers:
 
 
 def job_to_dict(job: bulk_jobs.Status) -> dict[str, Any]:
-    """Return a bulk operation's status as a dictionary. One that an older version started has fewer fields."""
+    """Return a bulk operation's status as a dictionary.
+
+    An operation that was started with the older ``JobStart`` command has a short list as its status, which is converted
+    here. ``verb`` is the action, such as "retry". ``end`` is how the operation ended, or None while it is running.
+    """
     if isinstance(job, dict):
         return job
     operation, verb, done, matched, is_finished = job

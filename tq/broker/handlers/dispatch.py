@@ -75,8 +75,10 @@ class Dispatcher:
         status: StatusReporter,
         authenticator: Authenticator,
     ) -> None:
+        """Create the handlers, and build the table of which one serves each type of request."""
         config, router, clock, deadlines = context.config, context.router, context.clock, context.deadlines
         self.is_stopping = False
+        # The requests that are waiting for a leader to be elected.
         self.held = HeldRequests(clock, router.not_leader_error)
         self._router = router
         self._relay = remote_nodes.relay
@@ -110,7 +112,9 @@ class Dispatcher:
         self.key_values = KeyValueHandlers(replica, propose, deadlines)
         self.pubsub = PubSub(deadlines, replica.chunked_replies)
         self.streams = TaskStreams(clock, deadlines, replica.chunked_replies, lambda id: queues_of(replica.txn, id))
+        # The submission handler for API keys that are restricted to some queues.
         self._submit_restricted: Callable[[Requester, Any], None] = writes.submit_restricted
+        # Only the leader serves these requests. Other nodes forward them.
         leader_handlers: HandlerTable = {
             m.SubmitTask: writes.submit,
             m.Resolve: durable_tasks.resolve,
@@ -145,6 +149,7 @@ class Dispatcher:
             m.Hear: self.pubsub.poll,
             m.ChangeNotes: self.key_values.change,
         }
+        # Every node serves these requests itself.
         local_handlers: HandlerTable = {
             m.Hello: admin.hello,
             m.Ping: admin.ping,

@@ -26,6 +26,8 @@ RESOLVE_ITEM_BYTES: Final = 2 * limits.ID_BYTES
 
 @attrs.frozen(eq=False)
 class DurableTaskHandlers:
+    """The handlers that list durable tasks and resolve paused ones."""
+
     _replica: Replica
     _auditor: Auditor
     _prepare_task: Callable[[Requester, dict[str, Any]], dict[str, Any]]

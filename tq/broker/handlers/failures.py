@@ -19,6 +19,8 @@ TREND_BUCKETS: Final = 12
 
 
 class FailureHandlers:
+    """The handler that lists failed tasks grouped by error, with its cached result."""
+
     def __init__(self, replica: Replica, clock: Clock) -> None:
         self._replica = replica
         self._clock = clock
@@ -35,7 +37,9 @@ class FailureHandlers:
         other clients be served.
         """
         if self._cached_search is None or self._clock.monotonic_ms() >= self._cache_expires_ms:
-            search = FailureSearch({} if self._cached_search is None else self._cached_search.next_cache)
+            # Reuse what the previous search read about each task, so that unchanged tasks are not read again.
+            known_failures = {} if self._cached_search is None else self._cached_search.next_cache
+            search = FailureSearch(known_failures)
             yield from search.run(self._replica.txn)
             self._cached_search, self._cache_expires_ms = search, self._clock.monotonic_ms() + CACHE_MS
         visible = requester.principal.queues

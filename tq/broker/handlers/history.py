@@ -22,17 +22,23 @@ _NO_HISTORY: Final[NodeHistory] = {}
 
 @attrs.frozen(eq=False)
 class HistoryHandlers:
+    """The handlers that collect the nodes' recent statistics for charts."""
+
     _replica: Replica
     _statistics: Statistics
     _remote_nodes: RemoteNodes
 
     def get_history(self, requester: Requester, message: m.History) -> None:
-        """Collect the history of one queue, or of all visible queues, and send it."""
+        """Collect the nodes' chart data for one queue, or for all visible queues, and send the merged result.
+
+        The data covers the last hour or the last day. Its ``marks`` are events to show on the charts, such as a leader
+        change.
+        """
         queue, rid, visible = message.queue, message.rid, requester.principal.queues
-        level = DAY if message.is_day else HOUR
+        time_span = DAY if message.is_day else HOUR
 
         def send_merged(histories: list[NodeHistory]) -> None:
-            history = merge_histories(level, histories)
+            history = merge_histories(time_span, histories)
             history["run_times"] = run_times.merge_run_times(histories, self._statistics.now_ms())
             history["marks"] = [mark for mark in history["marks"] if _is_mark_visible(mark, visible)]
             run_or_send_error(requester, rid, lambda: requester.send(m.HistoryReply(rid, history)))
@@ -40,44 +46,55 @@ class HistoryHandlers:
         def on_peer_histories(peer_histories: Mapping[str, NodeHistory | None]) -> None:
             send_merged(
                 [
-                    self.local_history([level, queue]),
+                    self.local_history([time_span, queue]),
                     *[peer_history or _NO_HISTORY for peer_history in peer_histories.values()],
                 ]
             )
 
         if queue is None and not visible.is_unrestricted:
-            send_merged([self._local_history_for(level, visible)])  # Peers can report only one queue or all of them.
+            send_merged(
+                [self._local_history_for(time_span, visible)]
+            )  # Peers can report only one queue or all of them.
         else:
             self._remote_nodes.status_fanout.request_history(
-                [level, queue], self._remote_nodes.peers_with_history(), on_peer_histories
+                [time_span, queue], self._remote_nodes.peers_with_history(), on_peer_histories
             )
 
     def local_history(self, query: Any) -> NodeHistory:
-        """Return this node's history for a ``[resolution, queue name or None]`` query from this or another node."""
-        level, name = query
+        """Return this node's chart data for a query from this or another node.
+
+        The query is ``[HOUR or DAY, queue name]``, where the name None means all queues. The data for all queues
+        includes ``lately``, which holds each queue's counts for the last minute.
+        """
+        time_span, name = query
         self._statistics.advance_time()
         if name is None:
-            return self._statistics.timeseries.history_of(level, TOTAL) | {
+            return self._statistics.timeseries.history_of(time_span, TOTAL) | {
                 "lately": self._last_minute_counts(),
                 "run_times": self._run_times(),
             }
         queue = self._replica.machine.queue_number(name)
         if queue is None:
             return _NO_HISTORY
-        times = [row for row in self._run_times() if row[0] == name]
-        return self._statistics.timeseries.history_of(level, queue) | {"run_times": times}
+        times = [[queue_name, *rest] for queue_name, *rest in self._run_times() if queue_name == name]
+        return self._statistics.timeseries.history_of(time_span, queue) | {"run_times": times}
 
-    def _local_history_for(self, level: int, visible: QueueScope) -> NodeHistory:
-        """Return this node's combined history of the visible queues."""
+    def _local_history_for(self, time_span: int, visible: QueueScope) -> NodeHistory:
+        """Return this node's chart data for the last ``HOUR`` or ``DAY``, summed over the queues that the caller may
+        see.
+
+        ``lately`` holds each of those queues' counts for the last minute.
+        """
         self._statistics.advance_time()
         last_minute = {name: counts for name, counts in self._last_minute_counts().items() if name in visible}
+        # The time series uses queue numbers instead of names. Its last-minute counts list every queue that it tracks.
         queue_numbers = {
             number
             for number in self._statistics.timeseries.last_minute_counts()
             if self._replica.machine.queue_name(number) in visible
         }
-        times = [row for row in self._run_times() if row[0] in visible]
-        return self._statistics.timeseries.combined_history(level, queue_numbers) | {
+        times = [[queue_name, *rest] for queue_name, *rest in self._run_times() if queue_name in visible]
+        return self._statistics.timeseries.combined_history(time_span, queue_numbers) | {
             "lately": last_minute,
             "run_times": times,
         }

@@ -39,6 +39,8 @@ class KeyWaiter:
 
 
 class KeyValueHandlers:
+    """The handlers that read and write the key-value store, whose entries the protocol calls "notes"."""
+
     def __init__(self, replica: Replica, propose: Propose, deadlines: Deadlines) -> None:
         self._replica = replica
         self._propose = propose
@@ -99,7 +101,7 @@ class KeyValueHandlers:
         The read does not wait if a key was already written after the log index ``message.after``. Raise Backpressure if
         too many reads are waiting.
         """
-        unchecked = deque(message.keys)
+        unchecked = deque(message.keys)  # ``_find_newer`` removes the keys that it has checked.
         if not message.wait_ms or self._find_newer(unchecked, message.after):
             self._reply(requester, message)
             return
@@ -114,7 +116,7 @@ class KeyValueHandlers:
             self._waiters_by_key.setdefault(key, {})[waiter] = None
         waiter.deadline = self._deadlines.call_later(message.wait_ms, lambda: self._wake(waiter))
         requester.on_close[message.rid] = lambda: self._remove_waiter(waiter)
-        if unchecked:
+        if unchecked:  # There were too many keys to check at once, so check the rest in the background.
             self._replica.chunked_replies.run_job(self._check_remaining(waiter, unchecked))
 
     def _find_newer(self, unchecked: deque[str], after: int) -> bool:
@@ -147,7 +149,8 @@ class KeyValueHandlers:
     def _wake(self, waiter: KeyWaiter) -> None:
         """End a waiting read and send the current values of its keys."""
         self._remove_waiter(waiter)
-        self._reply(waiter.requester, waiter.message, is_admitted=True)
+        # The number of waiting reads has its own limit, so the limit on responses in progress does not apply.
+        self._reply(waiter.requester, waiter.message, skip_limit=True)
 
     def _remove_waiter(self, waiter: KeyWaiter) -> None:
         self._waiter_count -= 1
@@ -161,9 +164,13 @@ class KeyValueHandlers:
             if not waiters:
                 del self._waiters_by_key[key]
 
-    def _reply(self, requester: Requester, message: m.ReadNotes, *, is_admitted: bool = False) -> None:
+    def _reply(self, requester: Requester, message: m.ReadNotes, *, skip_limit: bool = False) -> None:
+        """Send the values of the requested keys, reading them in chunks so that other clients are served in between.
+
+        With ``skip_limit``, the read is not rejected even if too many large responses are in progress.
+        """
         self._replica.chunked_replies.reply(
-            requester, message.rid, self._read_values(requester, message), is_admitted=is_admitted
+            requester, message.rid, self._read_values(requester, message), skip_limit=skip_limit
         )
 
     def _read_values(self, requester: Requester, message: m.ReadNotes) -> Iterator[None]:

@@ -12,7 +12,7 @@ from tq.broker.handlers.promise_validation import check_promise_value
 from tq.broker.leader.leadership import Leadership
 from tq.broker.replica.replica import Replica
 from tq.errors import TqError
-from tq.model.enums import FAIL, Outcome
+from tq.model.enums import Outcome
 from tq.model.task_spec import Spec, parse
 from tq.protocol import messages as m
 from tq.statemachine.commands import Settle
@@ -21,6 +21,8 @@ from tq.util.redact import mask_secrets
 
 
 class PromiseHandlers:
+    """The handler that completes or fails a promise."""
+
     def __init__(self, replica: Replica, leadership: Leadership) -> None:
         self._replica = replica
         self._leadership = leadership
@@ -34,10 +36,11 @@ class PromiseHandlers:
         """
         rid, promise, (outcome, body) = message.rid, message.promise, message.answer
         promise_spec = self._check_promise(requester, promise)
+        # The request names the promise by its ID, or by an encoded task from which to create it if necessary.
         id = promise if promise_spec is None else promise_spec.id
         if outcome == Outcome.COMPLETE:
             check_promise_value(self._replica.txn, id, *body)
-        if outcome == FAIL:
+        if outcome == Outcome.FAIL:
             body = [mask_secrets(text) for text in body]
         size = ITEM_BYTES + len(promise) + sum(map(len, body))
         actor = requester.principal.name or requester.peer
@@ -57,7 +60,7 @@ class PromiseHandlers:
                 result = scoped_ids.redact_settle_error(self._replica.txn, requester, promise_spec, result)
             reply(result, index)
 
-        self._leadership.propose(Settle(promise, [outcome, body], actor), 1, size, on_applied)
+        self._leadership.propose(Settle(promise, [outcome, body], actor), operations=1, size=size, done=on_applied)
 
     def _check_promise(self, requester: Requester, promise: bytes) -> Spec | None:
         """Raise TqError unless the caller may complete this promise.

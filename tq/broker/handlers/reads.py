@@ -38,6 +38,8 @@ CRONS_SCANNED_MAX: Final = 1_000
 
 @attrs.frozen(eq=False)
 class ReadHandlers:
+    """The handlers that read tasks, queues and schedules from this node's state."""
+
     _replica: Replica
     _router: Router
     _confirm_leader: ConfirmLeader
@@ -120,12 +122,12 @@ class ReadHandlers:
             """Reply now if the task has finished or the client does not want to wait. Otherwise, wait for the task to
             finish.
             """
-            # The list hands the reply over only once, so that a large reply can be freed while it waits to be sent.
-            first_reply = [reply()]
-            if first_reply[0][0].ended or message.wait_ms == 0:
-                self._replica.chunked_replies.send(
-                    requester, rid, lambda: first_reply.pop() if first_reply else reply()
-                )
+            wait_reply, size = reply()
+            if wait_reply.ended or message.wait_ms == 0:
+                # The sender may discard a large reply while it waits, and build it again later. The callback therefore
+                # pops the prepared reply from a list, so that it keeps no reference to it.
+                prepared = [(wait_reply, size)]
+                self._replica.chunked_replies.send(requester, rid, lambda: prepared.pop() if prepared else reply())
             else:
                 requester.on_close[rid] = self._replica.waits.wait_for_task(id, message.wait_ms, on_wait_over)
 

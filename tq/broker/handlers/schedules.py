@@ -43,6 +43,8 @@ ARGUMENTS: Final = {"set": {"plan"}, "remove": set(), "pause": {"reason"}, "resu
 
 @attrs.frozen(eq=False)
 class CronHandlers:
+    """The handlers that create, change and trigger cron schedules."""
+
     _replica: Replica
     _propose: Propose
     _auditor: Auditor
@@ -58,7 +60,7 @@ class CronHandlers:
             allowed = ", ".join(sorted(ARGUMENTS[change] | {"by"}))
             raise InvalidRequest.of("arguments", sorted(arguments), f"{change} accepts only {allowed}")
         actor = requester.principal.name or str(arguments.get("by") or requester.peer)
-        if self._is_hidden(requester, name):
+        if self._is_name_in_hidden_queue(requester, name):
             raise _name_conflict() if change == "set" else crons.not_found(name)
         command, size = _build_command(message, actor, requester)
 
@@ -68,10 +70,11 @@ class CronHandlers:
             view = None if schedule is None else show_cron(txn, schedule, self._replica.log_time.now_ms())
             return m.SetCronReply(rid, index, view)
 
+        # Until a new definition is applied, its name is reserved, so that an API key for other queues cannot take it.
         plans = [(name, command.plan)] if isinstance(command, commands.CronSet) else []
         self._reserve_names(
             plans,
-            lambda done: self._auditor.propose(requester, command, 2, COMMAND_BYTES + size, done),
+            lambda done: self._auditor.propose(requester, command, operations=2, size=COMMAND_BYTES + size, done=done),
             make_responder(requester, rid, reply),
         )
 
@@ -91,9 +94,10 @@ class CronHandlers:
                 rejected[position] = error
             if position % VALIDATED_PER_CHUNK == VALIDATED_PER_CHUNK - 1:
                 yield
-        # Check names last and without yielding, so that no other request can reserve one in between.
+        # Reject names that belong to schedules in queues that the caller may not see. Nothing yields between this check
+        # and the proposal, so no other request can take such a name in between.
         for position, (name, _fields) in enumerate(message.crons):
-            if position not in rejected and self._is_hidden(requester, name):
+            if position not in rejected and self._is_name_in_hidden_queue(requester, name):
                 rejected[position] = _name_conflict()
         check_batch_bytes("crons", size, "schedules")
         accepted = [row for position, row in enumerate(message.crons) if position not in rejected]
@@ -109,7 +113,7 @@ class CronHandlers:
             make_responder(requester, message.rid, reply),
         )
 
-    def _is_hidden(self, requester: Requester, name: str) -> bool:
+    def _is_name_in_hidden_queue(self, requester: Requester, name: str) -> bool:
         """Return whether a schedule with this name exists, or is about to exist, in a queue that is hidden from the
         caller.
         """
@@ -149,6 +153,7 @@ class CronNameIndex:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._names: Sequence[str] = ()
+        # The state machine and its count of added or removed schedules when the index was built.
         self._version: tuple[StateMachine | None, int] = (None, 0)
 
     def names_after(self, name: str) -> Generator[None, None, Sequence[str]]:
@@ -175,6 +180,8 @@ def _name_conflict() -> Conflict:
 def _build_command(message: m.SetCron, actor: str, requester: Requester) -> tuple[commands.Command, int]:
     """Return the command for an operation, and the approximate size of its task."""
     name, arguments = message.name, message.arguments
+    # Operation IDs normally get a namespace per restricted API key. For "run", the ID becomes the new task's ID, so it
+    # must stay as the client chose it.
     operation = message.operation if message.change == "run" else scope_operation_id(requester, message.operation)
     match message.change:
         case "set":
@@ -196,14 +203,14 @@ def _validate_plan(fields: Mapping[str, Any], requester: Requester) -> ScheduleS
     Raise a TqError if it is invalid or the caller may not use it.
     """
     plan = ScheduleSpec.from_map(fields)
-    _run_times(plan)
-    for error in secret_scan.check_specs([plan.task]).values():
-        raise error
+    _get_timetable(plan)  # Raises if the expression or the time zone is invalid.
+    if secret_errors := secret_scan.check_specs([plan.task]):
+        raise secret_errors[0]
     check_queues(requester, [parse(plan.task).queue])
     return plan
 
 
-def _run_times(plan: ScheduleSpec) -> cron.Timetable:
+def _get_timetable(plan: ScheduleSpec) -> cron.Timetable:
     """Return the timetable that computes a schedule's run times. Raise InvalidRequest for a bad expression or time
     zone.
     """
@@ -220,7 +227,7 @@ def _next_runs(schedule: Schedule, now_ms: int) -> Sequence[int]:
     if schedule.paused is not None or (schedule.is_next_known and schedule.next_ms is None):
         return []
     try:
-        times = _run_times(schedule.plan)
+        times = _get_timetable(schedule.plan)
     except InvalidRequest:  # This node's time zone data is older than that of the node that accepted the schedule.
         return []
     next_times = [schedule.next_ms] if schedule.is_next_known and schedule.next_ms is not None else []

@@ -56,7 +56,7 @@ class SignalHandlers:
             return m.SignalReply(rid, index, *result)
 
         size = 2 * ITEM_BYTES + len(to) + len(message.data)
-        self._leadership.propose(command, 1, size, make_responder(requester, rid, reply))
+        self._leadership.propose(command, operations=1, size=size, done=make_responder(requester, rid, reply))
 
     def _check_receiver(self, requester: Requester, address: bytes | str, spec: Spec | None) -> str:
         """Raise TqError if the caller's API key may not see the task that would receive a signal. Return that task's
@@ -71,13 +71,16 @@ class SignalHandlers:
             return ""
         txn = self._replica.txn
         id = signals.find_receiver(txn, address, self._replica.log_time.now_ms())
-        if id is None and spec is not None:
+        if id is None and spec is not None:  # The receiver does not exist yet, and will be created in this queue.
             return spec.queue
-        if isinstance(address, bytes):
+        if isinstance(address, bytes):  # The address is a task ID.
             queue_filter.check_task(txn, requester, address)
         elif id is None or not queue_filter.is_task_visible(txn, requester, id):
+            # No visible task holds the unique key. A hidden holder is reported like a missing one, unless the caller
+            # wants to create the task. The key is then reported as taken.
             raise signals.no_holder_error(address) if spec is None else scoped_ids.name_conflict()
-        return next(iter(queries.queues_of(txn, id or b"") or ()), "")
+        receiver_queues = queries.queues_of(txn, id or b"") or ()
+        return next(iter(receiver_queues), "")
 
     def peek(self, requester: Requester, message: m.PeekSignal) -> None:
         """Send the task's next unread signal with the given name, or None after ``wait_ms``."""
@@ -93,11 +96,17 @@ class SignalHandlers:
             return m.PeekSignalReply(rid, index, replica.machine.time_ms, fields)
 
         def respond() -> None:
-            """Send the next signal, or report that there is none. Such a report may first need an empty log entry to be
-            applied.
+            """Send the next signal, or report that there is none.
+
+            Before such a report, an empty log entry may have to be applied, so that a signal that is still in flight is
+            not missed.
             """
-            if find() is None and self._needs_entry(message.until_ms):
-                self._leadership.propose(commands.FormatRaise(), 1, ITEM_BYTES, make_responder(requester, rid, reply))
+            if find() is None and self._needs_empty_log_entry(message.until_ms):
+                # ``FormatRaise`` changes nothing except the log's format, so it serves as the empty entry.
+                respond_when_applied = make_responder(requester, rid, reply)
+                self._leadership.propose(
+                    commands.FormatRaise(), operations=1, size=ITEM_BYTES, done=respond_when_applied
+                )
             else:
                 requester.send(reply(None, replica.applied_index))
 
@@ -106,7 +115,7 @@ class SignalHandlers:
             run_or_send_error(requester, rid, respond)
 
         def respond_or_wait() -> None:
-            if find() is None and message.wait_ms and not self._needs_entry(message.until_ms):
+            if find() is None and message.wait_ms and not self._needs_empty_log_entry(message.until_ms):
                 requester.on_close[rid] = replica.waits.wait_for_signal(
                     message.id, message.name, message.wait_ms, on_wait_over
                 )
@@ -115,7 +124,7 @@ class SignalHandlers:
 
         replica.when_applied(requester, rid, message.min_index, respond_or_wait)
 
-    def _needs_entry(self, until_ms: int | None) -> bool:
+    def _needs_empty_log_entry(self, until_ms: int | None) -> bool:
         """Return whether the leader must apply an empty log entry before it tells a waiting task that there is no
         signal.
 

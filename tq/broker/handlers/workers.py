@@ -34,10 +34,14 @@ from tq.system import Random
 from tq.util.redact import mask_secrets
 
 JITTER_SEED_MAX = 1 << 32
+SESSION_COMMAND_BYTES = 32
+"""The approximate size of a command that contains only a session ID."""
 
 
 @attrs.frozen(eq=False)
 class WorkerHandlers:
+    """The handlers for the requests of workers, such as heartbeats, claims and task outcomes."""
+
     _replica: Replica
     _leadership: Leadership
     _lease_config: LeasesSection  # Sent to each worker when it registers.
@@ -66,9 +70,9 @@ class WorkerHandlers:
         fields, key_id = (message.session, message.name, types, queues), requester.principal.key
         self._leadership.propose(
             commands.SessionOpen(*fields) if key_id is None else commands.KeySessionOpen(*fields, key_id),
-            1,
-            64 + text_bytes(types) + text_bytes(queues),
-            make_responder(requester, message.rid, reply),
+            operations=1,
+            size=64 + text_bytes(types) + text_bytes(queues),
+            done=make_responder(requester, message.rid, reply),
         )
 
     def _mark_new_version(self, worker: WorkerSession) -> None:
@@ -83,12 +87,13 @@ class WorkerHandlers:
             self._add_marker("workers", version=version, app_version=app_version)
 
     def deregister(self, requester: Requester, message: m.DeregisterWorker) -> None:
+        """Close a worker's session, which releases all the tasks that it still holds."""
         rid = message.rid
         self._leadership.propose(
             commands.SessionClose(message.session),
-            limits.SESSION_TASKS_MAX,
-            32,
-            make_responder(requester, rid, lambda _result, index: m.DeregisterReply(rid, index)),
+            operations=limits.SESSION_TASKS_MAX,  # The most tasks that a session can hold.
+            size=SESSION_COMMAND_BYTES,
+            done=make_responder(requester, rid, lambda _result, index: m.DeregisterReply(rid, index)),
         )
 
     def heartbeat(self, requester: Requester, message: m.Heartbeat) -> None:
@@ -124,7 +129,13 @@ class WorkerHandlers:
                 requester.send_error(rid, result)
             elif remaining:
                 command = commands.SessionDrain(remaining.pop())
-                run_or_send_error(requester, rid, lambda: self._auditor.propose(requester, command, 1, 32, drain_next))
+                run_or_send_error(
+                    requester,
+                    rid,
+                    lambda: self._auditor.propose(
+                        requester, command, operations=1, size=SESSION_COMMAND_BYTES, done=drain_next
+                    ),
+                )
             else:
                 requester.send(m.DrainWorkerReply(rid, index, sessions))
 
@@ -142,6 +153,7 @@ class WorkerHandlers:
         self._leadership.lease_holders.set_connection(session, requester)
         queues = tuple(message.queues) or worker.queues
         fields, slots = (session, message.seq, list(queues), message.max_n), message.slots
+        # A worker that prefetches also reports how many tasks it can start now (``slots``), which needs ``ClaimAhead``.
         claim = commands.Claim(*fields) if slots is None else commands.ClaimAhead(*fields, slots)
         self._leadership.claims.claim(requester, message.rid, claim, queues, worker.types, message.wait_ms)
 
@@ -177,15 +189,17 @@ class WorkerHandlers:
         size = awaited_count = 0
         for _id, _fence, outcome, body in items:
             if outcome == WAIT:
-                awaited, _wake_ms, _made_progress, *more = body
-                other_children, signals = [*more, (), ()][:2]
+                awaited, _wake_ms, _made_progress, *optional_fields = body
+                other_children, signals = [*optional_fields, (), ()][:2]  # A missing field counts as empty.
                 awaited_count += len(awaited) + len(signals)
                 size += limits.ID_BYTES * len(other_children)
             elif outcome in (COMPLETE, CONTINUE):
                 _content_type, data = body
                 size += len(data)
             elif outcome == PAUSE:
-                body[:] = Divergence._make([*body[:-1], mask_secrets(body[-1])]).to_body()
+                # The body describes how the task's code diverged from its step history, and ends with free text.
+                *fields, detail = body
+                body[:] = Divergence._make([*fields, mask_secrets(detail)]).to_body()
                 size += len(cbor.dumps(body))
             elif outcome == FAIL:
                 error, *_ = body
@@ -218,16 +232,19 @@ class WorkerHandlers:
         """Store the last log lines of running tasks in the key-value store."""
         machine, txn = self._replica.machine, self._replica.txn
         if machine.format < commands.NotesChange.SINCE:
-            return  # Log lines are no reason to raise the format, which would prevent a rollback.
+            # The key-value store needs a newer log format. Using it prevents a downgrade of tq, and log lines are not
+            # worth that.
+            return
+        visible_items, _hidden = self._split_hidden(requester, items)
         keep_ms = min(last_log_lines.KEEP_MS_MAX, machine.settings.dead_keep_ms)
-        notes: list[Any] = [
+        writes: list[Any] = [
             [int(commands.NoteAction.SET), key, value, keep_ms]
-            for id, fence, text in self._split_hidden(requester, items)[0]
+            for id, fence, text in visible_items
             for key, value in last_log_lines.notes_for(txn, id, fence, mask_secrets(text)).items()
         ]
-        if notes:
-            size = sum([len(key) + len(value) + ITEM_BYTES for _action, key, value, _keep_ms in notes])
-            self._leadership.propose(commands.NotesChange(notes), len(notes), size, lambda _result, _index: None)
+        if writes:
+            size = sum([len(key) + len(value) + ITEM_BYTES for _action, key, value, _keep_ms in writes])
+            self._leadership.propose(commands.NotesChange(writes), len(writes), size, lambda _result, _index: None)
 
     def checkpoint(self, requester: Requester, message: m.Checkpoint) -> None:
         """Propose the checkpoints that a worker's running tasks have saved, and reply with a result for each.
@@ -285,15 +302,18 @@ class WorkerHandlers:
         )
 
     def _split_hidden(self, requester: Requester, items: list[Any]) -> tuple[list[Any], dict[int, Any]]:
-        """Separate a worker's items into those for tasks that its API key may see and those for other tasks.
+        """Separate the items in a worker's request by whether its API key may see their tasks.
 
-        Return the visible items, and the results to report for the others, by their position in ``items``.
+        Each item starts with a task ID and a fencing token. Return the visible items, and a "stale lease" response for
+        each other item, by its position in ``items``.
 
         Raises:
             PermissionDenied: One of the tasks is leased to a worker with another API key.
         """
         hidden = find_hidden_leases(self._replica.txn, self._leadership.leases, requester, items)
-        return [item for position, item in enumerate(items) if position not in hidden] if hidden else items, hidden
+        if not hidden:
+            return items, hidden
+        return [item for position, item in enumerate(items) if position not in hidden], hidden
 
     def _touch_session(self, session: bytes) -> WorkerSession:
         """Extend a session's lifetime and return it. Raise SessionLost if it has ended."""

@@ -44,6 +44,8 @@ _OUTCOMES: Final[Mapping[type[TqError], SubmitOutcome]] = {
 
 @attrs.frozen(eq=False)
 class WriteHandlers:
+    """The handlers that submit, cancel, retry and purge tasks, and that change queue settings."""
+
     _replica: Replica
     _leadership: Leadership
     _auditor: Auditor
@@ -72,7 +74,7 @@ class WriteHandlers:
         requester: Requester,
         message: m.SubmitTask,
         rejected: Mapping[int, TqError] = NO_REJECTIONS,
-        filter_items: Callable[[Any], Any] | None = None,
+        redact_items: Callable[[Any], Any] | None = None,
     ) -> None:
         """Validate a batch of submitted tasks, propose it to the Raft log, and reply with a result for each task.
 
@@ -80,7 +82,7 @@ class WriteHandlers:
 
         Args:
             rejected: Errors, by position, for the tasks that must not be submitted.
-            filter_items: Removes hidden information from the response's items. None returns them unchanged.
+            redact_items: Removes hidden information from the response's items. None returns them unchanged.
         """
         specs = message.specs
         groups = message.groups
@@ -94,24 +96,27 @@ class WriteHandlers:
             rejected = {**_find_oversized(specs), **rejected}
         secret_errors = secret_scan.check_specs(specs)
         if rejected or secret_errors:
-            self._submit_with_rejections(requester, message, {**secret_errors, **rejected}, filter_items)
+            self._submit_with_rejections(requester, message, {**secret_errors, **rejected}, redact_items)
             return
         started_s = self._clock.monotonic_s()
 
         def reply(result: Any, index: int) -> m.Message:
             self._submit_latency.observe(self._clock.monotonic_s() - started_s)
+            # With groups, the result has two lists: one item per task, and one per group. Otherwise it is the first.
             item_lists = result if groups else [result]
-            return m.SubmitReply(rid, index, *(item_lists if filter_items is None else map(filter_items, item_lists)))
+            return m.SubmitReply(rid, index, *(item_lists if redact_items is None else map(redact_items, item_lists)))
 
         if groups:
-            command = self._restrict(requester, commands.SubmitGroups(specs, groups, message.by))
+            submitting_task = message.by  # A running task that adds members to its own group, or None.
+            command = self._with_queue_check(requester, commands.SubmitGroups(specs, groups, submitting_task))
+            # Each group ends with two lists of IDs: its members, and the intermediate tasks (steps) of their chains.
             size += sum([GROUP_BYTES + limits.ID_BYTES * (len(members) + len(steps)) for *_, members, steps in groups])
             self._leadership.propose(
                 command, max(1, len(specs) + len(groups)), size, make_responder(requester, rid, reply)
             )
             return
         self._leadership.propose(
-            self._restrict(requester, commands.Submit(specs, message.atomic)),
+            self._with_queue_check(requester, commands.Submit(specs, message.atomic)),
             len(specs),
             size,
             make_responder(requester, rid, reply),
@@ -120,7 +125,9 @@ class WriteHandlers:
         if self._leadership.claims:
             self._notify_claims(specs)
 
-    def _restrict(self, requester: Requester, command: commands.Submit | commands.SubmitGroups) -> commands.Command:
+    def _with_queue_check(
+        self, requester: Requester, command: commands.Submit | commands.SubmitGroups
+    ) -> commands.Command:
         """Return a variant of a submission that checks the API key's allowed queues again when it is applied.
 
         Return ``command`` unchanged if the key may use all queues, the submission needs no such check, or some node is
@@ -142,22 +149,24 @@ class WriteHandlers:
         requester: Requester,
         message: m.SubmitTask,
         rejected: Mapping[int, TqError],
-        filter_items: Callable[[Any], Any] | None,
+        redact_items: Callable[[Any], Any] | None,
     ) -> None:
         """Respond to a submission in which some tasks are already rejected, without replicating those tasks.
 
-        The other tasks are submitted unless the batch is atomic.
+        The other tasks are submitted unless the batch is atomic. ``rejected`` holds the errors by position.
+        ``redact_items``, if given, removes information about hidden queues from the results.
         """
         specs, groups = message.specs, message.groups
         is_atomic = message.atomic or bool(groups)
         if not is_atomic and not requester.principal.queues.is_unrestricted:
+            # Also reject the dependents of rejected tasks, or their dependencies could resolve to hidden tasks.
             rejected = {**rejected, **scoped_ids.find_orphans(self._replica.txn, requester, specs, rejected)}
         accepted = [] if is_atomic else [raw for position, raw in enumerate(specs) if position not in rejected]
         not_done = NotDone("this item was not submitted because another item in the same atomic batch was rejected")
         not_done_item = [int(SubmitOutcome.NOT_DONE), None, None, to_wire(not_done)]
 
         def reply(results: Any, index: int) -> m.Message:
-            proposed_items = iter(results if filter_items is None else filter_items(results))
+            proposed_items = iter(results if redact_items is None else redact_items(results))
             items = [
                 _rejected_item(rejected[position]) if position in rejected else next(proposed_items, not_done_item)
                 for position in range(len(specs))
@@ -167,7 +176,7 @@ class WriteHandlers:
         if accepted:
             respond = make_responder(requester, message.rid, reply)
             self._leadership.propose(
-                self._restrict(requester, commands.Submit(accepted, False)),
+                self._with_queue_check(requester, commands.Submit(accepted, False)),
                 len(accepted),
                 sum(map(len, accepted)),
                 respond,
@@ -182,15 +191,16 @@ class WriteHandlers:
         """
         rid, rows = message.rid, message.rows
         queue_filter.check_task(self._replica.txn, requester, message.task)
+        # An API key that is restricted to some queues may use neither a reserved ID nor the ID of a hidden task.
         queue_filter.check_new_id(requester, message.id)
         if scoped_ids.is_hidden_id(self._replica.txn, requester, message.id):
             raise scoped_ids.name_conflict()
         self.check_disk()
         self._leadership.propose(
             commands.RunAgain(message.id, message.task, rows),
-            min(1 + len(rows), limits.ENTRY_OPERATIONS_MAX),
-            2 * limits.ID_BYTES + ROW_BYTES * len(rows),
-            make_responder(requester, rid, lambda state, index: m.RunAgainReply(rid, index, state)),
+            operations=min(1 + len(rows), limits.ENTRY_OPERATIONS_MAX),  # The new task, and each copied row.
+            size=2 * limits.ID_BYTES + ROW_BYTES * len(rows),
+            done=make_responder(requester, rid, lambda state, index: m.RunAgainReply(rid, index, state)),
         )
 
     def cancel(self, requester: Requester, message: m.CancelTask) -> None:
@@ -240,9 +250,9 @@ class WriteHandlers:
             commands.QueueSet(
                 queue_filter.scope_operation_id(requester, message.operation), message.queue, actor, changes
             ),
-            1,
-            64 + text_bytes([message.queue, actor]) + sum([_change_bytes(*change) for change in changes]),
-            make_responder(requester, rid, lambda settings, index: m.SetQueueReply(rid, index, settings)),
+            operations=1,
+            size=64 + text_bytes([message.queue, actor]) + sum([_change_bytes(*change) for change in changes]),
+            done=make_responder(requester, rid, lambda settings, index: m.SetQueueReply(rid, index, settings)),
         )
 
     def check_disk(self) -> None:
@@ -262,7 +272,8 @@ class WriteHandlers:
         """
         hidden = queue_filter.find_hidden_tasks(self._replica.txn, requester, ids)
         hidden_results = {position: [None, to_wire(error)] for position, error in hidden.items()}
-        return [id for position, id in enumerate(ids) if position not in hidden] if hidden else ids, hidden_results
+        visible_ids = [id for position, id in enumerate(ids) if position not in hidden] if hidden else ids
+        return visible_ids, hidden_results
 
     def _redact_results(self, requester: Requester, items: list[Any], hidden: dict[int, Any]) -> list[Any]:
         """Remove references to hidden tasks from the results, and insert the results for the hidden IDs."""

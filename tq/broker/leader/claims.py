@@ -86,16 +86,19 @@ class ClaimManager:
         self._propose = propose
         self._confirm_leader = confirm_leader
         self._lease_holders = lease_holders
-        self.wait_times = Histogram()  # Only for claims that were granted tasks.
-        self._parked: dict[bytes, ParkedClaim] = {}  # by session
-        self._parked_index = ParkedClaims()
-        self._proposed: dict[
-            bytes, dict[ParkedClaim, QueueAndType | None]
-        ] = {}  # By session. Each proposed claim maps to the pair that woke it, if any.
-        # The tasks that proposed claims may take, by the pair that woke them.
+        self.wait_times = Histogram()  # How long the claims that were granted tasks had waited.
+        self._parked: dict[bytes, ParkedClaim] = {}  # The waiting claim of each worker session.
+        self._parked_index = ParkedClaims()  # The same claims, by the queues and task types that they accept.
+        # By session, the claims that are proposed but not yet applied. Each maps to the queue and task type whose ready
+        # tasks ended its wait, or to None if it did not wait.
+        self._proposed: dict[bytes, dict[ParkedClaim, QueueAndType | None]] = {}
+        # The maximum number of tasks that those proposed claims will take.
         self._tasks_being_claimed: dict[QueueAndType, int] = {}
-        self._expected: dict[QueueAndType, int] = {}  # Submitted tasks that are queued for the next entry.
-        self._pairs_to_recheck: dict[QueueAndType, None] = {}  # A claim for these was applied and may have left tasks.
+        self._upcoming_task_counts: dict[
+            QueueAndType, int
+        ] = {}  # The number of tasks that the next log entry will submit.
+        # An ordered set of the queues and task types for which an applied claim may have left ready tasks behind.
+        self._to_recheck: dict[QueueAndType, None] = {}
         self._is_stopped = False
 
     def claim(
@@ -148,9 +151,9 @@ class ClaimManager:
 
         ``wake_for_expected`` then adds the waiting claims to the same entry, which saves a disk sync.
         """
-        pair = (queue, type_)
-        if self._parked_index.first(pair) is not None:
-            self._expected[pair] = self._expected.get(pair, 0) + count
+        queue_and_type = (queue, type_)
+        if self._parked_index.first(queue_and_type) is not None:
+            self._upcoming_task_counts[queue_and_type] = self._upcoming_task_counts.get(queue_and_type, 0) + count
 
     def wake_for_expected(self, *, has_capacity: bool) -> None:
         """Propose waiting claims for the tasks that the next log entry will submit, so that one entry submits and
@@ -159,15 +162,18 @@ class ClaimManager:
         ``has_capacity`` is False if the proposer's queue is too full. The claims then keep waiting until the tasks are
         ready.
         """
-        if not self._expected:
+        if not self._upcoming_task_counts:
             return
-        expected, self._expected = self._expected, {}
+        expected, self._upcoming_task_counts = self._upcoming_task_counts, {}
         if not has_capacity:
             return
         machine = self._applier.machine
-        for pair, count in expected.items():
-            queue_number = machine.queue_number(pair[0])
-            self._wake(pair, count if queue_number is None else min(count, machine.queue_capacity(queue_number)))
+        for queue_and_type, count in expected.items():
+            queue_name, _type_name = queue_and_type
+            queue_number = machine.queue_number(queue_name)  # None for a new queue, which has no limits yet.
+            self._wake(
+                queue_and_type, count if queue_number is None else min(count, machine.queue_capacity(queue_number))
+            )
 
     def on_tasks_ready(self, ready: Mapping[tuple[int, int], int]) -> None:
         """Wake claims for the tasks that the last entry made ready, except for those that it also granted.
@@ -178,23 +184,26 @@ class ClaimManager:
         for (queue, type_), count in ready.items():
             still_ready = machine.ready_counts.get((queue, type_), 0)
             if still_ready:
+                # ``lane_name`` returns the task type's name, prefixed with the worker features that the tasks need.
                 self._wake((machine.queue_name(queue), machine.lane_name(type_)), min(count, still_ready))
 
     def wake_for_remaining(self) -> None:
-        """Propose waiting claims for the ready tasks that the claims in the last log entry did not take.
+        """Offer the ready tasks that the claims in the last log entry did not take to other waiting workers.
 
         A claim can leave tasks behind, for example if it took tasks of higher priority. Tasks that an already proposed
-        claim may take are not counted.
+        claim may take are not offered again.
         """
-        if not self._pairs_to_recheck:
+        if not self._to_recheck:
             return
-        pairs, self._pairs_to_recheck = self._pairs_to_recheck, {}
+        to_recheck, self._to_recheck = self._to_recheck, {}
         machine = self._applier.machine
-        for pair in pairs:
-            queue, type_ = machine.queue_number(pair[0]), machine.lane_number(pair[1])
+        for queue_and_type in to_recheck:
+            queue_name, type_name = queue_and_type
+            # The state machine counts ready tasks by number. A lane is a task type with its required worker features.
+            queue, type_ = machine.queue_number(queue_name), machine.lane_number(type_name)
             if queue is not None and type_ is not None:
                 available = min(machine.ready_counts.get((queue, type_), 0), machine.queue_capacity(queue))
-                self._wake(pair, available - self._tasks_being_claimed.get(pair, 0))
+                self._wake(queue_and_type, available - self._tasks_being_claimed.get(queue_and_type, 0))
 
     def stop(self) -> None:
         """Send an empty reply to all parked claims, and park no more."""
@@ -203,7 +212,7 @@ class ClaimManager:
 
     def clear(self, error: TqError | None) -> None:
         """Respond to all parked claims with ``error``, or with an empty reply if it is None."""
-        self._expected.clear()
+        self._upcoming_task_counts.clear()
         for request in list(self._parked.values()):
             self._unpark(request)
             if error is None:
@@ -264,12 +273,13 @@ class ClaimManager:
 
     # ---- claim lifecycle ---------------------------------------------------------------------------
 
-    def _wake(self, pair: QueueAndType, count: int) -> None:
-        """Propose the longest-waiting claims for ``pair`` until they can take ``count`` tasks."""
-        while count > 0 and (request := self._parked_index.first(pair)) is not None:
+    def _wake(self, queue_and_type: QueueAndType, count: int) -> None:
+        """Propose the longest-waiting claims for one queue and task type, until they cover ``count`` tasks."""
+        while count > 0 and (request := self._parked_index.first(queue_and_type)) is not None:
             self._unpark(request)
-            has_other_claims = self._parked_index.first(pair) is not None
-            count -= self._propose_claim(request, pair, has_others=has_other_claims)
+            has_other_claims = self._parked_index.first(queue_and_type) is not None
+            max_tasks_taken = self._propose_claim(request, queue_and_type, has_other_claims=has_other_claims)
+            count -= max_tasks_taken
 
     @property
     def _can_prefetch(self) -> bool:
@@ -277,28 +287,29 @@ class ClaimManager:
         return self._applier.machine.format >= ClaimAhead.SINCE
 
     def _propose_claim(
-        self, request: ParkedClaim, pair: QueueAndType | None = None, *, has_others: bool = False
+        self, request: ParkedClaim, queue_and_type: QueueAndType | None = None, *, has_other_claims: bool = False
     ) -> int:
-        """Propose a claim to the Raft log, and return the maximum number of tasks that it may take.
+        """Propose a worker's claim to the Raft log, and return the maximum number of tasks that it may take.
 
-        ``pair`` is the queue and task type whose ready tasks woke the claim. ``has_others`` means that other claims are
-        waiting for that pair. A prefetching claim (``ClaimAhead``) is then limited to its worker's free slots, so that
-        it takes no task that another worker could start. The same limit applies while the log format does not support
-        prefetching.
+        If the claim was waiting, ``queue_and_type`` identifies the ready tasks that ended its wait.
+        ``has_other_claims`` means that other claims are waiting for the same tasks. A prefetching claim
+        (``ClaimAhead``) is then limited to its worker's free slots, so that it takes no task that another worker could
+        start. The same limit applies while the log format does not support prefetching.
         """
         claim = request.claim
-        if isinstance(claim, ClaimAhead) and claim.slots and (has_others or not self._can_prefetch):
+        if isinstance(claim, ClaimAhead) and claim.slots and (has_other_claims or not self._can_prefetch):
             claim = Claim(claim.session, claim.seq, claim.queues, claim.slots)
         request.proposed_count = claim.max_n
-        self._proposed.setdefault(claim.session, {})[request] = pair
-        if pair is not None:
-            self._tasks_being_claimed[pair] = self._tasks_being_claimed.get(pair, 0) + claim.max_n
+        self._proposed.setdefault(claim.session, {})[request] = queue_and_type
+        if queue_and_type is not None:
+            self._tasks_being_claimed[queue_and_type] = self._tasks_being_claimed.get(queue_and_type, 0) + claim.max_n
         size = CLAIM_BYTES + text_bytes(claim.queues)
         try:
             self._propose(
                 claim, claim.max_n, size, lambda result, index: self._on_claim_applied(request, result, index)
             )
-        except TqError as error:  # The proposer is full. Do not raise: the applier may be the caller.
+        except TqError as error:
+            # The proposer is full. This method can run while a log entry is applied, where an exception stops the node.
             self._untrack_proposal(request)
             request.requester.send_error(request.rid, error)
         return claim.max_n
@@ -306,20 +317,20 @@ class ClaimManager:
     def _untrack_proposal(self, request: ParkedClaim) -> None:
         """Stop tracking a claim that was proposed to the Raft log, because it was applied or has failed.
 
-        If ready tasks of some queue and task type woke the claim, it may have left some of them. That pair is therefore
-        marked to be checked again for other waiting claims.
+        A waiting claim is proposed when tasks of some queue and type become ready, but it may not take all of them.
+        That queue and type are therefore marked, so that the remaining tasks are offered to other waiting claims.
         """
         session = request.claim.session
         session_claims = self._proposed[session]
-        pair = session_claims.pop(request)
+        queue_and_type = session_claims.pop(request)
         if not session_claims:
             del self._proposed[session]
-        if pair is None:
+        if queue_and_type is None:
             return
-        self._pairs_to_recheck[pair] = None
-        self._tasks_being_claimed[pair] -= request.proposed_count
-        if not self._tasks_being_claimed[pair]:
-            del self._tasks_being_claimed[pair]
+        self._to_recheck[queue_and_type] = None
+        self._tasks_being_claimed[queue_and_type] -= request.proposed_count
+        if not self._tasks_being_claimed[queue_and_type]:
+            del self._tasks_being_claimed[queue_and_type]
 
     def _on_claim_applied(self, request: ParkedClaim, result: object, index: int) -> None:
         """Handle the result of a worker's claim after its log entry was applied. ``result`` is the granted tasks or an
@@ -329,7 +340,7 @@ class ClaimManager:
         its time is up, its connection has closed, a newer claim has replaced it, or the broker is stopping.
         """
         self._untrack_proposal(request)
-        if request.is_abandoned:  # ``give_up`` has already replied.
+        if request.is_abandoned:  # The worker gave the claim up and already has its reply, so release any grants.
             if isinstance(result, list) and result:
                 self.release_undelivered(request.claim.session, result)
             return
@@ -338,20 +349,23 @@ class ClaimManager:
             return
         assert isinstance(result, list)
         remaining_ms = request.deadline_ms - self._clock.monotonic_ms()
-        if (
-            result
-            or self._is_stopped
-            or remaining_ms <= 0
-            or request.requester.is_closed
-            or request.claim.session in self._parked
-            or request.claim.seq <= self._last_seq(request.claim.session)  # Its sequence number is used up.
-            # If tasks are ready but none was granted, the session is at its limit. Proposing the claim again would not
-            # help, so the worker decides what to do.
-            or self._applier.machine.has_ready(request.queues, request.types, request.features)
-        ):
+        if result or remaining_ms <= 0 or not self._should_wait_again(request):
             self._reply(request, result, index)
         else:
             self._park(request, remaining_ms)
+
+    def _should_wait_again(self, request: ParkedClaim) -> bool:
+        """Return whether a worker's claim that was granted no tasks should go back to waiting for some."""
+        if self._is_stopped or request.requester.is_closed:
+            return False
+        session = request.claim.session
+        if session in self._parked:  # A newer claim of the same session has replaced this one.
+            return False
+        if request.claim.seq <= self._last_seq(session):  # Its sequence number was already used for a grant.
+            return False
+        # If tasks are ready but none was granted, the session is at its limit. Proposing the claim again would not
+        # help, so the worker decides what to do.
+        return not self._applier.machine.has_ready(request.queues, request.types, request.features)
 
     def _park(self, request: ParkedClaim, remaining_ms: int) -> None:
         """Let a claim wait until a matching task is ready, ``remaining_ms`` have passed or its connection closes."""

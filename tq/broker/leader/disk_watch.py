@@ -56,6 +56,8 @@ class DiskUsage:
         self._store = context.store
         self._journal = context.node.journal
         self._proposer = proposer
+        # The size of the commands accepted since the proposer was last seen idle. It is an upper bound on the data that
+        # is not written yet.
         self._accepted_since_idle_bytes = 0
 
     @property
@@ -100,14 +102,15 @@ class DiskWatch:
         self._clock = clock
         self._usage = usage
         self._free_bytes_min = free_bytes_min
+        # The space that is kept for claims, cancellations and purges.
         self._reserve_bytes = min(free_bytes_min // 2, RESERVE_BYTES_MAX)
         self._next_check_ms = 0
-        self._accepted_bytes = 0  # Since the last measurement.
-        self._slack_bytes = 0  # How much can be accepted before measuring again.
-        self._disk_bytes: float = inf  # Free space on the disk itself, or infinity while it is not tight.
-        # Including reclaimable space, excluding the reserve. Infinity while not low.
-        self._available_bytes: float = inf
-        self._low_peers: dict[str, int] = {}  # The free bytes of peers that are low on space.
+        self._accepted_bytes = 0  # The size of the commands accepted since the last measurement.
+        self._remeasure_after_bytes = 0  # How much can be accepted before measuring again.
+        self._physically_free_bytes: float = inf  # Free space on the disk itself, or infinity while it is not tight.
+        # The free and reclaimable space above the reserve, or infinity while the disk is not low.
+        self._bytes_above_reserve: float = inf
+        self._low_peers_free_bytes: dict[str, int] = {}  # The free bytes of peers that are low on space.
         self._is_low = False
         self.free_bytes = 0
         self.is_tight = False
@@ -133,7 +136,8 @@ class DiskWatch:
         that minimum. While it is True, every access measures the disk again, because other nodes and clients act on a
         reported value for some time.
         """
-        if self._is_low or self._accepted_bytes > self._slack_bytes:
+        # Also measure if so much data was accepted since the last measurement that the disk may have become low.
+        if self._is_low or self._accepted_bytes > self._remeasure_after_bytes:
             self._measure()
         return self._is_low
 
@@ -148,49 +152,53 @@ class DiskWatch:
         The watermark is the configured minimum of free space. The disk is *tight* within ``TIGHT_BYTES`` of it, which
         limits how much Raft log is retained. The disk is *low*, and submissions are rejected, if it is below the
         watermark even when reclaimable space counts as free. It then stays low until it is 5% above the watermark.
-        ``_slack_bytes`` is how much data may be accepted before the next measurement.
         """
         self._next_check_ms = self._clock.monotonic_ms() + CHECK_INTERVAL_MS
         accepted_bytes, self._accepted_bytes = self._accepted_bytes, 0
         watermark = self._free_bytes_min
         low_threshold = watermark * 21 // 20 if self._is_low else watermark
         self.free_bytes = self._disk.free_bytes()
-        if self._reserve is not None and self._reserve.adjust(
-            self.free_bytes, self._reserve_bytes, is_tight=self.free_bytes < 2 * watermark + TIGHT_BYTES
-        ):
+        # Preallocate the emergency reserve only well above the watermark, so that doing so cannot make the disk tight.
+        is_scarce = self.free_bytes < 2 * watermark + TIGHT_BYTES
+        if self._reserve is not None and self._reserve.adjust(self.free_bytes, self._reserve_bytes, is_tight=is_scarce):
             self.free_bytes = self._disk.free_bytes()
         self._trend.add_sample(self._clock.monotonic_ms(), self.free_bytes - watermark)
+
+        # Accepted commands will be written twice: to the log, and then to the store with its other unsaved changes.
         pending_bytes = self._usage.pending_bytes(accepted_bytes)
         free_after_log_bytes, store_bytes = self.free_bytes - pending_bytes, self._usage.dirty_bytes + pending_bytes
         headroom_bytes = free_after_log_bytes - store_bytes - watermark
         self.is_tight = headroom_bytes < TIGHT_BYTES
         self.log_bytes_max = max(0, headroom_bytes) if self.is_tight else None
         self._is_low = False
-        self._disk_bytes = self._available_bytes = inf
+        self._physically_free_bytes = self._bytes_above_reserve = inf
         if watermark and self.is_tight:
+            # Space is short, so also count what can be reclaimed: unused pages in the store, and the compactable log.
             reusable_bytes = self._usage.reusable_bytes
-            self._disk_bytes = free_after_log_bytes - max(0, store_bytes - reusable_bytes)
+            self._physically_free_bytes = free_after_log_bytes - max(0, store_bytes - reusable_bytes)
             available_bytes = free_after_log_bytes - store_bytes + reusable_bytes + self._usage.compactable_log_bytes
-            self._is_low = available_bytes < low_threshold or self._disk_bytes < self._reserve_bytes // 2
+            self._is_low = available_bytes < low_threshold or self._physically_free_bytes < self._reserve_bytes // 2
             if self._is_low:
-                self._available_bytes = available_bytes - self._reserve_bytes
-            headroom_bytes = min(available_bytes - watermark, self._disk_bytes)
-        self._slack_bytes = max(0, headroom_bytes) // (2 * COPIES)
+                self._bytes_above_reserve = available_bytes - self._reserve_bytes
+            headroom_bytes = min(available_bytes - watermark, self._physically_free_bytes)
+        # Measure again when accepted data, which is written ``COPIES`` times, could have used half of the headroom.
+        self._remeasure_after_bytes = max(0, headroom_bytes) // (2 * COPIES)
 
     # ---- follower disks ---------------------------------------------------------------------------------
 
     def on_peer_report(self, peer: str, is_low: bool, free_bytes: int = 0) -> None:
         """Record the disk state from a peer's status report."""
         if is_low:
-            self._low_peers[peer] = free_bytes
+            self._low_peers_free_bytes[peer] = free_bytes
         else:
-            self._low_peers.pop(peer, None)
+            self._low_peers_free_bytes.pop(peer, None)
 
     def are_followers_low(self, followers: Collection[str], reachable: Collection[str]) -> bool:
         """Return whether too few reachable followers have space for a quorum, and at least one follower is low on
         space.
         """
-        return self._followers_bytes(followers, reachable) < inf
+        limiting_bytes = self._followers_bytes(followers, reachable)  # Infinite if a quorum has enough space.
+        return limiting_bytes < inf
 
     def _followers_bytes(self, followers: Collection[str], reachable: Collection[str]) -> float:
         """Return the free disk space that limits what the followers can commit, or infinity if they have enough.
@@ -199,9 +207,9 @@ class DiskWatch:
         limit. A follower that is not low on space counts as unlimited. An unreachable follower counts as full, but only
         while some follower has reported low space.
         """
-        if self._low_peers.keys().isdisjoint(followers):
+        if self._low_peers_free_bytes.keys().isdisjoint(followers):
             return inf
-        free_bytes = [self._low_peers.get(peer, inf) if peer in reachable else 0 for peer in followers]
+        free_bytes = [self._low_peers_free_bytes.get(peer, inf) if peer in reachable else 0 for peer in followers]
         return sorted(free_bytes, reverse=True)[(len(free_bytes) + 1) // 2 - 1]
 
     # ---- command admission ------------------------------------------------------------------------------
@@ -218,10 +226,11 @@ class DiskWatch:
             self._accepted_bytes += size
             if size > operations * SMALL_ITEM_BYTES and isinstance(command, DATA_COMMANDS):
                 is_low = self.is_low
-                available_bytes = self._disk_bytes
-                if not isinstance(command, Submit) and (is_low or self._low_peers):
+                available_bytes = self._physically_free_bytes  # Every command must at least fit on this node's disk.
+                # Submissions need no further check here, because they are rejected earlier when a disk is low.
+                if not isinstance(command, Submit) and (is_low or self._low_peers_free_bytes):
                     follower_bytes = self._followers_bytes(followers, reachable) - self._reserve_bytes
-                    available_bytes = min(available_bytes, self._available_bytes, follower_bytes)
+                    available_bytes = min(available_bytes, self._bytes_above_reserve, follower_bytes)
                 if COPIES * size > available_bytes:
                     raise _disk_full_error(size, max(0, int(available_bytes) // COPIES))
             propose(command, operations, size, done)

@@ -14,26 +14,24 @@ from tq.raft.node import Node
 
 
 class FastPath:
-    """A latency optimization that proposes a lone client's request immediately instead of waiting to batch it with
-    others.
-    """
+    """A latency optimization that proposes a lone client's request immediately instead of batching it."""
 
     def __init__(self, node: Node, wake: Callable[[], None]) -> None:
-        """``wake`` asks the driver to run a Raft turn."""
+        """``wake`` schedules the next iteration of the Raft node's loop, which proposes the queued commands."""
         self._node = node
         self._wake = wake
-        self._is_reading = False
-        self._wants_turn = False
-        self._last_connection: Connection | None = None  # The last connection whose requests needed a turn.
+        self._is_reading = False  # ``receive_data`` is handling a client's requests.
+        self._has_queued_command = False  # Those requests have queued a command, so the Raft node's loop must run.
+        self._last_connection: Connection | None = None  # The last connection whose requests queued a command.
 
     def request_turn(self) -> None:
-        """Ask for an iteration (turn) of the Raft node's loop, because a command is waiting to be proposed.
+        """Make the Raft node's loop run soon, because a command is waiting to be proposed.
 
-        While ``receive_data`` is running, the request is only recorded. That method then decides whether to run the
-        turn immediately or to schedule it.
+        If a client's requests are being handled right now, only set a flag. Once they are all handled, ``receive_data``
+        decides whether to run the loop immediately or to schedule it.
         """
         if self._is_reading:
-            self._wants_turn = True
+            self._has_queued_command = True
         else:
             self._wake()
 
@@ -53,12 +51,12 @@ class FastPath:
             is_same_client = connection is self._last_connection
         finally:
             self._is_reading = False
-            if self._wants_turn and not is_same_client:
-                self._wants_turn = False
+            if self._has_queued_command and not is_same_client:
+                self._has_queued_command = False
                 self._last_connection = connection
                 self._wake()
-        if self._wants_turn:
-            self._wants_turn = False
+        if self._has_queued_command:
+            self._has_queued_command = False
             run_now = self._node.run_now or self._wake
             run_now()
         return is_open

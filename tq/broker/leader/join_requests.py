@@ -56,15 +56,12 @@ class PendingJoin:
 
 
 class JoinRequests:
-    """The pending join requests.
-
-    Attributes:
-        on_change: Called when the set of nodes to connect to has changed.
-        peer_states: Returns the state of each peer connection (``PeerTable.report``).
-    """
+    """The requests of the nodes that are waiting to be added to the cluster."""
 
     def __init__(self, context: NodeContext) -> None:
+        # Called when the set of joining nodes changes, so that this node connects to them.
         self.on_change: Callable[[], None] = _noop
+        # Returns the state of each peer connection. ``Member`` sets both callbacks.
         self.peer_states: Callable[[], PeerStates] = dict
         self._context = context
         self._node = context.node
@@ -169,7 +166,10 @@ class JoinRequests:
         }
 
     def _unreachable_reason(self, name: str) -> str | None:
-        """Return why this node cannot reach a new node, or None if it can."""
+        """Return why the local node cannot reach the joining node ``name``, or None if it can.
+
+        If no connection attempt has failed yet, the reason is ``NOT_TRIED``.
+        """
         if name in self._context.router.reachable:
             return None
         return str(self.peer_states().get(name, {}).get("reason") or NOT_TRIED)
@@ -185,14 +185,16 @@ class JoinRequests:
         if name in self._node.membership.members:
             committed_members = self._node.journal.membership.at(self._node.commit_queue.commit_index)
             record = None if committed_members is None else committed_members.records.get(name)
-            # The incarnation identifies a data directory. Only the directory that was admitted gets a response.
+            # The incarnation identifies a data directory. Only the directory that was admitted gets a response. The
+            # index is 0 for an initial member, which no log entry admitted.
             if record is not None and record.incarnation == request.incarnation and record.index:
                 self._context.router.address_book.update_address(request.entry)
                 self._context.send(
                     name, CHANNEL_STATUS, JoinResponse(cluster_id, committed_members, record.index).encode()
                 )
             return
-        if self._track(request):
+        is_new_or_moved = self._record_request(request)
+        if is_new_or_moved:
             self._context.log.info("new node is waiting to be added", peer=name, address=request.entry.peer)
         # The request was not recorded because too many nodes are already waiting.
         if name not in self._pending:
@@ -201,7 +203,7 @@ class JoinRequests:
         response = JoinResponse(cluster_id, leader=self._context.router.leader_address)
         self._context.send(name, CHANNEL_STATUS, response.encode())
 
-    def _track(self, request: JoinRequest) -> bool:
+    def _record_request(self, request: JoinRequest) -> bool:
         """Record a join request if there is capacity. Return whether the node is new or has changed its address."""
         name, now_ms = request.entry.id, self._context.clock.monotonic_ms()
         pending = self._pending.get(name)
@@ -211,7 +213,11 @@ class JoinRequests:
         if pending is None and len(self._pending) >= JOIN_REQUESTS_MAX:
             return False
         self._pending[name] = PendingJoin(
-            request, now_ms, now_ms, now_ms - JOIN_INTERVAL_MS, frozenset(self._context.peer_ids)
+            request,
+            first_seen_ms=now_ms,
+            last_seen_ms=now_ms,
+            forwarded_ms=now_ms - JOIN_INTERVAL_MS,  # In the past, so that the request is forwarded immediately.
+            initial_members=frozenset(self._context.peer_ids),
         )
         self.on_change()
         return True
@@ -228,10 +234,14 @@ class JoinRequests:
                 self._context.send(member, CHANNEL_STATUS, message)
 
     def _report_reachability(self, request: JoinRequest, leader: str) -> None:
-        """Start connecting to a new node, and tell the leader the result so far."""
+        """On a follower, start connecting to a node that wants to join, and tell the leader whether that has worked so
+        far.
+
+        The report holds the joining node's ID, and the reason why it is unreachable or None.
+        """
         name = request.entry.id
         if name in self._node.membership.members:
             return
-        self._track(request)
+        self._record_request(request)  # This also starts connecting to the joining node.
         report = notices.encode(Notice.REACHABILITY, {"reaches": [name, self._unreachable_reason(name)]})
         self._context.send(leader, CHANNEL_STATUS, report)

@@ -68,6 +68,8 @@ class Leadership:
             lambda: replica.machine, clock, self.disk_watch.guard(propose, context.peer_voter_ids, router.reachable)
         )
 
+        # Clients' commands pass the name limit and the disk space check first. The leader's own commands skip both,
+        # and use the local ``propose``.
         self.propose: Propose = self.name_admission
 
         # The in-memory state of workers.
@@ -88,8 +90,8 @@ class Leadership:
         self.session_revoker = SessionRevoker(replica, leases, propose)
         self._format_upgrade = IncrementalService(
             lambda: incremental.next_format_upgrade(replica.machine, replica.txn, format_gate.format_error),
-            1,
-            propose,
+            operations=1,
+            propose=propose,
             is_single_step=True,
         )
         self.services: Sequence[Service] = (
@@ -125,9 +127,13 @@ class Leadership:
         context, propose = self._context, self.proposer.propose
         context.log.info("became leader", term=context.node.term)
         propose(
-            commands.ClusterForm(context.cluster_id, context.config.cluster.name), 1, 64, self._on_first_entry_applied
+            commands.ClusterForm(context.cluster_id, context.config.cluster.name),
+            operations=1,
+            size=64,
+            done=self._on_first_entry_applied,
         )
-        propose(commands.SettingsSet(*attrs.astuple(self._replica.own_settings)), 1, 64, _ignore_result)
+        settings = commands.SettingsSet(*attrs.astuple(self._replica.own_settings))
+        propose(settings, operations=1, size=64, done=_ignore_result)
         self._format_upgrade.run_once()
 
     def on_stepped_down(self) -> None:
@@ -142,7 +148,7 @@ class Leadership:
         self.node_replacement.on_leadership_lost()
         self._context.log.info("became follower", term=node.term, leader=node.leader_id)
         # This node will free no more queue or task type names, so fail the commands that were waiting for that.
-        self.name_admission.on_sweep_finished(is_last=True)
+        self.name_admission.on_sweep_finished(is_final_attempt=True)
 
     @property
     def is_serving(self) -> bool:

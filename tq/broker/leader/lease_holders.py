@@ -20,6 +20,8 @@ from tq.statemachine import commands
 
 
 class LeaseHolders:
+    """The connection of each worker session, for pushing cancellations and releasing undelivered tasks."""
+
     def __init__(self, leases: LeaseTable, propose: Propose, router: Router) -> None:
         self._leases = leases
         self._propose = propose

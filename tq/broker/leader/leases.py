@@ -90,22 +90,31 @@ class LeaseTable:
         self._clock = clock
         self.lease_ms = lease_ms
         self.session_ms = session_ms
-        self._time_ms = 0
+        self._time_ms = 0  # The clock for lease expiry, which advances only while this process is running.
         self._last_monotonic_ms = clock.monotonic_ms()
         self._leases: dict[int, Lease] = {}  # By fencing token, in order of expiry.
-        self._ending_until_ms: dict[int, int] = {}  # The expiry is proposed. Retry after this time.
+        # For each lease whose expiry is proposed, when to propose it again if the lease still exists.
+        self._repropose_expiry_at_ms: dict[int, int] = {}
         self._progress: dict[int, dict[str, Any]] = {}  # The latest progress report of each lease.
-        self._running_steps: dict[int, list[dict[str, Any]]] = {}  # Those in the latest heartbeat, for each lease.
-        self._optional_tables: tuple[dict[int, Any], ...] = (self._ending_until_ms, self._progress, self._running_steps)
-        self._cancel_grace_ms: dict[bytes, dict[int, int]] = {}  # By session, then by fencing token.
-        self._lease_counts: dict[bytes, int] = {}
+        # The steps that each lease's task was running at its latest heartbeat.
+        self._running_steps: dict[int, list[dict[str, Any]]] = {}
+        # The three tables above, which are keyed by fencing token and are cleaned up together.
+        self._tables_by_fence: tuple[dict[int, Any], ...] = (
+            self._repropose_expiry_at_ms,
+            self._progress,
+            self._running_steps,
+        )
+        # The grace periods of cancelled tasks, by session and fencing token.
+        self._cancel_grace_ms: dict[bytes, dict[int, int]] = {}
+        self._lease_counts: dict[bytes, int] = {}  # The number of leases that each session holds.
         self.sessions: OrderedDict[bytes, WorkerSession] = OrderedDict()
 
     # ---- updates from the log ----------------------------------------------------------------------
 
     def clear(self) -> None:
+        """Forget all sessions and leases, together with their progress, running steps and cancellations."""
         self._leases.clear()
-        for table in self._optional_tables:
+        for table in self._tables_by_fence:
             table.clear()
         self._cancel_grace_ms.clear()
         self._lease_counts.clear()
@@ -143,7 +152,7 @@ class LeaseTable:
         fences = [fence for _id, fence in leases]
         if self._cancel_grace_ms:
             self._forget_cancels(fences)
-        for table in self._optional_tables:
+        for table in self._tables_by_fence:
             if table:
                 for fence in fences:
                     table.pop(fence, None)
@@ -198,16 +207,17 @@ class LeaseTable:
         lost: list[list[Any]] = []
         for id, fence in tasks:
             lease = leases.get(fence)
-            if lease is None or lease.session != session or lease.id != id or fence in self._ending_until_ms:
+            # A lease whose expiry is already proposed is lost too, because that log entry will end it regardless.
+            if lease is None or lease.session != session or lease.id != id or fence in self._repropose_expiry_at_ms:
                 lost.append([id, fence])
                 continue
             del leases[fence]  # Reinserting moves it to the end of the expiry order.
             leases[fence] = lease._replace(expires_ms=expires_ms)
-        self._update_start_time(session)
+        self._correct_session_start_time(session)
         cancels = sorted(self._cancel_grace_ms.get(session, {}).items())
         return [[leases[fence].id, fence, grace_ms] for fence, grace_ms in cancels], lost
 
-    def _update_start_time(self, session: bytes) -> None:
+    def _correct_session_start_time(self, session: bytes) -> None:
         """Correct a session's start time from its reported uptime, because a new leader did not see it start.
 
         A delayed heartbeat makes the session look younger, so the earliest estimate is kept.
@@ -267,10 +277,11 @@ class LeaseTable:
         """
         now_ms = self._advance_time()
         expired: list[list[object]] = []
-        for fence, lease in self._leases.items():
+        for fence, lease in self._leases.items():  # The leases are ordered by expiry time.
             if lease.expires_ms > now_ms or len(expired) == limit:
                 break
-            if self._ending_until_ms.get(fence, 0) <= now_ms and not self._is_ending(lease.session, now_ms):
+            was_recently_proposed = self._repropose_expiry_at_ms.get(fence, 0) > now_ms
+            if not was_recently_proposed and not self._is_ending(lease.session, now_ms):
                 expired.append([lease.id, fence])
         return expired
 
@@ -310,7 +321,7 @@ class LeaseTable:
         """
         retry_ms = self._time_ms + REPROPOSE_MS
         for _id, fence in leases:
-            self._ending_until_ms[fence] = retry_ms
+            self._repropose_expiry_at_ms[fence] = retry_ms
         for session in sessions:
             self.sessions[session].ending_until_ms = retry_ms
 

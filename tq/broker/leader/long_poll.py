@@ -59,11 +59,13 @@ class ParkedClaims:
     """An index of the workers' waiting requests for tasks (parked claims), by queue and task type."""
 
     def __init__(self) -> None:
-        self._by_pair: dict[QueueAndType, WaitList] = {}
-        self._by_types: dict[str, dict[frozenset[str], WaitList]] = {}  # By queue, then by set of types.
-        self._interned_types: dict[
-            frozenset[str], frozenset[str]
-        ] = {}  # Equal sets share one object, because comparing large sets is slow.
+        # Claims with few queues and types are in one wait list for each combination.
+        self._by_queue_and_type: dict[QueueAndType, WaitList] = {}
+        # Other claims are in one wait list per queue and set of types.
+        self._by_queue_and_type_set: dict[str, dict[frozenset[str], WaitList]] = {}
+        # Equal sets share one object, because comparing large sets is slow.
+        self._interned_types: dict[frozenset[str], frozenset[str]] = {}
+        # The lowest and highest position given out. A claim with a lower position is served first.
         self._first_position = self._last_position = 0
 
     def add(self, parked: ParkedClaim) -> None:
@@ -81,43 +83,45 @@ class ParkedClaims:
         if _has_few_pairs(parked):
             for queue in parked.queues:
                 for type_ in parked.types:
-                    _add_to_list(self._by_pair, (queue, type_), parked, was_parked)
+                    _add_to_list(self._by_queue_and_type, (queue, type_), parked, was_parked)
         else:
             # A list for every combination would be too expensive, so use one list per queue and set of types. Equal
             # sets share one object, which makes lookups fast. That cache is reset when it is unused or too large.
-            if not self._by_types or len(self._interned_types) > INTERNED_TYPE_SETS_MAX:
+            if not self._by_queue_and_type_set or len(self._interned_types) > INTERNED_TYPE_SETS_MAX:
                 self._interned_types.clear()
             parked.types = self._interned_types.setdefault(parked.types, parked.types)
             for queue in parked.queues:
-                _add_to_list(self._by_types.setdefault(queue, {}), parked.types, parked, was_parked)
+                _add_to_list(self._by_queue_and_type_set.setdefault(queue, {}), parked.types, parked, was_parked)
 
     def remove(self, parked: ParkedClaim) -> None:
         """Remove a claim from all its wait lists, which are either per queue and type or per queue and set of types."""
         if _has_few_pairs(parked):
             for queue in parked.queues:
                 for type_ in parked.types:
-                    _remove_from_list(self._by_pair, (queue, type_), parked)
+                    _remove_from_list(self._by_queue_and_type, (queue, type_), parked)
         else:
             for queue in parked.queues:
-                wait_lists = self._by_types[queue]
+                wait_lists = self._by_queue_and_type_set[queue]
                 _remove_from_list(wait_lists, parked.types, parked)
                 if not wait_lists:
-                    del self._by_types[queue]
+                    del self._by_queue_and_type_set[queue]
 
-    def first(self, pair: QueueAndType) -> ParkedClaim | None:
+    def first(self, queue_and_type: QueueAndType) -> ParkedClaim | None:
         """Return the waiting claim that is next in line for a task of this queue and type, or None if there is none.
 
-        The type's name in ``pair`` also encodes the features that a worker must support to run the task.
+        The type's name also encodes the features that a worker must support to run the task, which ``parse_name``
+        separates.
         """
-        queue, name = pair
-        type_, feature_bits = parse_name(name)
+        queue, type_and_features = queue_and_type
+        type_, feature_bits = parse_name(type_and_features)
         features = required_features(feature_bits)
-        first = _first_with_features(self._by_pair.get((queue, type_), _EMPTY_WAIT_LIST), features)
-        # Claims that cover many queues and types are in separate wait lists. The lowest position of all lists wins.
-        for types, wait_list in self._by_types.get(queue, _NO_WAIT_LISTS).items():
+        first = _first_with_features(self._by_queue_and_type.get((queue, type_), _EMPTY_WAIT_LIST), features)
+        # Claims that cover many queues and types are in separate wait lists. Of each list's first claim, choose the one
+        # with the lowest position in line.
+        for types, wait_list in self._by_queue_and_type_set.get(queue, _NO_WAIT_LISTS).items():
             if type_ in types:
                 candidate = _first_with_features(wait_list, features)
-                if first is None or (candidate is not None and _position(candidate) < _position(first)):
+                if first is None or (candidate is not None and _position_in_line(candidate) < _position_in_line(first)):
                     first = candidate
         return first
 
@@ -155,6 +159,6 @@ def _remove_from_list(wait_lists: dict[Any, WaitList], key: object, parked: Park
         del wait_lists[key]
 
 
-def _position(parked: ParkedClaim) -> int:
+def _position_in_line(parked: ParkedClaim) -> int:
     assert parked.position is not None, "the claim is not parked"
     return parked.position

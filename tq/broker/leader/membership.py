@@ -24,22 +24,19 @@ from tq.raft.transport.rejected_peers import RejectedPeer
 
 
 class MembershipManager:
-    """Validates and starts membership changes.
-
-    Args:
-        format_error: Returns the error that prevents writing entries that older versions cannot read, or None.
+    """Validates and starts requests to add or remove cluster members.
 
     Attributes:
         join_requests: The new nodes that are waiting to be added.
-        rejections: Returns the nodes that this node currently rejects.
-        last_rejection: Returns why a node's latest connection was rejected, even if it has stopped connecting.
     """
 
     def __init__(
         self, context: NodeContext, node_replacement: NodeReplacement, format_error: Callable[[], TqError | None]
     ) -> None:
         self.join_requests = JoinRequests(context)
+        # Returns the nodes whose connections this node currently rejects. ``Member`` sets it.
         self.rejections: Callable[[], Mapping[str, RejectedPeer]] = dict
+        # Returns why a node's latest connection was rejected, or None. ``Member`` sets it.
         self.last_rejection: Callable[[str], str | None] = lambda _name: None
         self._node = context.node
         self._node_id = context.id
@@ -49,6 +46,7 @@ class MembershipManager:
         self._wake = context.wake
         self._log = context.log
         self._node_replacement = node_replacement
+        # Returns an error while some node is too old to read membership changes, or else None.
         self._format_error = format_error
 
     def plan(self, add: object, remove: object) -> dict[str, Any]:
@@ -68,10 +66,11 @@ class MembershipManager:
         membership = self._node.membership
         self._node_replacement.check_is_leader()
         to_add, to_remove = parse_node_ids("add", add), parse_node_ids("remove", remove)
-        entries = list(self._address_book.nodes)
+        used_addresses = list(self._address_book.nodes)  # Each new node's addresses must differ from all of these.
         for name in to_add:
             if name not in membership.members:
-                entries.append(self._check_can_join(name, entries).entry)
+                used_addresses.append(self._check_can_join(name, used_addresses).entry)
+        # Adding a member that has lost its disk and reconnected with an empty data directory replaces its old one.
         replaced = [name for name in to_add if self._find_empty_directory(name) is not None]
         for name in replaced:
             # Passing None instead of a data directory's ID only validates the replacement.
@@ -90,7 +89,7 @@ class MembershipManager:
         }
 
     def add(self, name: object, done: AdmissionCallback) -> None:
-        """Add a waiting node as a non-voting member. It becomes a voter when it has caught up.
+        """Add a node that has asked to join, as a non-voting member. It becomes a voter when it has caught up.
 
         If the node is being removed, this cancels the removal. If it is a member that has connected with an empty data
         directory, that directory replaces its old one.
@@ -108,6 +107,7 @@ class MembershipManager:
         record = self._node.membership.records.get(name)
         if record is None:
             request = self._check_can_join(name, self._address_book.nodes)
+            # If an earlier request is already adding this node, only wait for the same log entry.
             if not self._node_replacement.is_pending(name, request.incarnation):
                 addresses = request.entry.peer, request.entry.client
                 member_addresses = {entry.id: (entry.peer, entry.client) for entry in self._address_book.nodes}
@@ -116,6 +116,7 @@ class MembershipManager:
         elif record.state is MemberState.LEAVING:
             _, index = self._node.cancel_removal(name)
             self._log.warning("node removal cancelled", peer=name, index=index)
+        # Call ``done`` once the log entry that admits the node's data directory (its incarnation) is committed.
         self._node_replacement.wait_for_admission(
             name, request.incarnation if record is None else record.incarnation, done
         )
@@ -159,13 +160,12 @@ class MembershipManager:
             InvalidRequest: the member is also running with its own directory.
         """
         record, rejection = self._node.membership.records.get(name), self.rejections().get(name)
-        if (
-            record is None
-            or rejection is None
-            or not rejection.is_empty
-            or rejection.ident.incarnation == record.incarnation
-        ):
+        if record is None or rejection is None:  # The node is not a member, or its connections are not being rejected.
             return None
+        has_new_empty_directory = rejection.is_empty and rejection.ident.incarnation != record.incarnation
+        if not has_new_empty_directory:
+            return None
+        # The member is still running, so the empty directory belongs to a second broker that uses the same node ID.
         if rejection.is_duplicate and name in self._reachable:
             raise InvalidRequest(f"cannot add {name}: {rejection.text}")
         return rejection.ident.incarnation
@@ -184,7 +184,11 @@ class MembershipManager:
         self._node_replacement.check_quorum(remaining, f"cannot remove {name}")
 
     def _check_format(self) -> None:
-        """Raise if some node cannot read member lists with addresses, which a membership change writes."""
+        """Raise if some node is too old to read member lists with addresses, which a membership change writes.
+
+        If the log already contains such a list, any node that is too old has already stopped, so there is nothing to
+        check.
+        """
         rejection = None if self._address_book.has_logged_addresses else self._format_error()
         if rejection is not None:
             raise rejection

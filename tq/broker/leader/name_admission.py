@@ -25,6 +25,8 @@ from tq.system import Clock
 
 WAIT_TIMEOUT_MS: Final = 20_000
 """How long a command can wait. It is shorter than the clients' request timeout."""
+NO_LOG_INDEX: Final = 0
+"""The log index that is reported for a command that never entered the log."""
 WAITING_MAX: Final = 1_000
 WAITING_BYTES_MAX: Final = 64 * limits.MIB
 Done = Callable[[object, int], None]
@@ -56,7 +58,12 @@ class NameAdmission:
         self._sweeps_started = 0
 
     def __call__(self, command: Command, operations: int, size: int, done: Done) -> None:
-        """Propose or delay a command. Raise Backpressure if too many commands are already waiting."""
+        """Propose a command, or delay it until a garbage collection (sweep) has made room for its new queue or type
+        names.
+
+        ``operations`` is the maximum number of tasks that the command changes, and ``size`` is in bytes. Raise
+        Backpressure if too many commands are already waiting.
+        """
         if not self._is_near_limit:
             self._propose(command, operations, size, done)
         elif not self._try_propose(command, operations, size, done):
@@ -66,7 +73,9 @@ class NameAdmission:
             ):
                 raise _name_limit_error()
             deadline_ms = self._clock.monotonic_ms() + WAIT_TIMEOUT_MS
-            self._waiting.append(WaitingCommand(command, operations, size, done, self._sweeps_started + 1, deadline_ms))
+            # A sweep that is already running may miss unused names, so the command waits for the whole next one.
+            next_sweep = self._sweeps_started + 1
+            self._waiting.append(WaitingCommand(command, operations, size, done, next_sweep, deadline_ms))
 
     def __bool__(self) -> bool:
         """Return whether any command is waiting."""
@@ -75,25 +84,26 @@ class NameAdmission:
     def on_sweep_started(self) -> None:
         self._sweeps_started += 1
 
-    def on_sweep_finished(self, *, is_last: bool = False) -> None:
+    def on_sweep_finished(self, *, is_final_attempt: bool = False) -> None:
         """Try the delayed commands again, after a garbage collection (sweep) of unused queue and task type names.
 
-        A command that has waited through a whole sweep is proposed even if its names still do not fit. ``is_last``
-        means that this node will run no further sweep, so all commands are proposed.
+        A command that has waited through a whole sweep is proposed even if its names still do not fit. Pass
+        ``is_final_attempt`` if this node will run no further sweep, so that all commands are proposed.
         """
         waiting, self._waiting = self._waiting, []
         for queued in waiting:
+            has_waited_whole_sweep = queued.required_sweep <= self._sweeps_started
             try:
                 if not self._try_propose(
                     queued.command,
                     queued.operations,
                     queued.size,
                     queued.done,
-                    is_last=is_last or queued.required_sweep <= self._sweeps_started,
+                    is_final_attempt=is_final_attempt or has_waited_whole_sweep,
                 ):
                     self._waiting.append(queued)
-            except TqError as refusal:
-                queued.done(refusal, 0)
+            except TqError as error:
+                queued.done(error, NO_LOG_INDEX)
 
     def reject_expired(self) -> None:
         """Reject the commands that have waited too long, so that their clients retry."""
@@ -101,7 +111,7 @@ class NameAdmission:
         expired = [queued for queued in self._waiting if queued.deadline_ms <= now_ms]
         self._waiting = [queued for queued in self._waiting if queued.deadline_ms > now_ms]
         for queued in expired:
-            queued.done(_name_limit_error(), 0)
+            queued.done(_name_limit_error(), NO_LOG_INDEX)
 
     @property
     def _is_near_limit(self) -> bool:
@@ -111,18 +121,20 @@ class NameAdmission:
         """
         return max(self._machine().name_counts.values()) >= limits.NAMES_MAX * 4 // 5
 
-    def _try_propose(self, command: Command, operations: int, size: int, done: Done, *, is_last: bool = False) -> bool:
+    def _try_propose(
+        self, command: Command, operations: int, size: int, done: Done, *, is_final_attempt: bool = False
+    ) -> bool:
         """Propose a command, unless the queue or task type names that it introduces would exceed ``NAMES_MAX``.
 
         Return whether the command was proposed. New names in commands that are proposed but not yet applied count
-        towards the limit too. ``is_last`` marks the final attempt: the command is then always proposed, and the state
-        machine rejects it if the names do not fit.
+        towards the limit too. With ``is_final_attempt``, the command is always proposed, and the state machine rejects
+        it if the names do not fit.
         """
         machine = self._machine()
         new_names = {name for name in _names_in(command) if _is_new(machine, name)}
         for kind, count in machine.name_counts.items():
             pending_count = sum(1 for name in new_names | self._pending_names.keys() if name[0] == kind)
-            if pending_count and count + pending_count > limits.NAMES_MAX and not is_last:
+            if pending_count and count + pending_count > limits.NAMES_MAX and not is_final_attempt:
                 return False
 
         def on_applied(result: object, index: int) -> None:
@@ -137,7 +149,9 @@ class NameAdmission:
 def _is_new(machine: StateMachine, name: Name) -> bool:
     """Return whether the state machine has not yet assigned a number to this queue name or task type name."""
     kind, text = name
-    return (machine.queue_number(text) if kind == "queues" else machine.lane_number(text)) is None
+    if kind == "queues":
+        return machine.queue_number(text) is None
+    return machine.lane_number(text) is None  # This looks up a task type.
 
 
 def _names_in(command: Command) -> Iterator[Name]:

@@ -40,6 +40,7 @@ class NodeReplacement:
         self._reachable = reachable
         self._wake = wake
         self._log = log
+        # The requests that wait for a commit, as (node ID, ID of its data directory, callback).
         self._waiting: list[tuple[str, bytes, AdmissionCallback]] = []
 
     def replace(self, name: object, incarnation: object, done: AdmissionCallback) -> None:
@@ -116,7 +117,10 @@ class NodeReplacement:
             raise NotLeader("this node is not the leader", retry_after=0.1)
 
     def _check_can_replace(self, name: str) -> None:
-        """Raise NotLeader or InvalidRequest if replacing this member's directory is unsafe or could not complete."""
+        """Raise NotLeader or InvalidRequest if giving this member a new data directory is unsafe or could not complete.
+
+        Users request this with ``tq cluster rebuild``, so the messages call it a rebuild.
+        """
         node = self._node
         self.check_is_leader()
         if name == self._node_id:
@@ -129,6 +133,8 @@ class NodeReplacement:
                 f"cannot rebuild {name}: it is still running with its current data directory. Stop its broker first"
             )
         remaining = [voter for voter in node.membership.voters if voter != name]
+        # The member has lost its data and cannot vote, so the other voters must form a quorum without it. With a single
+        # other voter, that is impossible.
         self.check_quorum(remaining, f"cannot rebuild {name}", at_least=2)
 
     def check_quorum(self, voters: list[str], error_prefix: str, *, at_least: int = 1) -> None:

@@ -158,8 +158,10 @@ class Proposer:
         only if all voters can read it.
         """
         required = format_version.required_format(commands)
-        if required < WORKFLOWS_FORMAT or self._format_gate.allowed_format >= format_version.FORMATS[-1]:
-            return required  # No newer format would help, or the state already has the newest.
+        if required < WORKFLOWS_FORMAT:  # Commands that fit an older format than this gain nothing from a newer one.
+            return required
+        if self._format_gate.allowed_format >= format_version.FORMATS[-1]:
+            return required  # The state has already reached the newest format, so its rules apply anyway.
         preferred = format_version.preferred_format(commands)
         return preferred if preferred > required and self._format_gate.format_error(preferred) is None else required
 

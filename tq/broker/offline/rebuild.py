@@ -42,7 +42,11 @@ def is_rebuilt(disk: Disk, node_id: str) -> bool:
             f'node.id = "{node_id}", but the data directory belongs to "{record.node_id}". Use that node\'s '
             "configuration file"
         )
-    return record is not None and record.is_joiner and record.is_formed and not (record.has_log or has_journal(disk))
+    if record is None:
+        return False
+    was_admitted_to_existing_cluster = record.is_joiner and record.is_formed
+    has_started = record.has_log or has_journal(disk)  # A broker creates the Raft log when it first starts.
+    return was_admitted_to_existing_cluster and not has_started
 
 
 def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None) -> tuple[bytes, str | None]:

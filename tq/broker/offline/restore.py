@@ -87,6 +87,7 @@ def begin(disk: Disk, random: Random, node_id: str) -> None:
 def check_not_restored(disk: Disk) -> None:
     """Raise ConfigError if the directory holds a completed restore whose cluster has not formed yet."""
     record = bootstrap.read_identity(disk)
+    # ``is_restored`` is set from the start of a restore until its cluster forms. Finishing it sets ``admitted_index``.
     if record is not None and record.is_restored and record.admitted_index:
         raise ConfigError(
             "the data directory was already restored, and a restore never overwrites data. Nothing was changed. "
@@ -148,13 +149,15 @@ def move_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
     """
     record, names = bootstrap.read_identity(disk), disk.list()
     with ExitStack() as undo:
-        if _is_interrupted(record):
+        if _is_interrupted(record):  # An earlier call has moved the data, into the subdirectory with the highest N.
             subdirectory = max(
                 filter(SET_ASIDE_PATTERN.fullmatch, names), key=lambda name: (len(name), name), default=None
             )
         elif record is not None or STORE_DIRECTORY in names:
-            undo.callback(_move_back, disk, names, checksummed_file.read(disk, bootstrap.FILE_NAME))
-            _, subdirectory = rebuild.begin(disk, random, node_id)
+            old_identity = checksummed_file.read(disk, bootstrap.FILE_NAME)
+            undo.callback(_move_back, disk, names, old_identity)
+            # This moves the files, and writes a new identity with which no broker starts on the directory.
+            _incarnation, subdirectory = rebuild.begin(disk, random, node_id)
         else:
             subdirectory = None
         if subdirectory is None:
@@ -171,7 +174,9 @@ def _move_back(disk: Disk, names: Collection[str], old_identity: bytes | None) -
     That file is restored after the data, so that no broker can start on an incomplete directory.
     """
     if _is_interrupted(bootstrap.read_identity(disk)):
-        return  # The partial restore could not be removed, and the next one would delete whatever is moved back.
+        # The directory is still marked as holding an unfinished restore. The next restore clears such a directory, so
+        # the original files are safer where they are.
+        return
     created = [name for name in disk.list() if SET_ASIDE_PATTERN.fullmatch(name) and name not in names]
     for subdirectory in created:
         for name in disk.list(subdirectory):
@@ -225,9 +230,10 @@ def _reset_identity(disk: Disk, data: bytes | None) -> None:
 def _restore(
     disk: RealDisk, clock: Clock, random: Random, node_id: str, header: BackupHeader, fill: Callable[[LmdbStore], BackupHeader], *, with_keys: bool
 ) -> RestoreResult:  # fmt: skip
-    """Mark the directory, let ``fill`` populate the store, and finish the restore.
+    """Mark a data directory as being restored, let ``fill`` populate its store, and make it ready for a new cluster.
 
-    Undo everything if any step fails.
+    ``header`` describes the data to restore. ``fill`` returns the final header, which may be more recent if it has
+    applied log entries. Everything is undone if any step fails.
     """
     if clock.wall_ms() < header.time_ms - limits.CLOCK_OFFSET_LEAD_MS_MAX:
         raise ConfigError(
@@ -241,10 +247,10 @@ def _restore(
         with closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
             header = fill(store)
             index = prepare_new_cluster(store, clock.wall_ms(), with_keys=with_keys)
-            tasks, names = StateMachine(store.txn).task_counts, sorted(Keyring(store.txn).active)
+            task_counts, key_names = StateMachine(store.txn).task_counts, sorted(Keyring(store.txn).active)
         finish(disk, random, index)
         undo.pop_all()
-    return RestoreResult(header, tasks, names)
+    return RestoreResult(header, task_counts, key_names)
 
 
 def finish(disk: Disk, random: Random, index: int) -> None:
@@ -272,9 +278,11 @@ def _try_prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool) -> 
     if not with_keys:
         Keyring(txn).delete_all(txn)
     sessions = sorted(load_sessions(txn))
-    # Fencing tokens derive from log indexes. The time in microseconds exceeds any index of the old cluster.
+    # Fencing tokens derive from log indexes, so the new log must start above every index of the old cluster. No log
+    # grows by an entry per microsecond, so the Unix time in microseconds is high enough.
     last_index = max(store.checkpointed_index + len(sessions) + 1, wall_ms * 1000)
     machine = StateMachine(txn)
+    # Each session is closed by its own entry. These entries take the indexes just below ``last_index``.
     for index, session in enumerate(sessions, last_index - len(sessions)):
         machine.apply(index, encode_entry(wall_ms, [SessionClose(session)]))
         if store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:

@@ -80,16 +80,17 @@ class StoppedNode:
 
     def _copy_state(self, store: LmdbStore) -> None:
         """Copy the node's store, or its pending snapshot if that is newer, into ``store``."""
-        intake = store.intake()
-        pending = open_pending_snapshot(self._disk)
-        if pending is not None:
-            with closing(pending):
-                if pending.id.index > self._store.checkpointed_index:
-                    SnapshotLoader(pending, intake).run()
+        intake = store.intake()  # A staging area, whose content ``adopt`` then makes the store's state.
+        pending_snapshot = open_pending_snapshot(self._disk)
+        if pending_snapshot is not None:
+            with closing(pending_snapshot):
+                if pending_snapshot.id.index > self._store.checkpointed_index:
+                    SnapshotLoader(pending_snapshot, intake).run()
                     store.adopt(intake)
                     return
         try:
-            with closing(self._store.copy(limits.DAY_MS)) as copy:
+            time_limit_ms = limits.DAY_MS  # No broker is using the store, so the copy may take as long as it needs.
+            with closing(self._store.copy(time_limit_ms)) as copy:
                 while data := copy.read():
                     intake.write(data)
         except CopyFailed as error:
@@ -110,16 +111,20 @@ def open_stopped_node(root: str, clock: Clock) -> Iterator[StoppedNode]:
         DataDamaged, StorageFailed, Unsupported, OSError: The store cannot be opened.
     """
     with lock_data_dir(root) as disk, closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
-        pending = find_pending_id(disk)
-        log = OfflineLogReader(disk, pending)
+        pending_snapshot = find_pending_id(disk)
+        log = OfflineLogReader(disk, pending_snapshot)
         cluster, name = _read_cluster(store.txn)
         index = max(log.last_index, store.checkpointed_index)
         members = _read_members(disk, log.read_membership())
-        header = BackupHeader(index, 0, b"", queries.log_time_ms(store.txn), cluster, name, VERSION, members)
+        header = BackupHeader(
+            index, size=0, digest=b"", time_ms=queries.log_time_ms(store.txn), cluster=cluster, name=name,
+            version=VERSION, members=members,
+        )  # fmt: skip
         state_position = LogPosition(0, store.checkpointed_index)
-        if pending is not None and pending.index > state_position.index:
-            state_position = LogPosition(pending.term, pending.index)
-        last_entry = max(state_position, LogPosition(log.last_term, max(log.last_index, store.checkpointed_index)))
+        if pending_snapshot is not None and pending_snapshot.index > state_position.index:
+            state_position = LogPosition(pending_snapshot.term, pending_snapshot.index)
+        # The data normally ends with the log, but a snapshot that was just received can be newer.
+        last_entry = max(state_position, LogPosition(log.last_term, index))
         data_loss = describe_gap(root, state_position.index, log)
         if data_loss is not None:
             last_entry = state_position
@@ -163,5 +168,7 @@ def _read_members(disk: RealDisk, voters: MembershipList | None) -> list[list[st
     """Return the members in the form of ``BackupHeader.members``. Addresses are empty if the log has none."""
     if voters is not None and voters.records:
         return [[id, *(record.addresses or ("", ""))] for id, record in sorted(voters.records.items())]
-    record = bootstrap.read_identity(disk)
-    return [[id, "", ""] for id in sorted((record and record.members) or {})]
+    # The log has no member list, so the cluster still has the initial members from the node's identity file.
+    identity = bootstrap.read_identity(disk)
+    initial_members = None if identity is None else identity.members
+    return [[id, "", ""] for id in sorted(initial_members or {})]

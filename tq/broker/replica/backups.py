@@ -37,15 +37,16 @@ class Backup:
         self.id = id
         self.includes_members = includes_members  # Older clients cannot parse the member list.
         self.started_ms = started_ms
-        self.index = index  # The minimum log index, and the actual one once the copy exists.
-        self.background = background
+        # The log index that the backup must include. Once the copy exists, this is the copy's actual index.
+        self.index = index
+        self.background = background  # Runs the copying outside the event loop.
         self.copy_attempts = 0
         self.path: str | None = None  # The path of the copy.
-        self.writer: SnapshotWriter | None = None
-        self.source: FileSource | None = None
-        self.reader: Requester | None = None  # The sender of the latest request.
+        self.writer: SnapshotWriter | None = None  # Writes the copy, while that is in progress.
+        self.source: FileSource | None = None  # Reads the copy, once it is finished.
+        self.reader: Requester | None = None  # The client that is downloading the backup.
         self.pending_request: tuple[int, int] | None = None  # (request ID, monotonic time of the request)
-        self.expires_ms = 0
+        self.expires_ms = 0  # When the backup is discarded, unless the client requests more of it.
 
 
 class BackupManager:

@@ -56,30 +56,39 @@ class EntryEvents:
         return encode_frames(self.rows(ALL_QUEUES, None))
 
     def rows(self, queues: QueueScope, event_filter: EventFilter | None, after_ordinal: int = -1) -> list[Row]:
-        """Return the events in these queues that pass the filter and have an ordinal greater than ``after_ordinal``."""
+        """Return the entry's events that are in these queues, pass the filter, and come after position
+        ``after_ordinal``.
+
+        An event's ordinal is its position among the entry's events. Consecutive events that differ only in their task
+        and fencing token are stored together as a run.
+        """
         rows: list[Row] = []
-        ordinal = 0
+        first_ordinal = 0
         for run in self.events.runs:
-            names = self._names(run)
-            if names[0] in queues and (event_filter is None or event_filter.matches(run.kind, *names)):
-                for event_ordinal, (id, fence) in enumerate(zip(run.ids, _fences(run)), ordinal):  # noqa: B905  # begun together
+            queue_name, _type_name = names = self._names(run)
+            if queue_name in queues and (event_filter is None or event_filter.matches(run.kind, *names)):
+                for event_ordinal, (id, fence) in enumerate(zip(run.ids, _fences(run), strict=False), first_ordinal):
                     if event_ordinal > after_ordinal:
                         rows.append([self.index, event_ordinal, run.kind, id, self.time_ms, *names, fence, run.extra])
-            ordinal += len(run.ids)
+            first_ordinal += len(run.ids)
         return rows
 
     def rows_by_task(self, task_ids: Set[bytes | None]) -> dict[bytes, list[Row]]:
-        """Return the events of these tasks, by task ID."""
+        """Return the entry's events for these tasks, by task ID.
+
+        An event's ordinal is its position among the entry's events. Consecutive events that differ only in their task
+        and fencing token are stored together as a run.
+        """
         rows_by_id: dict[bytes, list[Row]] = {}
-        ordinal = 0
+        first_ordinal = 0
         for run in self.events.runs:
             if not task_ids.isdisjoint(run.ids):
                 names = self._names(run)
-                for event_ordinal, (id, fence) in enumerate(zip(run.ids, _fences(run)), ordinal):  # noqa: B905  # begun together
+                for event_ordinal, (id, fence) in enumerate(zip(run.ids, _fences(run), strict=False), first_ordinal):
                     if id in task_ids:
                         row = [self.index, event_ordinal, run.kind, id, self.time_ms, *names, fence, run.extra]
                         rows_by_id.setdefault(id, []).append(row)
-            ordinal += len(run.ids)
+            first_ordinal += len(run.ids)
         return rows_by_id
 
     def _names(self, run: EventRun) -> tuple[str, str]:
@@ -128,12 +137,13 @@ class EventStream:
         self._index = 0  # The last entry that ``on_applied`` has received.
         self._replay_buffer: deque[EntryEvents] = deque()
         self._buffered_event_count = 0
-        self._last_evicted: tuple[int, int] = (0, 0)  # (index, ordinal) of the newest event that cannot be replayed.
-        self._unsent: deque[EntryEvents] = deque()
+        # The newest event that can no longer be replayed, as (log index, position among the entry's events).
+        self._newest_lost_event: tuple[int, int] = (0, 0)
+        self._unsent: deque[EntryEvents] = deque()  # The entries whose events have not reached all subscribers.
         self._is_sending = False
-        self._subscriptions: Subscriptions = {}
-        self._by_id: dict[bytes | None, Subscriptions] = {}  # By task ID. The key None means all tasks.
-        self._counts: dict[Requester, int] = {}
+        self._subscriptions: Subscriptions = {}  # By client and request ID.
+        self._by_task_id: dict[bytes | None, Subscriptions] = {}  # By task ID. The key None means all tasks.
+        self._count_by_client: dict[Requester, int] = {}  # The number of subscriptions of each client.
 
     def start(self, applied_index: int) -> None:
         """Start the stream after ``applied_index``, with an empty replay buffer."""
@@ -141,7 +151,8 @@ class EventStream:
         self._replay_buffer.clear()
         self._unsent.clear()
         self._buffered_event_count = 0
-        self._last_evicted = (applied_index, ORDINAL_MAX if applied_index else 0)
+        # No event up to the end of that entry can be replayed. In an empty log, no event is missing.
+        self._newest_lost_event = (applied_index, ORDINAL_MAX) if applied_index else (0, 0)
 
     def on_state_replaced(self, applied_index: int) -> None:
         """Restart the stream after a snapshot, and end all subscriptions.
@@ -160,48 +171,55 @@ class EventStream:
         after: list[int] | None,
         event_filter: EventFilter | None = None,
     ) -> bool:
-        """Add a subscription, and return whether all events after ``after`` are still available.
+        """Add a subscription to the events of task ``id``, or of all tasks if it is None.
 
-        After sending the reply, call ``replay`` to send those events. ``after`` may come from another node and be ahead
-        of this one.
+        ``after`` is the last event that the client has, as ``[log index, position in that entry]``. It may come from
+        another node and be ahead of this one. Return whether all later events are still available. After sending the
+        reply, call ``replay`` to send them.
         """
         self.unsubscribe(requester, rid)  # Replace any subscription with the same request ID.
         key = (requester, rid)
         subscription = Subscription(requester, rid, id, event_filter, after or self._current_position)
-        self._subscriptions[key] = self._by_id.setdefault(id, {})[key] = subscription
-        self._counts[requester] = self.count(requester) + 1
+        self._subscriptions[key] = self._by_task_id.setdefault(id, {})[key] = subscription
+        self._count_by_client[requester] = self.count(requester) + 1
         requester.on_close[key] = lambda: self.unsubscribe(requester, rid)
-        return after is None or (after[0], after[1]) >= self._last_evicted
+        return after is None or tuple(after) >= self._newest_lost_event
 
     def count(self, requester: Requester) -> int:
         """Return a client's number of subscriptions."""
-        return self._counts.get(requester, 0)
+        return self._count_by_client.get(requester, 0)
 
     def replay(self, requester: Requester, rid: int, after: list[int]) -> None:
-        """Send a subscription the buffered events after ``after``."""
+        """Send a subscription the buffered events that follow ``after``, which is ``[log index, position in that
+        entry]``.
+        """
         key = (requester, rid)
         subscription = self._subscriptions[key]
         id = subscription.id
+        after_index, _after_ordinal = after
         for batch in self._replay_buffer:
             if key not in self._subscriptions:
                 return  # The client's backlog grew too large. It was notified and will resume.
-            if batch.index >= after[0]:
-                self._send(subscription, batch, {}, None if id is None else batch.rows_by_task({id}).get(id, []))
+            if batch.index >= after_index:
+                task_rows = None if id is None else batch.rows_by_task({id}).get(id, [])
+                self._send(subscription, batch, frame_cache={}, rows=task_rows)
+        # Skip the replayed events from now on. The client's position may come from a node that is ahead of this one.
         subscription.after = max(after, self._current_position)
 
     def unsubscribe(self, requester: Requester, rid: int) -> None:
+        """Remove the subscription that a client opened with request ID ``rid`` from all indexes, if it still exists."""
         key = (requester, rid)
         requester.on_close.pop(key, None)
         subscription = self._subscriptions.pop(key, None)
         if subscription is None:
             return
-        same_task = self._by_id[subscription.id]
+        same_task = self._by_task_id[subscription.id]
         del same_task[key]
         if not same_task:
-            del self._by_id[subscription.id]
-        self._counts[requester] -= 1
-        if not self._counts[requester]:
-            del self._counts[requester]
+            del self._by_task_id[subscription.id]
+        self._count_by_client[requester] -= 1
+        if not self._count_by_client[requester]:
+            del self._count_by_client[requester]
 
     def on_applied(self, applied: ApplyResult) -> None:
         """Add an entry's events to the replay buffer, and start sending them to the subscribers."""
@@ -214,7 +232,7 @@ class EventStream:
         while self._buffered_event_count > limits.EVENTS_REPLAY_MAX and len(self._replay_buffer) > 1:
             oldest = self._replay_buffer.popleft()
             self._buffered_event_count -= len(oldest.events)
-            self._last_evicted = (oldest.index, len(oldest.events) - 1)
+            self._newest_lost_event = (oldest.index, len(oldest.events) - 1)
         if not self._subscriptions:
             return
         self._unsent.append(batch)
@@ -240,24 +258,25 @@ class EventStream:
     def _send_all(self) -> Iterator[None]:
         """Send the events of each unsent log entry to the subscribers, yielding regularly so that other work can run.
 
-        ``_by_id`` holds the subscriptions by task ID. Those under the key None follow all tasks and are served first.
+        Subscriptions to all tasks, which are stored under the task ID None, are served first. ``frame_cache`` lets
+        subscribers with the same filter share the encoded events.
         """
         while self._unsent:
-            batch, cost = self._unsent[0], 0
+            batch, work_since_yield = self._unsent[0], 0
             frame_cache: FrameCache = {}
-            for subscription in list(self._by_id.get(None, {}).values()):
-                cost += self._send(subscription, batch, frame_cache)
-                if cost >= CHUNK_COST:
-                    cost = 0
+            for subscription in list(self._by_task_id.get(None, {}).values()):
+                work_since_yield += self._send(subscription, batch, frame_cache)
+                if work_since_yield >= CHUNK_COST:
+                    work_since_yield = 0
                     yield
-            # Check whether there is any key besides None, which means that someone follows a single task.
-            if len(self._by_id) > (None in self._by_id):
-                for id, rows in batch.rows_by_task(self._by_id.keys()).items():
+            followed_task_count = len(self._by_task_id) - (1 if None in self._by_task_id else 0)
+            if followed_task_count:
+                for id, rows in batch.rows_by_task(self._by_task_id.keys()).items():
                     frame_cache = {}
-                    for subscription in list(self._by_id.get(id, {}).values()):
-                        cost += self._send(subscription, batch, frame_cache, rows)
-                        if cost >= CHUNK_COST:
-                            cost = 0
+                    for subscription in list(self._by_task_id.get(id, {}).values()):
+                        work_since_yield += self._send(subscription, batch, frame_cache, rows)
+                        if work_since_yield >= CHUNK_COST:
+                            work_since_yield = 0
                             yield
             if self._unsent and self._unsent[0] is batch:  # Otherwise, all subscriptions were ended in the meantime.
                 self._unsent.popleft()
@@ -276,6 +295,8 @@ class EventStream:
         if batch.index < index or (subscription.requester, subscription.rid) not in self._subscriptions:
             return 0
         queues, event_filter, cost = subscription.requester.principal.queues, subscription.event_filter, 1
+        # A subscriber that resumes within this entry needs only part of it, so it cannot share frames with others. For
+        # any other subscriber, -1 selects all of the entry's events.
         after_ordinal = ordinal if batch.index == index else -1
         frames = frame_cache.get((queues, event_filter)) if after_ordinal < 0 else None
         if frames is None:

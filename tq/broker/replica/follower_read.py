@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from tq.broker.core.principal import FILE_ADMIN
+from tq.broker.core.principal import ADMIN_KEY_FILE_CLIENT
 from tq.broker.core.requester import Requester
 from tq.broker.replica.applier import Applier
 from tq.broker.replica.result_waiters import WaitRegistry
@@ -31,7 +31,7 @@ class FollowerRead:
         self, applier: Applier, waits: WaitRegistry, handle_request: Callable[[Requester, m.Message], None]
     ) -> None:
         self.peer = "this node"
-        self.principal = FILE_ADMIN
+        self.principal = ADMIN_KEY_FILE_CLIENT
         self.is_local = False
         self.is_relayed = False
         self.is_closed = False
@@ -55,6 +55,8 @@ class FollowerRead:
         self._in_flight, self._queued = self._queued, []
         if self._in_flight:
             self._rid += 1
+            # The protocol has no request for the commit index. The "index" operation of the API key request serves
+            # instead: the leader confirms its leadership, and replies with its index and no keys.
             self._handle_request(self, m.Keys(self._rid, "index"))
 
     def _finish(self, error: TqError | None) -> None:
@@ -67,14 +69,15 @@ class FollowerRead:
     # ---- the Requester interface ------------------------------------------------------------------------
 
     def send(self, message: m.Message) -> bool:
-        """Handle the leader's response to this node's request for the commit index.
+        """Handle the leader's response to this node's request for the commit index, which arrives in a ``KeysReply``.
 
         The waiting callers are notified once this node has applied that index, or when an error occurs. The method is
         named ``send`` because the broker treats this object as a client connection.
         """
         if isinstance(message, m.ErrorReply):
             error = from_wire(message.error)
-            # An older leader does not support API keys, so this node has no key changes to wait for.
+            # Callers catch up only to learn of new API keys. A leader that is too old for this request has no API keys,
+            # so that error counts as success.
             self._finish(None if isinstance(error, Unsupported) else error)
         elif isinstance(message, m.KeysReply) and message.index <= self._applier.applied_index:
             self._finish(None)

@@ -16,8 +16,9 @@ from tq.system import Clock
 
 
 class LogTime:
-    """The clock for the timestamps of Raft log entries, which follows the voters' median wall clock but never runs
-    backwards.
+    """The clock for the timestamps of Raft log entries, which never runs backwards.
+
+    It follows the median of the voters' wall clocks.
     """
 
     def __init__(self, clock: Clock, start_ms: int, offsets_ms: Callable[[], Iterable[int]] = lambda: ()) -> None:
@@ -33,13 +34,20 @@ class LogTime:
     def now_ms(self) -> int:
         """Return the current log time, which is at least that of every known entry.
 
-        This does not change any state. A follower whose clock was wrong, or that had no reports from other clocks yet,
-        must not carry that error into its term as leader.
+        Log time is the voters' median wall time. If that was set back, log time advances at half speed from the last
+        entry instead, until the wall time catches up.
+
+        The result is not stored. A follower's clock may be wrong, and a stored value could never be taken back, so it
+        would distort the timestamps if this node became the leader.
         """
         return int(max(self._median_wall_ms(), self._half_speed_ms()))
 
     def next_ms(self) -> int:
-        """Return the timestamp for an entry that this node proposes now."""
+        """Return the timestamp for an entry that this node proposes now, and record it as the latest one.
+
+        This is the voters' median wall time. If that was set back, log time advances at half speed from the last entry
+        instead, so that it neither stops nor runs backwards.
+        """
         self._last_ms = max(float(self._median_wall_ms()), self._half_speed_ms())
         self._last_monotonic_ms = self._clock.monotonic_ms()
         return int(self._last_ms)

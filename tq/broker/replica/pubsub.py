@@ -64,6 +64,11 @@ class Subscriber:
     pending_poll: tuple[Requester, int] | None = None
     deadline: Deadline | None = None
 
+    @property
+    def first_sequence(self) -> int:
+        """The sequence number of the oldest buffered message, or of the next message if none is buffered."""
+        return self.last_sequence - len(self.messages) + 1
+
 
 class PubSub:
     """Handles publish and poll requests on the leader. Its length is the number of subscribers."""
@@ -73,16 +78,16 @@ class PubSub:
         self._chunked_replies = chunked_replies
         self._subscribers: dict[bytes, Subscriber] = {}
         self._by_topic: dict[Topic, dict[Subscriber, None]] = {}
-        self._with_backlog: OrderedDict[Subscriber, None] = (
-            OrderedDict()
-        )  # Subscribers with messages. The one that polled most recently is last.
+        # The subscribers that have buffered messages. The one that polled most recently is last.
+        self._with_backlog: OrderedDict[Subscriber, None] = OrderedDict()
         self._size = 0  # The total size of all buffered messages.
         self._publish_queues: dict[Requester, deque[m.Tell]] = {}  # Each publisher's unfinished requests.
         self._queued_bytes = 0
 
     def publish(self, requester: Requester, message: m.Tell) -> None:
         """Queue a publish request. It gets its reply when all subscribers have been given the messages."""
-        size = sum(map(_message_size, message.words))
+        size = sum(map(_message_size, message.words))  # ``words`` holds the messages to publish.
+        # If nothing else is queued, even a request above the limit is accepted, because it could never succeed later.
         if self._publish_queues and self._queued_bytes + size > limits.PUBSUB_TOTAL_BYTES_MAX:
             raise Backpressure(
                 "too many published messages are waiting to be delivered. Try again later", retry_after=1
@@ -118,9 +123,9 @@ class PubSub:
                 else attrs.evolve(subscriber, topics=topics)
             )
         assert subscriber is not None
-        while subscriber.messages and subscriber.last_sequence - len(subscriber.messages) < message.after:
+        while subscriber.messages and subscriber.first_sequence <= message.after:
             self._drop_oldest(subscriber)
-        if subscriber.messages:
+        if subscriber.messages:  # If memory runs short, the subscribers that polled most recently lose messages last.
             self._with_backlog.move_to_end(subscriber)
         subscriber.pending_poll = requester, message.rid
         if subscriber.messages or not message.wait_ms:
@@ -254,9 +259,8 @@ class PubSub:
         requester.on_close.pop(subscriber, None)
         self._await_next_poll(subscriber)
         items, size = _take_reply_batch(subscriber.messages)
-        requester.send_items(
-            m.HearReply(rid, subscriber.last_sequence - len(subscriber.messages) + len(items), []), items
-        )
+        last_sent_sequence = subscriber.first_sequence + len(items) - 1
+        requester.send_items(m.HearReply(rid, last_sent_sequence, []), items)
         return size
 
     def _await_next_poll(self, subscriber: Subscriber) -> None:

@@ -1,4 +1,4 @@
-"""This node's replica of the state, with the components that follow it: waits, events, snapshots and backups."""
+"""This node's replica of the state, together with its waits, event stream, snapshots and backups."""
 
 from __future__ import annotations
 
@@ -26,20 +26,24 @@ from tq.store.txn import ReadTxn
 
 
 class Replica:
+    """This node's copy of the replicated state, together with its waits, event stream, snapshots and backups."""
+
     def __init__(
         self,
         context: NodeContext,
         on_applied: Callable[[LogEntry, ApplyResult | None], None],
         on_replaced: Callable[[], None],
     ) -> None:
-        """Build the state machine on this node's store, and the components that follow it.
+        """Build the state machine on this node's store, and the components for waits, events, snapshots and backups.
 
         ``on_applied`` is called after each log entry is applied. ``on_replaced`` is called after a snapshot has
         replaced the state.
         """
         config, store, node, clock = context.config, context.store, context.node, context.clock
         self._context = context
+        # The cluster-wide settings in this node's configuration. Only the leader's settings take effect.
         self.own_settings = settings = _settings_from_config(config)
+        # The replicated settings that were last compared with this node's.
         self._settings_seen: Settings | None = None
         self._checkpoint_due_ms = clock.monotonic_ms() + config.storage.checkpoint_ms
         self.applier = applier = Applier(

@@ -20,7 +20,7 @@ from tq.system import Clock, Disk, File
 
 COPY_SUFFIX = ".copy"
 DISK_CHECK_INTERVAL_BYTES = 32 * limits.MIB
-OFFER_TURNS = 2  # After this many turns, the Raft node no longer uses a withdrawn snapshot.
+RELEASE_ITERATIONS = 2  # After this many turns, the Raft node no longer uses a withdrawn snapshot.
 
 
 class LowDiskSpace(Exception):
@@ -89,34 +89,42 @@ class SnapshotCreator:
         self._free_bytes_min = context.config.limits.disk_free_min_bytes
         self._wake = context.wake
         self._log = context.log
-        self._writer: SnapshotWriter | None = None
-        self._source: OfferedSnapshot | None = None
-        self._removal_turn: int | None = None  # The turn from which a withdrawn snapshot can be deleted.
-        self._held_until_ms = 0
-        self._retry_at_ms = 0
-        self._turns = 0
+        self._writer: SnapshotWriter | None = None  # Set while a snapshot is being written.
+        self._offered_snapshot: OfferedSnapshot | None = None  # The finished snapshot, which the Raft node can send.
+        # Once that snapshot is no longer offered, the value of ``_raft_iterations`` from which its file can be deleted.
+        self._delete_at_iteration: int | None = None
+        # Until this time, the log entries after the finished snapshot must not be compacted.
+        self._keep_log_until_ms = 0
+        self._retry_at_ms = 0  # After a failure, no snapshot is started before this time.
+        self._raft_iterations = 0  # The number of iterations of the Raft node's loop so far.
         self.created_count = 0
         self.failed_count = 0
         self._remove_leftovers()
 
     def before_turn(self) -> None:
-        """Count a turn of the Raft node. A withdrawn snapshot is deleted only after the node has had turns to release
-        it.
+        """Count one iteration of the Raft node's loop.
+
+        When a snapshot is no longer offered to followers, the Raft node needs a few iterations to stop reading it. The
+        count shows when its file can be deleted.
         """
-        self._turns += 1
+        self._raft_iterations += 1
 
     @property
     def hold_index(self) -> int | None:
-        """The index beyond which the log must not be compacted now, or None if there is no such limit."""
+        """The index beyond which the Raft log must not be compacted now, or None if there is no such limit.
+
+        A follower needs the entries after its snapshot. They are kept while the snapshot is being written, and for a
+        short time after it is finished, until the Raft node starts sending it and retains them itself.
+        """
         if self._writer is not None:
             return self._writer.copy.applied_index
-        if self._source is not None and self._clock.monotonic_ms() < self._held_until_ms:
-            return self._source.id.index
+        if self._offered_snapshot is not None and self._clock.monotonic_ms() < self._keep_log_until_ms:
+            return self._offered_snapshot.id.index
         return None
 
     @property
     def offered(self) -> SnapshotId | None:
-        return None if self._source is None else self._source.id
+        return None if self._offered_snapshot is None else self._offered_snapshot.id
 
     @property
     def is_creating(self) -> bool:
@@ -129,8 +137,8 @@ class SnapshotCreator:
         """
         if self._writer is not None:
             self._poll_write(self._writer)
-        elif self._source is not None:
-            self._retire_if_unused(self._source)
+        elif self._offered_snapshot is not None:
+            self._retire_if_unused(self._offered_snapshot)
         elif self._node.wants_snapshot and self._clock.monotonic_ms() >= self._retry_at_ms:
             self._start_write()
 
@@ -142,9 +150,9 @@ class SnapshotCreator:
         if self._writer is not None:
             self._writer.close()
             self._writer = None
-        if self._source is not None:
-            self._source.close()
-            self._source = None
+        if self._offered_snapshot is not None:
+            self._offered_snapshot.close()
+            self._offered_snapshot = None
 
     # ---- creating a snapshot ------------------------------------------------------------------------
 
@@ -218,11 +226,11 @@ class SnapshotCreator:
         snapshot_id = writer.id
         now_ms = self._clock.monotonic_ms()
         try:
-            self._source = OfferedSnapshot(self._disk, writer.path, snapshot_id, self._clock)
+            self._offered_snapshot = OfferedSnapshot(self._disk, writer.path, snapshot_id, self._clock)
         except OSError as error:
             raise StorageFailed(f"cannot open snapshot {writer.path}: {error.strerror or error}") from error
-        self._held_until_ms = now_ms + limits.SNAPSHOT_OFFER_HOLD_MS
-        self._node.offer_snapshot(self._source)
+        self._keep_log_until_ms = now_ms + limits.SNAPSHOT_OFFER_HOLD_MS
+        self._node.offer_snapshot(self._offered_snapshot)
         self.created_count += 1
         self._log.info(
             "snapshot ready to send", index=snapshot_id.index, bytes=snapshot_id.size, ms=now_ms - writer.started_ms
@@ -231,25 +239,25 @@ class SnapshotCreator:
 
     # ---- the offered snapshot -----------------------------------------------------------------------
 
-    def _retire_if_unused(self, source: OfferedSnapshot) -> None:
+    def _retire_if_unused(self, snapshot: OfferedSnapshot) -> None:
         """Withdraw the snapshot that is offered to followers if it is outdated or unused, and later delete its file.
 
         The snapshot is outdated if the Raft node wants a new one. It is unused if nobody has read it for
-        ``SNAPSHOT_KEEP_MS``. The Raft node may still read a withdrawn snapshot for ``OFFER_TURNS`` iterations of its
-        loop, so a later call deletes the file.
+        ``SNAPSHOT_KEEP_MS``. The Raft node may still read a withdrawn snapshot for ``RELEASE_ITERATIONS`` iterations of
+        its loop, so a later call deletes the file.
         """
-        if self._removal_turn is None:
-            idle_ms = self._clock.monotonic_ms() - source.last_read_ms
+        if self._delete_at_iteration is None:
+            idle_ms = self._clock.monotonic_ms() - snapshot.last_read_ms
             if not self._node.wants_snapshot and idle_ms < limits.SNAPSHOT_KEEP_MS:
                 return
             self._node.offer_snapshot(None)
-            self._removal_turn = self._turns + OFFER_TURNS
-        elif self._turns >= self._removal_turn:
-            self._source = self._removal_turn = None
-            source.close()
-            remove_copy(self._disk, source.path)
+            self._delete_at_iteration = self._raft_iterations + RELEASE_ITERATIONS
+        elif self._raft_iterations >= self._delete_at_iteration:
+            self._offered_snapshot = self._delete_at_iteration = None
+            snapshot.close()
+            remove_copy(self._disk, snapshot.path)
             return
-        self._wake()
+        self._wake()  # Make the Raft node's loop run, so that those iterations pass even while it is idle.
 
     def _remove_leftovers(self) -> None:
         for name in self._disk.list(DIRECTORY):

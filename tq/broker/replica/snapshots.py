@@ -10,6 +10,8 @@ from tq.broker.replica.snapshot_install import SnapshotInstaller
 
 
 class SnapshotManager:
+    """One interface for creating snapshots on the leader and installing them on a follower."""
+
     def __init__(self, context: NodeContext, on_installed: Callable[[], None]) -> None:
         """Create both components. ``on_installed`` is called after a snapshot has replaced the store's state."""
         self._node = context.node

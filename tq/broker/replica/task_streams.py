@@ -40,9 +40,7 @@ class _Read:
 
 
 class TaskStreams:
-    """The leader's in-memory buffers of the partial results that tasks stream, and the client requests that wait for
-    them.
-    """
+    """The leader's in-memory buffers of the partial results that tasks stream, and the requests that wait for them."""
 
     def __init__(
         self,
@@ -54,33 +52,35 @@ class TaskStreams:
         self._clock = clock
         self._deadlines = deadlines
         self._chunked_replies = chunked_replies
+        # Returns the queues of the task or group with an ID, or None if it does not exist.
         self._queues_of = queues_of
         self._buffers: OrderedDict[StreamKey, StreamBuffer] = OrderedDict()  # The most recently written is last.
         self._written_ms: dict[StreamKey, int] = {}
-        self._size = 0
-        self._highest_offset = 0
-        self._expiry: Deadline | None = None
+        self._size = 0  # The total size of all buffers in bytes.
+        self._highest_offset = 0  # The highest offset given out. A new buffer starts above it.
+        self._expiry: Deadline | None = None  # The timer that drops idle buffers.
+        # The requests that are waiting for each task's next result.
         self._reads: dict[StreamKey, dict[_Read, None]] = {}
-        self._read_count = 0
+        self._read_count = 0  # The total number of those requests.
 
     def retain(self, message: m.Tell) -> None:
         """Buffer the published messages that are partial results of tasks, and respond to the clients that wait for
         them.
 
         A message is a partial result if its topic is a task's queue and its key is that task's ID. A key that ends in
-        ``SOURCE_KEY_SUFFIX`` marks a metadata message instead, which describes the source of that task's following
-        messages.
+        ``SOURCE_KEY_SUFFIX`` marks a metadata message instead. Its ``Source`` identifies the producer of that task's
+        following messages.
         """
         sources: dict[tuple[str, str], Source | None] = {}
         keys: dict[tuple[str, str], StreamKey | None] = {}
-        for topic, name, data in message.words:
-            if name.endswith(SOURCE_KEY_SUFFIX):
-                sources[topic, name.removesuffix(SOURCE_KEY_SUFFIX)] = Source.decode(data)
+        for topic, message_key, data in message.words:  # ``words`` holds the published messages.
+            if message_key.endswith(SOURCE_KEY_SUFFIX):
+                sources[topic, message_key.removesuffix(SOURCE_KEY_SUFFIX)] = Source.decode(data)
                 continue
-            if (topic, name) not in keys:
-                keys[topic, name] = self._find_task(topic, name)
-            if (key := keys[topic, name]) is not None:
-                self._append(key, data, sources.get((topic, name)))
+            if (topic, message_key) not in keys:
+                keys[topic, message_key] = self._find_task(topic, message_key)
+            if (key := keys[topic, message_key]) is not None:
+                self._append(key, data, sources.get((topic, message_key)))
         reads = [read for key in keys.values() if key is not None for read in self._reads.get(key, ())]
         if reads:
             self._chunked_replies.run_job(self._wake(reads))
@@ -120,10 +120,13 @@ class TaskStreams:
 
     # ---- Writing --------------------------------------------------------------------------------------
 
-    def _find_task(self, topic: str, name: str) -> StreamKey | None:
-        """Return the key of the stream that a message is addressed to, or None if it is not addressed to a task."""
+    def _find_task(self, topic: str, message_key: str) -> StreamKey | None:
+        """Return ``(queue, task ID)`` if a published message is a task's partial result, or else None.
+
+        That is the case if the message's key is the ID of an existing task, and its topic is that task's queue.
+        """
         try:
-            id = uuid.UUID(name).bytes if len(name) == UUID_CHARS else None
+            id = uuid.UUID(message_key).bytes if len(message_key) == UUID_CHARS else None
         except ValueError:
             return None
         return (topic, id) if id is not None and topic in (self._queues_of(id) or ()) else None
@@ -166,10 +169,14 @@ class TaskStreams:
     # ---- Reading --------------------------------------------------------------------------------------
 
     def _wake(self, reads: list[_Read]) -> Iterator[None]:
-        """Respond to waiting requests in chunks, because one part may go to thousands of listeners."""
+        """Respond to the requests that were waiting for a task's next partial result.
+
+        There may be thousands of them, so this generator yields regularly to let other work run.
+        """
         cost = 0
         for read in reads:
-            cost += SUBSCRIBER_COST + self._finish(read)
+            sent_bytes = self._finish(read)
+            cost += SUBSCRIBER_COST + sent_bytes  # The fixed cost of a response is expressed in bytes too.
             if cost > CHUNK_BYTES:
                 cost = 0
                 yield

@@ -43,9 +43,10 @@ class CertificateMonitor:
         self._peers = peers
         self._clock = clock
         self._log = structlog.get_logger("tq.tls").bind(node=config.node.id)
-        self._warned: set[str] = set()
+        self._warned: set[str] = set()  # The warnings that were logged since the last reload.
         self._file_versions = self._stat_files()
-        _clients, _nodes, self.expiry_times_s, self._problems = self._load()
+        # The listeners already have their TLS contexts, so only the expiry times and the problems are needed now.
+        _client_context, _peer_contexts, self.expiry_times_s, self._problems = self._load()
 
     async def run(self) -> None:
         """Log warnings and reload changed files until cancelled."""

@@ -90,16 +90,16 @@ class _Listener:
         *,
         is_unix: bool = False,
     ) -> None:
-        self.owner = owner
+        self.owner = owner  # Handles the requests: the broker, or its stand-in until the cluster is formed.
         self.connection_limits = connection_limits
-        self.uploads = uploads
+        self.uploads = uploads  # Limits the memory for large requests that are only partly received.
         self.tls = tls
         self.is_unix = is_unix
-        self._count = 0
+        self._accepted_count = 0  # The number of connections accepted so far.
         self._nursery = nursery
         self.throttle = AcceptLimiter(connection_limits.preauth_throttle, trio.current_time())
-        self._next_log_s = 0.0
-        self._suppressed = 0
+        self._next_log_s = 0.0  # The earliest time for the next warning about an unauthenticated client.
+        self._suppressed_warnings = 0  # The number of warnings skipped since the last one.
 
     def log(self, connection: Connection, event: str, error: str) -> None:
         self._log_warning(connection.peer, event, error, is_authenticated=connection.protocol.state is State.OPEN)
@@ -112,12 +112,12 @@ class _Listener:
         now_s = trio.current_time()
         if not is_authenticated:
             if now_s < self._next_log_s:
-                self._suppressed += 1
+                self._suppressed_warnings += 1
                 return
             self._next_log_s = now_s + LOG_INTERVAL_S
         log = structlog.get_logger("tq.connection").bind(node=self.owner.config.node.id, peer=peer)
-        log.warning(event, error=error, suppressed=self._suppressed)
-        self._suppressed = 0
+        log.warning(event, error=error, suppressed=self._suppressed_warnings)
+        self._suppressed_warnings = 0
 
     def admit(self, connection: Connection) -> None:
         """Admit a connection after its HELLO. Raise Backpressure at the connection limit."""
@@ -142,10 +142,10 @@ class _Listener:
 
     def _open(self, sock: socket.socket, peer: str) -> bool:
         """Start serving an accepted socket. Return False if it was closed instead, because of a connection flood."""
-        self._count += 1
+        self._accepted_count += 1
         # Connections to the Unix socket have no address. They come from the web UI and act for different clients, so
-        # each gets a unique address for the per-address limit.
-        peer = peer or f"page {self._count}:0"
+        # each gets a unique made-up ``HOST:PORT``, which exempts it from the per-address limit.
+        peer = peer or f"page {self._accepted_count}:0"
         if self.connection_limits.is_flooded_by(peer):
             sock.close()
             self._log_warning(
@@ -204,49 +204,55 @@ class _HelloHandler:
 
 
 async def _serve_connection(
-    server: _Listener, connection: Connection, transport: SocketTransport, writer: _Writer, visit: PreauthTicket
+    server: _Listener, connection: Connection, transport: SocketTransport, writer: _Writer, cpu_ticket: PreauthTicket
 ) -> None:
-    """Serve one connection, and release all its resources when it ends."""
+    """Serve one client connection, and remove it from all limits and tables when it ends.
+
+    ``Metered`` charges the connection's CPU time to ``cpu_ticket`` until the client has authenticated, so that a flood
+    of unauthenticated clients cannot starve the broker.
+    """
     try:
-        await Metered(visit, _read_then_close(server, connection, transport, writer, visit))
+        await Metered(cpu_ticket, _read_then_close(server, connection, transport, writer, cpu_ticket))
     except (trio.ClosedResourceError, OSError):
         pass  # The client disconnected, or the broker closed the connection.
     finally:
         connection.close()
         connection.protocol.drop_unread()
-        visit.close()
+        cpu_ticket.close()
         server.uploads.release(connection)
         server.connection_limits.remove(connection)
         server.owner.connections.pop(connection, None)
 
 
 async def _read_then_close(
-    server: _Listener, connection: Connection, transport: SocketTransport, writer: _Writer, visit: PreauthTicket
+    server: _Listener, connection: Connection, transport: SocketTransport, writer: _Writer, cpu_ticket: PreauthTicket
 ) -> None:
     """Handle a connection's requests until its stream ends, and then close it without losing the final message."""
-    if not connection.is_closed:  # It may have been evicted by others from the same batch.
-        await _read_requests(server, connection, transport, writer, visit)
+    # Before this task started, newer connections may have caused this one to be evicted at the connection limit.
+    if not connection.is_closed:
+        await _read_requests(server, connection, transport, writer, cpu_ticket)
     await _close_gracefully(connection, transport, writer)
 
 
 async def _read_requests(
-    server: _Listener, connection: Connection, transport: SocketTransport, writer: _Writer, visit: PreauthTicket
+    server: _Listener, connection: Connection, transport: SocketTransport, writer: _Writer, cpu_ticket: PreauthTicket
 ) -> None:
     """Read and handle requests until the stream ends. After a timeout or an error, queue a final message with the
     reason.
 
-    The client must complete TLS and HELLO within the HELLO timeout, and ``visit`` limits the CPU time that it gets
-    until then. Afterwards, the idle timeout applies. Reading pauses while the client has too much unread output. Large
-    requests take turns, so that their total memory is limited (``server.uploads``).
+    The client must complete TLS and HELLO within the HELLO timeout, and ``cpu_ticket`` limits the CPU time that it gets
+    until then. Afterwards, the idle timeout applies, and its requests go directly to the broker (``owner``). Reading
+    pauses while the client has too much unread output. A large request may have to wait for others, because their total
+    memory is limited (``server.uploads``).
     """
     owner = server.owner
     handler: framing.RequestHandler = _HelloHandler(server, transport)
     receive: Callable[[Connection, bytes], bool] = partial(framing.receive_data, handler)
-    uploads, next_update_s, is_stalled = server.uploads, 0.0, False
+    uploads, next_timeout_update_s, is_stalled = server.uploads, 0.0, False
 
     def admit() -> None:
         server.admit(connection)
-        visit.on_authenticated()
+        cpu_ticket.on_authenticated()
         deadline.deadline = trio.current_time() + limits.IDLE_TIMEOUT_MS / 1000
 
     def abort_stalled_upload() -> None:
@@ -258,11 +264,11 @@ async def _read_requests(
     try:
         with trio.move_on_after(limits.HELLO_TIMEOUT_MS / 1000) as deadline:
             await trio.lowlevel.wait_readable(transport.socket)
-            await visit.wait_for_turn()
+            await cpu_ticket.wait_for_turn()
             if connection.is_closed:
                 return  # The connection was evicted in the meantime.
             context = None if server.tls is None else server.tls.context
-            early_data = await transport.negotiate(context, limits.SOCKET_READ_BYTES, visit.spend)
+            early_data = await transport.negotiate(context, limits.SOCKET_READ_BYTES, cpu_ticket.spend)
             connection.is_handshaking = False
             while not connection.is_closed:
                 # Reading is paused: requests are still buffered, or the client must first read its responses.
@@ -271,7 +277,9 @@ async def _read_requests(
                     if not framing.handle_buffered_requests(handler, connection):
                         break
                     continue
-                data, early_data = early_data or await transport.receive(uploads.next_read_size(connection)), b""
+                # Detecting TLS may already have read the first bytes. Handle those before reading more.
+                data = early_data or await transport.receive(uploads.next_read_size(connection))
+                early_data = b""
                 if not receive(connection, data):
                     break
                 received_bytes, frame_bytes = connection.protocol.partial_frame_bytes
@@ -279,18 +287,20 @@ async def _read_requests(
                 # timeout.
                 if frame_bytes > SMALL_BYTES and connection.protocol.state is State.OPEN:
                     deadline.deadline = math.inf
-                    turn = uploads.record_progress(connection, received_bytes, frame_bytes, abort_stalled_upload)
-                    if turn is not None:
-                        connection.on_close[uploads] = turn.set
-                        await turn.wait()
+                    memory_available = uploads.record_progress(
+                        connection, received_bytes, frame_bytes, abort_stalled_upload
+                    )
+                    if memory_available is not None:
+                        connection.on_close[uploads] = memory_available.set
+                        await memory_available.wait()
                         connection.on_close.pop(uploads, None)
-                    next_update_s = 0.0
+                    next_timeout_update_s = 0.0  # Make the check below set the idle timeout again.
                 elif connection in uploads:
                     uploads.release(connection)
                 now_s = trio.current_time()
                 # The client has completed HELLO. Extend its idle timeout, and pass its requests directly to the owner.
-                if now_s >= next_update_s and connection.protocol.state is State.OPEN:
-                    next_update_s = now_s + DEADLINE_UPDATE_S
+                if now_s >= next_timeout_update_s and connection.protocol.state is State.OPEN:
+                    next_timeout_update_s = now_s + DEADLINE_UPDATE_S
                     deadline.deadline = now_s + limits.IDLE_TIMEOUT_MS / 1000
                     handler, receive = owner, owner.receive_data
     except SSLError as error:

@@ -214,7 +214,10 @@ class PeerNetwork:
                 raise
 
     def _on_read(self) -> None:
-        """Run a Raft turn immediately, after all the messages of one socket read were delivered."""
+        """Let the Raft node process the messages of one socket read immediately, if they gave it work to do.
+
+        ``run_now`` runs one iteration of the node's loop in this task, which is faster than waking the loop's own task.
+        """
         node = None if self._member is None else self._member.node
         if node is not None and node.run_now is not None and node.needs_turn:
             node.run_now()

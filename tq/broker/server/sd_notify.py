@@ -31,8 +31,9 @@ class SystemdNotifier:
         usec = environ.get("WATCHDOG_USEC", "") if self._address and is_ours else ""
         self._check_interval_s = int(usec) / 1_000_000 / CHECKS_PER_PERIOD if usec.isdecimal() else 0.0
         self._node: Node | None = None  # None until the cluster is formed.
-        self._turns = self._turns_seen = 0
-        self._sync_seen: int | None = None  # Identifies the sync that was in progress at the last check.
+        # The number of iterations of the Raft node's loop, now and at the last check.
+        self._iterations = self._iterations_at_last_check = 0
+        self._sync_at_last_check: int | None = None  # Identifies the sync that was in progress at the last check.
 
     async def run(self) -> None:
         """Send READY, and then keepalives until cancelled. Start this once the listeners are open."""
@@ -44,15 +45,16 @@ class SystemdNotifier:
                 self._notify("WATCHDOG=1")
 
     def watch(self, node: Node, before_turn: Callable[[], None]) -> Callable[[], None]:
-        """Make keepalives depend on this Raft node's progress.
+        """Make systemd's watchdog keepalives depend on this Raft node's progress.
 
-        Return a wrapper of ``before_turn`` that counts its turns.
+        ``before_turn`` is the callback that runs before each iteration of the node's loop. Return a wrapper of it that
+        also counts the iterations.
         """
         if not self._check_interval_s:
             return before_turn
 
         def counted() -> None:
-            self._turns += 1
+            self._iterations += 1
             before_turn()
 
         self._node = node
@@ -71,12 +73,12 @@ class SystemdNotifier:
         """
         if self._node is None:
             return True
-        previous_turns, self._turns_seen = self._turns_seen, self._turns
-        previous_sync, self._sync_seen = (
-            self._sync_seen,
-            self._node.statistics().syncs if self._node.journal.is_syncing else None,
-        )
-        return previous_turns != self._turns and (previous_sync is None or previous_sync != self._sync_seen)
+        has_loop_run = self._iterations != self._iterations_at_last_check
+        # The number of finished syncs identifies the one that is in progress.
+        current_sync = self._node.statistics().syncs if self._node.journal.is_syncing else None
+        is_stuck_in_sync = current_sync is not None and current_sync == self._sync_at_last_check
+        self._iterations_at_last_check, self._sync_at_last_check = self._iterations, current_sync
+        return has_loop_run and not is_stuck_in_sync
 
     def _notify(self, state: str) -> None:
         """Send a state such as ``READY=1`` to systemd's socket, and log a failure. A leading "@" means an abstract

@@ -338,7 +338,10 @@ def _load_files(context: ssl.SSLContext, files: CertificateFiles) -> None:
 def _load_cert_chain(
     context: ssl.SSLContext, cert: str, key: str, password: Callable[[], NoReturn] | None = None
 ) -> None:
-    """Load a certificate and its private key. Raise SSLError or OSError if they are unusable."""
+    """Load a certificate and its private key. Raise SSLError or OSError if they are unusable.
+
+    OpenSSL calls ``password`` if the key is encrypted. It must raise, so that OpenSSL does not prompt on the terminal.
+    """
     with user_files.open_pem_path(cert) as cert, user_files.open_pem_path(key) as key:
         context.load_cert_chain(cert, key, password)
 

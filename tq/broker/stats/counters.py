@@ -101,7 +101,8 @@ class Statistics:
         summary = yield from self.queue_summary.get()
         ages_ms = (row["oldest_ready_age_ms"] for row in summary.rows if row["settings"]["paused"] is None)
         self.timeseries.oldest_ms = max(ages_ms, default=0)
-        # Store the values now, or an idle period would later be filled with only the newest ones.
+        # Record the current values in the time series now. Without new log entries nothing else would, and the whole
+        # idle period would later be filled with the values from its end.
         self.advance_time()
 
     def now_ms(self) -> int:
@@ -129,9 +130,11 @@ class Statistics:
         self.timeseries.record(applied.time_ms, counts)
         self.run_times.sample(applied.events.runs)
         if any(kind in QUEUE_EVENTS for kind, _queue in counts):
-            self._mark_queue_changes(applied)
+            self._add_queue_chart_markers(applied)
         for (kind, queue), count in counts.items():
-            if self._router.is_serving:
+            if (
+                self._router.is_serving
+            ):  # Only the leader counts, so that the sum over all nodes counts each event once.
                 self.counters.count(machine.queue_name(queue), kind, count)
             if kind in QUEUE_REMOVING_EVENTS:
                 maybe_removed.add(queue)
@@ -139,9 +142,10 @@ class Statistics:
             if not queries.has_queue(self._applier.txn, queue):
                 self.counters.events.pop(machine.queue_name(queue), None)
 
-    def _mark_queue_changes(self, applied: ApplyResult) -> None:
+    def _add_queue_chart_markers(self, applied: ApplyResult) -> None:
         """Add a chart marker for each change that an operator made to a queue."""
         for kind, _id, queue, _type, _fence, extra in applied.events:
+            # If an operator made the change, the event's extra data is a list that starts with the operator's name.
             if kind in QUEUE_EVENTS and isinstance(extra, list):
                 name = self._applier.machine.queue_name(queue)
                 self.timeseries.add_marker(applied.time_ms, EventKind(kind).name.lower(), queue=name, by=extra[0])

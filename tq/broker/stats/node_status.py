@@ -101,10 +101,12 @@ class StatusReporter:
         """Return the optional features to announce to clients, omitting those that need a log format that some node
         cannot read.
 
-        A feature is also omitted if a node's version is unknown and that node is unreachable. A reachable node that has
-        not reported its version yet is assumed to support it.
+        ``format_error`` returns Unsupported if a node is too old, or if its version is unknown and it is unreachable.
+        It returns a temporary error for a reachable node that has not reported its version yet, and such a node is
+        assumed to support the feature.
         """
         format_error = self._remote_nodes.format_gate.format_error
+        # The oldest log format that each feature needs. ``Remember`` is the command that stores a step.
         formats = {"steps": Remember.SINCE, "durable": DURABLE_FORMAT}
         return [feature for feature, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
 
@@ -247,7 +249,7 @@ def cluster_view(
     reports: Mapping[str, NodeStatus | None],
     peer_states: PeerStates,
     voters: Collection[str] = (),
-    standings: Mapping[str, str] | None = None,
+    membership_states: Mapping[str, str] | None = None,
 ) -> ClusterStatus:
     """Combine the nodes' reports into the cluster status.
 
@@ -256,12 +258,16 @@ def cluster_view(
         reports: The report of each node, including this one, or None for a node that did not respond.
         peer_states: The state of this node's connection to each peer, with a ``reason`` if it is down.
         voters: The voters according to this node's log. If it is empty, all nodes vote.
-        standings: Each member's membership state according to this node's log.
+        membership_states: Each member's membership state according to this node's log.
 
     Returns:
-        The status. A non-voter has ``joining`` set. ``lag`` is the number of committed entries that a reachable node
-        has not applied, and ``copy`` is the leader's estimate of its catch-up progress. ``may_lose`` is the number
-        of further node failures that the cluster tolerates, which is 0 without a leader.
+        The status. ``may_lose`` is the number of further node failures that the cluster tolerates, which is 0 without
+        a leader. Each node's row gains these fields:
+
+        - ``standing``: its membership state.
+        - ``joining``: True if it does not vote.
+        - ``lag``: the number of committed entries that it has not applied, if it is reachable.
+        - ``copy``: its progress in catching up, from the estimates (``copies``) in the leader's report.
     """
     nodes = [reports.get(peer.id) or _unreachable_node(peer, peer_states.get(peer.id, {})) for peer in peers]
     if node_id not in [node["id"] for node in nodes]:
@@ -277,8 +283,8 @@ def cluster_view(
         node["copy"] = None if is_disconnected else progress_by_node.get(node["id"])
         if node["copy"] and not node["reachable"]:
             node["reason"] = "its connection is busy while it catches up with the leader"
-        if standings:
-            node["standing"] = str(standings.get(node["id"], MembershipStatus.REMOVED))
+        if membership_states:
+            node["standing"] = str(membership_states.get(node["id"], MembershipStatus.REMOVED))
         if voters and node["id"] not in voters:
             node["joining"] = True
         if node["reachable"]:
@@ -294,14 +300,18 @@ def cluster_view(
             "answered_by": node_id,
         },
         "may_lose": max(0, healthy_voters - (len(voters or nodes) // 2 + 1)),
-        "nodes": [_with_all_keys(node) for node in nodes],
+        "nodes": [_fill_missing_fields(node) for node in nodes],
     }
 
 
 def waiting_view(
     name: str, own_report: NodeStatus, peers: Sequence[PeerEntry], peer_states: PeerStates
 ) -> ClusterStatus:
-    """Return the cluster status as seen by a node that has no cluster yet, and therefore queries no peers."""
+    """Return the cluster status as seen by a node that has no cluster yet, and therefore queries no peers.
+
+    ``waits`` describes what the node is waiting for. ``may_lose``, the number of node failures that the cluster
+    tolerates, is 0.
+    """
     nodes = [
         own_report
         if peer.id == own_report["id"]
@@ -317,11 +327,15 @@ def waiting_view(
         "answered_by": own_report["id"],
         "waits": own_report["waits"],
     }
-    return {"cluster": cluster, "may_lose": 0, "nodes": [_with_all_keys(node) for node in nodes]}
+    return {"cluster": cluster, "may_lose": 0, "nodes": [_fill_missing_fields(node) for node in nodes]}
 
 
-def _with_all_keys(node: NodeStatus) -> NodeStatus:
-    """Return a node's row with every status field present. Fields that it did not report are None."""
+def _fill_missing_fields(node: NodeStatus) -> NodeStatus:
+    """Return a node's row with every status field present. Fields that it did not report are None.
+
+    The leader's ``copies`` field is dropped. It holds each follower's catch-up progress, which is shown in that
+    follower's own row instead.
+    """
     row = dict.fromkeys(NODE_KEYS) | {key: value for key, value in node.items() if key != "copies"}
     return cast("NodeStatus", row)
 
@@ -361,17 +375,26 @@ def _find_leader(nodes: Sequence[NodeStatus]) -> NodeStatus | None:
     return max(leaders, key=lambda node: int(node["term"]), default=None)
 
 
-def _unreachable_node(peer: PeerEntry, state: Mapping[str, Any], default_reason: str = NO_RESPONSE) -> NodeStatus:
-    """Return the row of a node that sent no report, with the best available reason."""
-    reason = state.get("refused") or state.get("reason") or default_reason
+def _unreachable_node(
+    peer: PeerEntry, connection_state: Mapping[str, Any], default_reason: str = NO_RESPONSE
+) -> NodeStatus:
+    """Return the status row of a node that sent no report, with the most specific reason available.
+
+    In the state of the connection to that node, ``refused`` is why this node rejects it, and ``reason`` is why the
+    connection is down.
+    """
+    reason = connection_state.get("refused") or connection_state.get("reason") or default_reason
     return {"id": peer.id, "address": peer.client, "reachable": False, "reason": reason}
 
 
 def _to_plain(values: dict[str, Any]) -> dict[str, Any]:
     """Convert enums and non-string keys to strings, recursively, so that CBOR and JSON can encode the values."""
-    return {
-        str(key): value if isinstance(value, (int, float, str, bytes, type(None))) and type(value) in _SCALARS
-        else _to_plain(value) if isinstance(value, dict)
-        else getattr(value, "name", str(value))
-        for key, value in values.items()
-    }  # fmt: skip
+    plain: dict[str, Any] = {}
+    for key, value in values.items():
+        if type(value) in _SCALARS:  # The exact type is checked, because an enum can be a subclass of int.
+            plain[str(key)] = value
+        elif isinstance(value, dict):
+            plain[str(key)] = _to_plain(value)
+        else:
+            plain[str(key)] = getattr(value, "name", str(value))
+    return plain

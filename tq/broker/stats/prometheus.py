@@ -30,12 +30,14 @@ def render_metrics(
     cluster = status.cached_cluster_status()
     problems = yield from _count_problems(cluster, leadership, summary, visible)
     if problems.get("removed"):  # A removed node's queue and task counts never change again.
-        return (yield from render(None, [], [], dict.fromkeys(CODES, 0) | {"removed": 1}, None))
+        only_removal = dict.fromkeys(CODES, 0) | {"removed": 1}
+        return (yield from render(None, [], [], only_removal, None))  # Report that problem and no other metric.
     failures_tolerated = None if cluster is None else cluster["may_lose"]
+    # Both are iterators over pages of rows, so that rendering can yield after each page.
     events, queues = statistics.counters.pages(), summary.pages()
     if visible.is_unrestricted:
         return (yield from render(status.node_stats(), events, queues, problems, failures_tolerated))
-    visible_events = ([row for row in page if str(row[0]) in visible] for page in events)
+    visible_events = ([[queue, *rest] for queue, *rest in page if str(queue) in visible] for page in events)
     visible_queues = ([row for row in page if row["name"] in visible] for page in queues)
     return (yield from render(None, visible_events, visible_queues, problems, failures_tolerated))
 
@@ -116,6 +118,13 @@ def _queue_from_row(row: Row) -> _Queue:
     paused = settings["paused"]
     pause = None if paused is None else _Pause(paused["by"], paused["since_ms"] / 1000, paused["reason"])
     return _Queue(
-        row["name"], row["dead"], ready, ready + row["waiting"] + row["scheduled"], None if since_ms is None else since_ms / 1000,
-        row["oldest_ready_age_ms"] / 1000, row["ready_types"], _Settings(pause, settings["max_length"]), row["diverged"],
-    )  # fmt: skip
+        name=row["name"],
+        dead=row["dead"],
+        pending_total=ready,
+        length=ready + row["waiting"] + row["scheduled"],
+        oldest_ready_at=None if since_ms is None else since_ms / 1000,
+        oldest_ready_age=row["oldest_ready_age_ms"] / 1000,
+        ready_types=row["ready_types"],  # A sample of the task types that have ready tasks.
+        settings=_Settings(pause, settings["max_length"]),
+        diverged=row["diverged"],  # Durable tasks that are paused because their code has changed.
+    )

@@ -49,7 +49,7 @@ class QueueSummary:
     encoded_rows: Sequence[bytes]
 
     def pages(self) -> Iterator[Sequence[Row]]:
-        """Yield the rows in pages that are small enough to render dozens of metric lines for each row in one chunk."""
+        """Yield the rows in small pages, so that the caller can let other work run between pages."""
         for start in range(0, len(self.rows), PAGE_ROWS):
             yield self.rows[start : start + PAGE_ROWS]
 
@@ -61,12 +61,15 @@ class QueueSummaryCache:
         self._applier = replica.applier
         self._log_time = replica.log_time
         self._clock = clock
+        # The state machine that the cached rows come from. A snapshot replaces it.
         self._machine: StateMachine | None = None
-        self._touched = set[int]()
-        self._names: dict[int, str] = {}
-        self._queues: SortedDict = SortedDict()  # (row, encoded row) by name, both with an age of 0.
-        self._generation = 0
-        self._summary = QueueSummary(0, -1, 0, -1, (), ())
+        self._changed_queues = set[int]()  # The numbers of the queues that must be read again.
+        self._names: dict[int, str] = {}  # The name of each cached queue, by number.
+        # (row, row as CBOR) by queue name. The age of the oldest ready task is 0 here, and each refresh fills it in.
+        self._queues: SortedDict = SortedDict()
+        self._refresh_count = 0  # The number of refreshes that have started.
+        # The latest summary. The initial one is empty, and counts as stale.
+        self._summary = QueueSummary(generation=0, start_index=-1, created_ms=0, index=-1, rows=(), encoded_rows=())
         self._refresh_job: Iterator[None] | None = None
 
     def get(self, min_index: int = 0) -> Generator[None, None, QueueSummary]:
@@ -75,7 +78,7 @@ class QueueSummaryCache:
 
         A stale summary is refreshed first. All waiting callers advance the same refresh, and yield after each step.
         """
-        generation_at_start = self._generation
+        generation_at_start = self._refresh_count
         # Accept any refresh that started during this call, or a busy cluster could keep the caller here forever.
         while self._refresh_job is not None or (
             self._summary.generation <= generation_at_start and self._is_stale(min_index)
@@ -97,34 +100,38 @@ class QueueSummaryCache:
             return True
         return (
             summary.start_index < self._applier.applied_index
-            and len(self._collect_touched()) <= IMMEDIATE_REFRESH_QUEUES_MAX
+            and len(self._collect_changed_queues()) <= IMMEDIATE_REFRESH_QUEUES_MAX
         )
 
-    def _collect_touched(self) -> set[int]:
+    def _collect_changed_queues(self) -> set[int]:
         """Return the numbers of the queues that have changed since the last refresh started."""
         machine = self._applier.machine
         if machine is not self._machine:  # A new state machine reports all its queues as changed.
             self._machine = machine
-            self._touched.clear()
+            self._changed_queues.clear()
             self._names.clear()
             self._queues.clear()
-        self._touched |= machine.take_changed_queues()
-        return self._touched
+        self._changed_queues |= machine.take_changed_queues()
+        return self._changed_queues
 
     def _refresh(self) -> Iterator[None]:
         """Read the changed queues again in chunks, update the age of each queue's oldest task, and store the new
         summary.
         """
-        self._generation += 1
-        generation, start_index, created_ms = self._generation, self._applier.applied_index, self._clock.monotonic_ms()
-        touched = sorted(self._collect_touched())
-        self._touched.clear()
+        self._refresh_count += 1
+        generation, start_index, created_ms = (
+            self._refresh_count,
+            self._applier.applied_index,
+            self._clock.monotonic_ms(),
+        )
+        changed_queues = sorted(self._collect_changed_queues())
+        self._changed_queues.clear()
         machine = self._machine
-        for changed in touched:
+        for changed in changed_queues:
             self._queues.pop(self._names.pop(changed, None), None)
-        for page in queries.queue_pages(self._applier.txn, 0, touched):
+        for page in queries.queue_pages(self._applier.txn, 0, changed_queues):
             if self._applier.machine is not machine:
-                return  # The state was replaced, so the next refresh reads all queues.
+                return  # The state machine was replaced during a yield, so the next refresh reads all queues.
             for queue, row in page:
                 self._names[queue] = row["name"]
                 self._queues[row["name"]] = row, cbor.dumps(row)
@@ -137,7 +144,8 @@ class QueueSummaryCache:
             if since_ms is not None:
                 age_ms = max(0, now_ms - since_ms)
                 row = {**row, "oldest_ready_age_ms": age_ms}
-                # The age is the last field, and 0 is encoded as one byte.
+                # Patch the CBOR instead of encoding the whole row again. Its last byte is the age, which was encoded as
+                # 0.
                 encoded = encoded[:-1] + cbor.dumps_uint(age_ms)
             rows.append(row)
             encoded_rows.append(encoded)

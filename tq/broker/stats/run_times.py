@@ -58,15 +58,20 @@ class RunTimes:
                 if len(sampled) < SAMPLES:
                     sampled.extend(islice(ids, SAMPLES - len(sampled)))
 
-    def measure_samples(self, txn: Callable[[], ReadTxn]) -> Iterator[None]:
-        """Read the run times of the sampled tasks, yielding after each type."""
+    def measure_samples(self, get_txn: Callable[[], ReadTxn]) -> Iterator[None]:
+        """Read the run times of the sampled tasks from the store, and add them to the histograms.
+
+        The generator yields after each queue and task type, so that other work can run. The store's transaction may be
+        replaced in the meantime, so ``get_txn`` returns the current one.
+        """
         while self._sampled_ids:
-            kind, ids = self._sampled_ids.popitem()
+            queue_and_type, ids = self._sampled_ids.popitem()
             for id in ids:
-                raw = txn().get(Table.TASKS, id)
+                raw = get_txn().get(Table.TASKS, id)
                 task = None if raw is None else t.unpack(id, raw)
                 if task is not None and task.started_ms and task.ended_ms >= task.started_ms:
-                    self._add(kind, task.ended_ms // STEP_MS, task.ended_ms - task.started_ms)
+                    period = task.ended_ms // STEP_MS  # The five-minute period in which the task ended.
+                    self._add(queue_and_type, period, task.ended_ms - task.started_ms)
             yield
 
     def _add(self, kind: QueueAndType, step: int, duration_ms: int) -> None:

@@ -68,13 +68,14 @@ class _Ring:
 
 
 class _Resolution:
-    """The rings of all tracked queues at one resolution."""
+    """The ring buffers that hold all tracked queues' counts per time step, for either the last hour or the last day."""
 
     def __init__(self, step_ms: int, steps: int) -> None:
-        self.step_ms = step_ms
-        self.steps = steps
-        self.rings: dict[int, _Ring] = {}
-        self.last: int | None = None  # The current step, or None before the first entry.
+        self.step_ms = step_ms  # The length of one time step.
+        self.step_count = steps  # The number of time steps that a ring buffer holds.
+        self.rings: dict[int, _Ring] = {}  # The ring buffers by queue number. ``TOTAL`` counts all queues.
+        # The number of the current time step (log time // ``step_ms``), or None before the first entry.
+        self.current_step: int | None = None
 
     def advance_to(self, step: int, gauges: array[int]) -> None:
         """Make ``step`` the current time step, and reset the ring buffer slots of all steps since the previous current
@@ -83,26 +84,32 @@ class _Resolution:
         ``gauges`` holds the number of pending tasks and the age of the oldest ready task. These values are stored for
         the previous step and for all new steps.
         """
-        if self.last is None:
-            self.last = step
-            self.rings[TOTAL] = _Ring(step, self.steps)
+        if self.current_step is None:
+            self.current_step = step
+            self.rings[TOTAL] = _Ring(step, self.step_count)
         total_counts = self.rings[TOTAL].counts
-        offset = self.last % self.steps * len(SERIES)
+        # Each time step has a slot with one value per series. The gauges are the slot's last values.
+        offset = self.slot_offset(self.current_step)
         total_counts[offset + FIRST_GAUGE : offset + len(SERIES)] = gauges
-        for skipped_step in range(max(self.last + 1, step - self.steps + 1), step + 1):
-            offset = skipped_step % self.steps * len(SERIES)
+        for skipped_step in range(max(self.current_step + 1, step - self.step_count + 1), step + 1):
+            offset = self.slot_offset(skipped_step)
             for ring in self.rings.values():
                 ring.counts[offset : offset + len(SERIES)] = _EMPTY
             total_counts[offset + FIRST_GAUGE : offset + len(SERIES)] = gauges
-        self.last = max(self.last, step)
+        self.current_step = max(self.current_step, step)
 
     def add(self, step: int, queue: int, series: int, count: int) -> None:
         """Add ``count`` to one series of a queue at time step ``step``, unless the queue is untracked or the step is
         too old.
         """
         ring = self.rings.get(queue)
-        if ring is not None and self.last is not None and step > self.last - self.steps:
-            ring.counts[step % self.steps * len(SERIES) + series] += count
+        is_still_buffered = self.current_step is not None and step > self.current_step - self.step_count
+        if ring is not None and is_still_buffered:
+            ring.counts[self.slot_offset(step) + series] += count
+
+    def slot_offset(self, step: int) -> int:
+        """Return where a time step's values start in a ring buffer, which holds one value per series for each step."""
+        return step % self.step_count * len(SERIES)
 
     def history_of(self, queue: int) -> NodeHistory | None:
         ring = self.rings.get(queue)
@@ -119,13 +126,13 @@ class _Resolution:
 
         Steps that the buffers no longer hold are omitted. Return None if nothing has been recorded yet.
         """
-        if self.last is None:
+        if self.current_step is None:
             return None
-        first = max(first, self.last - self.steps + 1)
-        offsets = [step % self.steps * len(SERIES) for step in range(first, self.last + 1)]
+        first = max(first, self.current_step - self.step_count + 1)
+        offsets = [self.slot_offset(step) for step in range(first, self.current_step + 1)]
         return {
             "first": first,
-            "last": self.last,
+            "last": self.current_step,
             "counts": [
                 [sum([ring.counts[offset + series] for ring in rings]) for offset in offsets]
                 for series in range(len(SERIES))
@@ -134,21 +141,20 @@ class _Resolution:
 
 
 class TimeSeries:
-    """This node's time series at both resolutions.
-
-    Attributes:
-        oldest_ms: The age of the oldest ready task at the last measurement.
-    """
+    """This node's task counts over the last hour and the last day, for charts."""
 
     def __init__(self, pending_count: Callable[[], int]) -> None:
         """``pending_count`` returns the current number of pending tasks."""
         self._pending_count = pending_count
-        self.oldest_ms = 0
-        self._levels = [_Resolution(*level) for level in LEVELS]
+        self.oldest_ms = 0  # The age of the oldest ready task at the last measurement.
+        # The ring buffers for the last hour (index ``HOUR``) and the last day (index ``DAY``).
+        self._resolutions = [_Resolution(*level) for level in LEVELS]
         self._activity: dict[int, int] = {}  # Event counts by queue, halved every minute.
-        # Counts by event kind and queue that are not in the rings yet.
+        # Counts by event kind and queue that are not in the ring buffers yet.
         self._buffered: dict[tuple[int, int], int] = {}
-        self._since_ms = self._until_ms = 0  # The current step of the finest resolution.
+        # The start and end of the ten-second interval that those counts belong to.
+        self._since_ms = self._until_ms = 0
+        # Events to show on the charts, such as a new leader, as [time, kind, facts].
         self._marks: deque[list[Any]] = deque(maxlen=MARKS_MAX)
 
     def record(self, time_ms: int, counts: Mapping[tuple[int, int], int]) -> None:
@@ -161,17 +167,21 @@ class TimeSeries:
                 buffered[kind_and_queue] = buffered.get(kind_and_queue, 0) + count
 
     def advance_to(self, time_ms: int) -> None:
-        """Advance to ``time_ms``. All earlier entries must already be recorded."""
+        """Move the hourly and the daily time series forward to the log time ``time_ms``.
+
+        All earlier entries must already be recorded. The finished time steps get the current number of pending tasks
+        and the age of the oldest ready task (the gauges).
+        """
         if time_ms < self._until_ms:
             return
         self._flush()
-        for level_index, level in enumerate(self._levels):
-            step = time_ms // level.step_ms
-            if level.last is None or step > level.last:
-                level.advance_to(step, self._gauges())
-                if level_index == DAY:
+        for time_span, resolution in enumerate(self._resolutions):
+            step = time_ms // resolution.step_ms
+            if resolution.current_step is None or step > resolution.current_step:
+                resolution.advance_to(step, self._gauges())
+                if time_span == DAY:  # A step of this resolution is one minute, so this runs once per minute.
                     self._replace_least_active(step)
-        step_ms = self._levels[HOUR].step_ms
+        step_ms = self._resolutions[HOUR].step_ms
         self._since_ms = time_ms // step_ms * step_ms
         self._until_ms = self._since_ms + step_ms
 
@@ -181,13 +191,13 @@ class TimeSeries:
         A new queue gets its own ring buffers while fewer than ``QUEUES_MAX`` queues are tracked.
         """
         for (kind, queue), count in self._buffered.items():
-            if queue not in self._activity and len(self._levels[HOUR].rings) <= QUEUES_MAX:
+            if queue not in self._activity and len(self._resolutions[HOUR].rings) <= QUEUES_MAX:
                 self._track_queue(queue, 0)
             self._activity[queue] = self._activity.get(queue, 0) + count
-            for level in self._levels:
-                step = self._since_ms // level.step_ms
-                level.add(step, TOTAL, _SERIES_BY_EVENT[kind], count)
-                level.add(step, queue, _SERIES_BY_EVENT[kind], count)
+            for resolution in self._resolutions:
+                step = self._since_ms // resolution.step_ms
+                resolution.add(step, TOTAL, _SERIES_BY_EVENT[kind], count)
+                resolution.add(step, queue, _SERIES_BY_EVENT[kind], count)
         self._buffered.clear()
 
     def _gauges(self) -> array[int]:
@@ -200,39 +210,46 @@ class TimeSeries:
 
     def on_state_replaced(self) -> None:
         """Discard all counts, because this node did not see the entries that the snapshot skipped."""
-        for level in self._levels:
-            level.rings.clear()
-            level.last = None
+        for resolution in self._resolutions:
+            resolution.rings.clear()
+            resolution.current_step = None
         self._activity.clear()
         self._buffered.clear()
         self._since_ms = self._until_ms = self.oldest_ms = 0
 
-    def history_of(self, level: int, queue: int) -> NodeHistory:
-        """Return this node's history of one queue, or of ``TOTAL``."""
-        return self._read(level, lambda resolution: resolution.history_of(queue))
+    def history_of(self, time_span: int, queue: int) -> NodeHistory:
+        """Return this node's history of one queue, or of ``TOTAL``, over the last ``HOUR`` or ``DAY``."""
+        return self._read(time_span, lambda resolution: resolution.history_of(queue))
 
-    def combined_history(self, level: int, queues: Container[int]) -> NodeHistory:
-        """Return this node's summed history of several queues."""
-        return self._read(level, lambda resolution: resolution.combined_history(queues))
+    def combined_history(self, time_span: int, queues: Container[int]) -> NodeHistory:
+        """Return this node's summed history of several queues over the last ``HOUR`` or ``DAY``."""
+        return self._read(time_span, lambda resolution: resolution.combined_history(queues))
 
-    def _read(self, level: int, extract: Callable[[_Resolution], NodeHistory | None]) -> NodeHistory:
-        """Bring a resolution up to date, and return what ``extract`` reads from it, together with the markers."""
+    def _read(self, time_span: int, extract: Callable[[_Resolution], NodeHistory | None]) -> NodeHistory:
+        """Return what ``extract`` reads from the up-to-date counts of the last ``HOUR`` or ``DAY``.
+
+        The result also has ``marks``, the events to show on the charts, such as a new leader.
+        """
         self._flush()
-        if (last := self._levels[level].last) is not None:
-            self._levels[level].advance_to(last, self._gauges())
-        return (extract(self._levels[level]) or {}) | {"marks": list(self._marks)}
+        if (current_step := self._resolutions[time_span].current_step) is not None:
+            self._resolutions[time_span].advance_to(
+                current_step, self._gauges()
+            )  # This only refreshes the current step's gauges.
+        return (extract(self._resolutions[time_span]) or {}) | {"marks": list(self._marks)}
 
     def last_minute_counts(self) -> dict[int, list[int]]:
         """Return the submitted, completed and failed counts of the last minute, by queue number."""
         self._flush()
-        level = self._levels[HOUR]
-        last = level.last
-        if last is None:
+        resolution = self._resolutions[HOUR]
+        current_step = resolution.current_step
+        if current_step is None:
             return {}
-        offsets = [step % level.steps * len(SERIES) for step in range(last - LAST_MINUTE_STEPS, last)]
+        # The current step is unfinished, so add up the steps before it.
+        offsets = [resolution.slot_offset(step) for step in range(current_step - LAST_MINUTE_STEPS, current_step)]
+        reported_series = [SERIES.index(name) for name in ("submitted", "completed", "failed")]
         return {
-            queue: [sum(ring.counts[offset + series] for offset in offsets) for series in range(3)]
-            for queue, ring in level.rings.items()
+            queue: [sum(ring.counts[offset + series] for offset in offsets) for series in reported_series]
+            for queue, ring in resolution.rings.items()
             if queue != TOTAL
         }
 
@@ -244,49 +261,52 @@ class TimeSeries:
         It first halves the activity counts, so that recent events weigh more.
         """
         self._activity = {queue: count // 2 for queue, count in self._activity.items() if count > 1}
-        tracked = self._levels[DAY].rings.keys() - {TOTAL}
+        tracked = self._resolutions[DAY].rings.keys() - {TOTAL}
         untracked = self._activity.keys() - tracked
         if not untracked:
             return
         busiest = max(untracked, key=lambda queue: (self._activity[queue], -queue))
         quietest = min(tracked, key=lambda queue: (self._activity.get(queue, 0), -queue))
         if self._activity[busiest] > self._activity.get(quietest, 0):
-            for level in self._levels:
-                del level.rings[quietest]
+            for resolution in self._resolutions:
+                del resolution.rings[quietest]
             self._track_queue(busiest, step)
 
     def _track_queue(self, queue: int, minute: int) -> None:
-        """Create the ring buffers for a queue's own time series, at both resolutions.
+        """Create the ring buffers for a queue's own hourly and daily time series.
 
-        The queue's earlier events were not counted, so its data is valid only from the minute after ``minute``. Pass 0
-        for a new queue, which has no earlier events.
+        ``minute`` is the current log time in minutes. The queue's earlier events were not counted, so its data is valid
+        only from the next minute. Pass 0 for a new queue, which has no earlier events.
         """
-        for level in self._levels:
-            first = 0 if minute == 0 else (minute + 1) * LEVELS[DAY][0] // level.step_ms
-            level.rings[queue] = _Ring(max(first, level.rings[TOTAL].first), level.steps)
+        valid_from_ms = 0 if minute == 0 else (minute + 1) * self._resolutions[DAY].step_ms
+        for resolution in self._resolutions:
+            first_step = valid_from_ms // resolution.step_ms
+            resolution.rings[queue] = _Ring(max(first_step, resolution.rings[TOTAL].first), resolution.step_count)
 
 
 _EMPTY: Final = array("I", [0] * len(SERIES))
 
 
-def merge_histories(level: int, nodes: Sequence[NodeHistory]) -> dict[str, Any]:
-    """Merge the histories of several nodes.
+def merge_histories(time_span: int, nodes: Sequence[NodeHistory]) -> dict[str, Any]:
+    """Merge the task counts that several nodes recorded over the last ``HOUR`` or ``DAY``.
 
-    All count the same entries, so each step's highest count is the most complete.
+    Every node counts the same log entries, but may have missed some while it was down. For each time step, the highest
+    count is therefore used. The result also has ``marks``, the events to show on the charts, and ``lately``, each
+    queue's counts for the last minute.
     """
-    step_ms, steps = LEVELS[level]
+    step_ms, steps = LEVELS[time_span]
     histories = [history for history in nodes if history.get("counts")]
-    last = max((history["last"] for history in histories), default=0)
-    first = last - steps + 1 if histories else 0
+    last_step = max((history["last"] for history in histories), default=0)
+    first_step = last_step - steps + 1 if histories else 0
     series: dict[str, list[int | None]] = {name: [None] * (steps if histories else 0) for name in SERIES}
     for history in histories:
         for name, counts in zip(SERIES, history["counts"], strict=False):
-            _overlay(series[name], counts, history["first"] - first)
+            _merge_highest(series[name], counts, history["first"] - first_step)
     return {
         "step_ms": step_ms,
-        "first_ms": first * step_ms,
+        "first_ms": first_step * step_ms,
         **series,
-        "marks": _merge_marks(nodes, first * step_ms),
+        "marks": _merge_marks(nodes, first_step * step_ms),
         "lately": _merge_last_minute(nodes),
     }
 
@@ -300,17 +320,25 @@ def _merge_last_minute(nodes: Sequence[NodeHistory]) -> dict[str, list[int]]:
     return merged
 
 
-def _overlay(row: list[int | None], counts: Sequence[int], offset: int) -> None:
-    """Raise each value in ``row``, starting at ``offset``, to at least the corresponding count."""
+def _merge_highest(row: list[int | None], counts: Sequence[int], offset: int) -> None:
+    """Merge one node's ``counts`` into ``row``, starting at ``offset``, by keeping the higher value at each position.
+
+    All nodes count the same events, so a lower count means that its node missed some.
+    """
     for position, count in enumerate(counts, offset):
         if 0 <= position < len(row):
             row[position] = max(row[position] or 0, count)
 
 
 def _merge_marks(nodes: Sequence[NodeHistory], since_ms: int) -> list[list[Any]]:
-    """Merge the markers since ``since_ms``, in time order and without the duplicates that several nodes recorded."""
+    """Merge the nodes' chart events since ``since_ms``, such as leader changes, in time order and without duplicates.
+
+    Each event is ``[time_ms, kind, facts]``.
+    """
     unique: dict[str, list[Any]] = {}
     for mark in sorted((mark for history in nodes for mark in history.get("marks", [])), key=lambda mark: mark[0]):
-        if mark[0] >= since_ms:
-            unique.setdefault(repr(mark[1:]), mark)
+        time_ms, *kind_and_facts = mark
+        if time_ms >= since_ms:
+            # Nodes record the same event at slightly different times, so the time is not part of its identity.
+            unique.setdefault(repr(kind_and_facts), mark)
     return list(unique.values())

@@ -12,7 +12,7 @@ from tq import config
 from tq.auth import api_keys
 from tq.auth.api_keys import ApiKey
 from tq.auth.logins import LOGIN_MS
-from tq.broker.core.principal import FILE_ADMIN, LOCAL, UNAUTHENTICATED, UNRESTRICTED
+from tq.broker.core.principal import ADMIN_KEY_FILE_CLIENT, KEYLESS_LOCAL_CLIENT, UNAUTHENTICATED, UNRESTRICTED
 from tq.broker.leader.services import incremental
 from tq.errors import InvalidRequest, PermissionDenied, SessionLost, Unauthenticated, Unsupported
 from tq.protocol import messages as m
@@ -68,7 +68,7 @@ def test_required_elsewhere_exempts_local_clients() -> None:
     with pytest.raises(Unauthenticated):
         rig.come(None)
     peer = Peer(rig)
-    for identity, principal in {"local": LOCAL, "none": UNAUTHENTICATED}.items():
+    for identity, principal in {"local": KEYLESS_LOCAL_CLIENT, "none": UNAUTHENTICATED}.items():
         rig.broker.authenticator.authenticate_relayed(peer.connection, identity)
         assert peer.connection.principal is principal
 
@@ -93,7 +93,7 @@ def test_invalid_key_is_rejected_even_if_keys_are_optional() -> None:
 def test_admin_file_key_can_create_the_first_key() -> None:
     rig = Guarded()
     admin = rig.come(ADMIN)
-    assert admin.connection.principal is FILE_ADMIN
+    assert admin.connection.principal is ADMIN_KEY_FILE_CLIENT
     key = make_key(admin, "ci", "submit")
     client = rig.come(key)
     assert client.connection.principal.name == "ci"
@@ -181,7 +181,7 @@ def test_login_ends_with_its_key() -> None:
     admin = rig.come(ADMIN)
     old = make_key(admin, "ci", "submit")
     of_file, of_key = admin.call(m.LogIn).login, rig.come(old).call(m.LogIn).login
-    assert rig.come_with(of_file).connection.principal is FILE_ADMIN
+    assert rig.come_with(of_file).connection.principal is ADMIN_KEY_FILE_CLIENT
     visitor = rig.come_with(of_key)
     new = api_keys.new(SeededRandom(2), old.id)
     admin.call(m.Keys, "rotate", {"key": "ci", "secret": ["sha256", new.hash]})

@@ -15,7 +15,7 @@ from tq.auth.permissions import Permission
 from tq.broker.cluster.relay import REPLY, Relay, RelaySink
 from tq.broker.core import framing
 from tq.broker.core.connection import Connection
-from tq.broker.core.principal import FILE_ADMIN, LOCAL, UNRESTRICTED, Principal
+from tq.broker.core.principal import ADMIN_KEY_FILE_CLIENT, KEYLESS_LOCAL_CLIENT, UNRESTRICTED, Principal
 from tq.errors import BrokerUnavailable, InternalError, NotLeader
 from tq.model import cbor
 from tq.protocol import messages as m
@@ -388,13 +388,13 @@ KEYED = Principal("ci", "0123456789ab", Permission.SUBMIT)
     ("can_name", "principal", "reported"),
     [
         (False, UNRESTRICTED, [[], []]),
-        (False, FILE_ADMIN, [[], []]),
+        (False, ADMIN_KEY_FILE_CLIENT, [[], []]),
         (None, UNRESTRICTED, [[], []]),
         (True, UNRESTRICTED, [[["none", "client"]], []]),
-        (True, LOCAL, [[["local", "client"]], [["local", "client"]]]),
-        (True, FILE_ADMIN, [[["file-admin", "client"]]] * 2),
+        (True, KEYLESS_LOCAL_CLIENT, [[["local", "client"]], [["local", "client"]]]),
+        (True, ADMIN_KEY_FILE_CLIENT, [[["file-admin", "client"]]] * 2),
         (True, KEYED, [[["0123456789ab", "client"]]] * 2),
-        (None, FILE_ADMIN, None),
+        (None, ADMIN_KEY_FILE_CLIENT, None),
         (None, KEYED, None),
         (False, KEYED, None),
     ],

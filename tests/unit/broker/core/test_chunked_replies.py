@@ -131,7 +131,7 @@ def test_responses_to_one_event_are_spread_over_turns(rig):
             yield
 
     for n in range(100):
-        rig.broker.replica.chunked_replies.reply(peer.connection, n, endless(), is_admitted=True)
+        rig.broker.replica.chunked_replies.reply(peer.connection, n, endless(), skip_limit=True)
     assert len(built) == 12, "each started job runs three chunks"
     assert len(rig.broker.replica.chunked_replies) == 100, "more than the limit on long responses"
 

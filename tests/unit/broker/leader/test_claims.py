@@ -861,8 +861,8 @@ def test_no_task_stays_ready_while_a_matching_claim_is_parked(seed):
         claims._parked,
         claims._proposed,
         claims._tasks_being_claimed,
-        claims._parked_index._by_pair,
-        claims._parked_index._by_types,
+        claims._parked_index._by_queue_and_type,
+        claims._parked_index._by_queue_and_type_set,
     )
     assert not any(left), f"seed {seed}: something was not counted down"
 

@@ -272,7 +272,7 @@ def test_subscription_count_is_removed_with_its_connection(rig):
     peer.close()
     other.close()
     rig.settle()
-    assert not any([events._subscriptions, events._by_id, events._counts])
+    assert not any([events._subscriptions, events._by_task_id, events._count_by_client])
 
 
 def test_shared_filter_is_evaluated_once(rig, monkeypatch):

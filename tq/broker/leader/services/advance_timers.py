@@ -21,9 +21,7 @@ RATE_LIMIT_TIMERS = (Timer.QUEUE_LIMIT, Timer.KEY_LIMIT)
 
 
 class TimerService:
-    """The leader's service that proposes a command to fire the stored timers, such as delays and timeouts, when they
-    are due.
-    """
+    """The leader's service that proposes a command to fire stored timers, such as delays, when they are due."""
 
     def __init__(
         self,

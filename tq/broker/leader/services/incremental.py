@@ -40,12 +40,13 @@ class IncrementalService:
         *,
         is_single_step: bool = False,
     ) -> None:
-        """Store the dependencies.
+        """Create a service that performs one kind of long operation in slices.
 
         Args:
             next_command: Returns the command for the next slice, or None if no work remains.
             operations: The maximum number of tasks that a slice changes.
-            is_single_step: Whether one command completes the work.
+            is_single_step: Whether one command completes the work, so that no further one is proposed when it is
+                applied.
         """
         self._next_command = next_command
         self._operations = operations
@@ -65,9 +66,10 @@ class IncrementalService:
         self._is_in_flight = True
 
     def _on_applied(self, result: object, _index: int) -> None:
+        """Propose the next slice immediately, unless this one failed or the work consists of a single command."""
         self._is_in_flight = False
         if not self._is_single_step and not isinstance(result, TqError):
-            self.run_once()  # This starves nothing, because an entry includes all queued commands.
+            self.run_once()  # Clients' commands are not delayed, because they join the same log entry.
 
 
 def next_job_step(txn: ReadTxn) -> JobStep | None:
@@ -82,7 +84,7 @@ def next_dependents_step(txn: ReadTxn) -> DependentsStep | None:
 
 
 def next_key_value_expiry(txn: ReadTxn, now_ms: int) -> NotesExpire | None:
-    """Return a command that deletes expired key-value pairs, if any have expired at log time ``now_ms``."""
+    """Return a command that deletes expired key-value entries ("notes"), if any have expired at log time ``now_ms``."""
     expiry_ms = key_values.next_expiry_ms(txn)
     return NotesExpire(limits.ADVANCE_SLICE_TASKS) if expiry_ms is not None and expiry_ms <= now_ms else None
 

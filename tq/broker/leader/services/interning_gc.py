@@ -43,10 +43,12 @@ class NameCollector:
         self._clock = clock
         self._propose = propose
         self._log = log
-        self._name_admission = name_admission
-        self._names_after_sweep = 0
+        self._name_admission = name_admission  # Holds the commands that are waiting for room for new names.
+        self._names_after_sweep = 0  # The number of names that the last garbage collection (sweep) left.
         self._is_in_flight = False
+        # When this node began working on the current sweep, or None between sweeps.
         self._sweep_started_ms: int | None = None
+        # No sweep starts before these times. The urgent one applies while commands are waiting.
         self._paused_until_ms = self._urgent_paused_until_ms = clock.monotonic_ms()
         self._has_warned = False
 
@@ -77,6 +79,7 @@ class NameCollector:
         """
         if self._sweep_started_ms is None:
             self._sweep_started_ms = self._clock.monotonic_ms()
+            # An earlier leader may have left a sweep unfinished. Continuing that one does not count as a new sweep.
             if not self._machine().is_sweeping:
                 self._name_admission.on_sweep_started()
         try:
@@ -104,11 +107,13 @@ class NameCollector:
         started_ms, self._sweep_started_ms = self._sweep_started_ms, None
         if isinstance(result, TqError):  # Some node is too old, or leadership was lost.
             self._paused_until_ms = self._urgent_paused_until_ms = now_ms + REJECTED_PAUSE_MS
-            self._name_admission.on_sweep_finished(is_last=True)
+            # No names will be freed soon, so the waiting commands are proposed whether or not their names fit.
+            self._name_admission.on_sweep_finished(is_final_attempt=True)
         else:
             assert started_ms is not None
             self._names_after_sweep = max(self._machine().name_counts.values())
             duration_ms = now_ms - started_ms
+            # Pause in proportion to the sweep's duration. The shorter, urgent pause applies while commands are waiting.
             self._paused_until_ms = now_ms + max(PAUSE_MS_MIN, PAUSE_FACTOR * duration_ms)
             self._urgent_paused_until_ms = now_ms + URGENT_PAUSE_FACTOR * duration_ms
             self._name_admission.on_sweep_finished()

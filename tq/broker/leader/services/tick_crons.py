@@ -42,9 +42,9 @@ class CronService:
         self._random = context.random
         self._propose = propose
         self._log = context.log
-        self._checked_index = -1
-        self._first_due_ms: float = 0
-        self._in_flight: set[str] = set()
+        self._checked_index = -1  # The applied log index at which ``_first_due_ms`` was read.
+        self._first_due_ms: float = 0  # When the earliest schedule is due, in log time.
+        self._in_flight: set[str] = set()  # The schedules with a command that is not applied yet.
         self._unreadable: dict[str, int] = {}  # The revision of each schedule that this node cannot parse.
         self._missed_counts: dict[str, int] = {}  # By schedule, until all its missed runs are counted.
 
@@ -116,13 +116,14 @@ def next_cron_command(schedule: Schedule, now_ms: int, id: bytes) -> CronTick | 
     plan, time_ms = schedule.plan, schedule.next_ms
     assert time_ms is not None
     times = cron.get_timetable(plan.expression, plan.zone, plan.start_ms, plan.end_ms)
-    # The stored time is not a run time yet, so only compute the first run after it.
+    # A new or resumed schedule stores only the time from which it applies, so compute its first run after that.
     if not schedule.is_next_known:
         return CronMove(schedule.name, schedule.revision, time_ms, times.next_after(time_ms), 0)
     # A schedule that is far behind jumps ahead without listing every missed run.
-    leap = times.skip_ahead(time_ms, now_ms, DUE_TIMES_PER_COMMAND)
-    if leap is not None:
-        return CronMove(schedule.name, schedule.revision, time_ms, *leap)
+    jump = times.skip_ahead(time_ms, now_ms, DUE_TIMES_PER_COMMAND)
+    if jump is not None:
+        new_time_ms, skipped = jump
+        return CronMove(schedule.name, schedule.revision, time_ms, new_time_ms, skipped)
     due_times = [time_ms]
     next_ms = times.next_after(time_ms)
     while next_ms is not None and next_ms <= now_ms and len(due_times) < DUE_TIMES_PER_COMMAND:
@@ -133,9 +134,12 @@ def next_cron_command(schedule: Schedule, now_ms: int, id: bytes) -> CronTick | 
     # The "once" policy needs no catch-up run if a more recent run is due anyway.
     catch_up_count = 0 if plan.misfire == "once" and has_timely_run else CATCH_UP_RUNS[plan.misfire]
     skipped = max(missed - catch_up_count, len(due_times) - limits.CRON_MISSED_MAX)
+    run_times = [*due_times, next_ms]  # The last item is None if the schedule has no further run.
     if skipped > 0:
-        return CronMove(schedule.name, schedule.revision, time_ms, [*due_times, next_ms][skipped], skipped)
-    return CronTick(schedule.name, schedule.revision, time_ms, [*due_times, next_ms][1], id)
+        first_kept_ms = run_times[skipped]
+        return CronMove(schedule.name, schedule.revision, time_ms, first_kept_ms, skipped)
+    following_run_ms = run_times[1]
+    return CronTick(schedule.name, schedule.revision, time_ms, following_run_ms, id)
 
 
 def _new_task_id(now_ms: int, random: Random) -> bytes:

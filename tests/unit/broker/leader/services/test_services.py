@@ -76,7 +76,7 @@ def test_running_a_servicetwice_is_harmless():
         rig.broker.leadership.leases._advance_time()
     for service in rig.broker.leadership.services * 2:
         service.run_once()
-    rig.broker.leadership.leases._ending_until_ms.clear()
+    rig.broker.leadership.leases._repropose_expiry_at_ms.clear()
     for service in rig.broker.leadership.services * 2:
         if isinstance(service, TimerService):
             service._in_flight.clear()
