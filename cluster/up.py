@@ -159,12 +159,12 @@ class Cluster:
     def running(self) -> list[Node]:
         return [node for node in self.nodes if node.pid is not None]
 
-    def start(self, *, with_links: bool) -> list[Node]:
+    def start(self, *, with_proxy: bool) -> list[Node]:
         """Start the nodes that are not running, and return them."""
         with self._start_lock():
             running = self.running
             if not running:
-                self._prepare(with_links)
+                self._prepare(with_proxy)
             elif self.proxy_state.is_enabled and self.proxy.pid is None:
                 raise ClusterError("the proxy between the nodes has exited. Run `make cluster-down` first")
             missing = [node for node in self.nodes if node not in running]
@@ -172,18 +172,18 @@ class Cluster:
                 node.start()
             return missing
 
-    def _prepare(self, with_links: bool) -> None:
+    def _prepare(self, with_proxy: bool) -> None:
         """Prepare a fresh start: kill any leftover proxy, delete the old logs, and write the nodes' configuration
         files.
 
-        If ``with_links`` is true, first start the proxy that can partition the nodes, and route their traffic through
+        If ``with_proxy`` is true, first start the proxy that can partition the nodes, and route their traffic through
         it.
         """
         self.proxy.signal(signal.SIGKILL)
         for managed in (*self.nodes, self.proxy):
             managed.log.unlink(missing_ok=True)
         routes = None
-        if with_links:
+        if with_proxy:
             self.proxy_state.request_routes(self.spec)
             self.proxy.start()
             while (routes := self.proxy_state.read_routes()) is None:
@@ -272,13 +272,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 130
 
 
-def background(cluster: Cluster, with_links: bool) -> int:
+def background(cluster: Cluster, with_proxy: bool) -> int:
     """Start the stopped nodes, wait for a leader, print their status and return 0, leaving them running.
 
-    If the start fails or is interrupted, the nodes that this call started are killed. ``with_links`` connects the nodes
+    If the start fails or is interrupted, the nodes that this call started are killed. ``with_proxy`` connects the nodes
     through the proxy that can partition them.
     """
-    started = cluster.start(with_links=with_links)
+    started = cluster.start(with_proxy=with_proxy)
     try:
         leader = cluster.wait_for_leader(started)
     except (ClusterError, KeyboardInterrupt):
@@ -305,10 +305,10 @@ def down(cluster: Cluster) -> int:
     return 0
 
 
-def foreground(cluster: Cluster, with_links: bool) -> int:
+def foreground(cluster: Cluster, with_proxy: bool) -> int:
     """Start the cluster and print its logs until Ctrl-C or until all nodes have exited, and then stop it.
 
-    ``with_links`` connects the nodes through the proxy that can partition them. Raises ClusterError if a node is
+    ``with_proxy`` connects the nodes through the proxy that can partition them. Raises ClusterError if a node is
     already running.
     """
     if cluster.running:
@@ -317,7 +317,7 @@ def foreground(cluster: Cluster, with_links: bool) -> int:
             f"the cluster is already running: {names}. Stop it with `make cluster-down`, or start its stopped nodes "
             "with `make cluster-up`"
         )
-    started = cluster.start(with_links=with_links)
+    started = cluster.start(with_proxy=with_proxy)
     stop_following = threading.Event()
     follower = threading.Thread(target=follow_logs, args=(cluster.nodes, stop_following), daemon=True)
     follower.start()

@@ -59,12 +59,14 @@ class Completed(Generic[T]):
         self._unfinished = {handle.id: handle for handle in unique_handles if handle.error is None}
         self._timeout = timeout
         self._poll_s = None if timeout is None else max(timeout / POLLS_PER_TIMEOUT, POLL_S_MIN)
-        self._deadline_ms: int | None = None
-        self._now_ms: Callable[[], int] | None = None
-        self._events: Any = None
-        self._is_durable = False
-        self._poll_ends_ms = 0
-        self._awaited = {to_bytes("id", id): False for id in self._unfinished}  # The same tasks, for `ActiveWait`.
+        self._deadline_ms: int | None = None  # Set when the wait begins.
+        self._now_ms: Callable[[], int] | None = None  # The clock of the deadline, which is set with it.
+        self._events: Any = None  # The subscription to task events, or None if a new one is needed.
+        self._is_durable = False  # Whether the caller is a task with a step history.
+        self._poll_ends_ms = 0  # When a durable task next checks whether it should be suspended.
+        # The IDs that wake the calling task if it is suspended. False means that they are not cancelled with it.
+        self._awaited = {to_bytes("id", id): False for id in self._unfinished}
+        # Identifies this iteration in the calling task's step history.
         self._key = digest(b"next\0", *sorted(self._awaited))
         apps = {id(handle.app): handle.app for handle in unique_handles}
         if len(apps) > 1:
@@ -78,6 +80,7 @@ class Completed(Generic[T]):
 
     def __next__(self) -> TaskHandle[T]:
         """Return the handle of the next finished task. Raises ``WaitTimeout``."""
+        # A blocking wait on an event loop cannot be suspended, so it is never recorded as a durable wait.
         context = None if current_loop_library() else current_durable_context()
         with waiting_for_tasks():
             handle = self.next_ended() if context is None else run_effects(self._next_durable(context))
@@ -159,13 +162,16 @@ class Completed(Generic[T]):
         """
         is_exhausted = not (self._ready or self._unfinished)
         if is_exhausted or (self._ready and self._ready[0].error is not None):
+            # An `Effect` runs its first function in blocking code, and its second in a coroutine.
             return (yield Effect(self.next_ended, self._anext_finished))  # type: ignore[no-any-return]
         operation = DurableOperation(context, "as_completed", self._key)
         is_recorded = yield from operation.begin()
-        if operation.has_outcome:  # An earlier run timed out here.
+        if operation.has_outcome:  # An earlier run timed out here, and `replay` raises that error again.
             operation.replay()
         step_log = operation.step_log
-        self._is_durable, self._now_ms, self._poll_s = True, lambda: step_log.log_ms, DURABLE_POLL_S
+        self._is_durable = True
+        self._now_ms = lambda: step_log.log_ms  # The deadline is on the cluster's clock, so that replays share it.
+        self._poll_s = DURABLE_POLL_S
         if is_recorded:
             self._deadline_ms = operation.ends_ms
             if not operation.is_open:
@@ -180,10 +186,10 @@ class Completed(Generic[T]):
         """
         step_log = operation.step_log
         if (timeout_ms := to_timeout_ms(self._timeout)) is not None and self._deadline_ms is None:
-            with step_log.waits.working():
+            with step_log.waits.working():  # The task must not be suspended before the record is stored.
                 operation.append(step_record.encode_tasks(operation.key, operation.name, [], timeout_ms, is_open=True))
                 yield flush_step_log(step_log)
-            self._deadline_ms = step_log.stored_ms + timeout_ms
+            self._deadline_ms = step_log.stored_ms + timeout_ms  # The timeout counts from the record's cluster time.
         if not self._ready:
             with step_log.waits.awaiting(ActiveWait(self._awaited, self._deadline_ms, has_scope_deadline())):
                 while not (yield from retry_during_outages(step_log, self._poll)):
@@ -197,10 +203,10 @@ class Completed(Generic[T]):
         """Wait for one poll interval at most, and return whether a finished task is available."""
         try:
             self._ready.appendleft((yield Effect(self.next_ended, self._anext_finished)))
-        except _PollOver:
+        except _PollOver:  # The interval has passed without a finished task.
             return False
         except BrokerUnavailable:
-            self._events = None
+            self._events = None  # The next poll subscribes again.
             raise
         return True
 
@@ -232,23 +238,22 @@ class Completed(Generic[T]):
     def _on_event(self, event: TaskEvent | None) -> None:
         """Process a task event, or None after a poll interval without events.
 
-        Raises ``WaitTimeout`` if the deadline has passed or no further event can arrive. If events were lost, the
-        subscription is dropped, so that the caller subscribes and reads all states again. In a durable task,
-        ``_PollOver`` is raised once per poll interval, so that the task can be suspended.
+        Raises ``WaitTimeout`` if the deadline has passed or no further event can arrive.
         """
         if event is not None and event.kind in FINAL_EVENTS and event.id in self._unfinished:
             self._mark_finished(event.id)
         elif self._deadline_ms is not None and self._now_ms is not None and self._now_ms() >= self._deadline_ms:
             raise WaitTimeout(f"as_completed() timed out after {self._timeout:g} s: {self._describe_unfinished()}")
+        # Without a timeout there is no poll interval, so None means that the event stream has ended.
         elif event is None and self._timeout is None and not self._is_durable:
             raise WaitTimeout(
                 f"as_completed() would wait forever: {self._describe_unfinished()}, and no further events will arrive. Check that a "
                 "worker serves the task type and queue."
             )
-        if not self._events.complete:
+        if not self._events.complete:  # Events were lost, so the caller must subscribe and read all states again.
             self._events = None
         if self._is_durable and not self._ready and self._is_poll_over():
-            raise _PollOver
+            raise _PollOver  # Return to the durable wait, which checks whether to suspend the task.
 
     def _is_poll_over(self) -> bool:
         """Return True once per poll interval, which is when a durable task checks whether to suspend itself.

@@ -64,7 +64,7 @@ class PartPublisher:
                 "bytes. Split it into smaller parts."
             )
         step_log, step = context.step_log, CURRENT_STEP.get()
-        if step is None and step_log is not None and (step_log.is_dry_run or step_log.sequencer.is_check):
+        if step is None and step_log is not None and (step_log.is_dry_run or step_log.sequencer.is_verifying_code):
             return  # The function is running only to verify its code against the history.
         # Identify the attempt, try and step, so that readers can detect a restart. `step()` returns the step's ID.
         source = Source(context.fence, CURRENT_TRY.get(), None if step is None else step())

@@ -146,7 +146,7 @@ class WorkerCore:
     def __init__(self, settings: WorkerSettings, handlers: Handlers, clock: Clock, random: Random) -> None:
         self.state = WorkerState.RUNNING
         # Detects a broker that has stopped responding. A claim is always outstanding, so a response is always expected.
-        self._silence = Keepalive(MULTI_BROKER_SILENCE_MS if settings.has_multiple_brokers else PING_AFTER_MS)
+        self._keepalive = Keepalive(MULTI_BROKER_SILENCE_MS if settings.has_multiple_brokers else PING_AFTER_MS)
         self.statistics = Statistics()
         self.session: bytes | None = None  # The ID of the open session.
         self.registration: m.RegisterReply | None = None
@@ -161,9 +161,9 @@ class WorkerCore:
         self._is_connected = False
         self._connected_ms = 0
         self._goaway_deadline_ms: int | None = None  # When to drop the connection after GOAWAY.
-        self._is_dropped = False  # Whether the core has asked the driver to close the current connection.
+        self._is_disconnect_requested = False  # Whether the core has asked the driver to close the current connection.
         self._next_rid = map(to_request_id, count()).__next__
-        self._next_session = random.bytes(limits.ID_BYTES)  # The ID under which the next session will be registered.
+        self._next_session_id = random.bytes(limits.ID_BYTES)  # The ID under which the next session will be registered.
         self._register_rid: int | None = None
         self._queue_checker = QueueNameChecker(settings.explicit_queues, settings.app_queues)
         self._schedule_declarer = ScheduleDeclarer(settings.crons, self._log_event)
@@ -197,9 +197,9 @@ class WorkerCore:
         """Start using a new connection whose handshake has completed."""
         now_ms = self._clock.monotonic_ms()
         self._is_connected = True
-        self._is_dropped = False
+        self._is_disconnect_requested = False
         self._goaway_deadline_ms = None
-        self._silence.on_received(now_ms)
+        self._keepalive.on_received(now_ms)
         self._backoff_until_ms = 0
         self.attempts.set_log_time(hello.time_ms)
         self.side_channel.on_connected([attempt.context for attempt in self.attempts.running.values()])
@@ -232,12 +232,12 @@ class WorkerCore:
     @property
     def should_reconnect(self) -> bool:
         """Whether the driver should close the current connection and open another."""
-        return self._is_connected and self._is_dropped
+        return self._is_connected and self._is_disconnect_requested
 
     def on_message(self, message: m.Message) -> None:
         """Dispatch a message from the broker. The two most frequent kinds are checked first, by exact class."""
         now_ms = self._clock.monotonic_ms()
-        self._silence.on_received(now_ms)
+        self._keepalive.on_received(now_ms)
         kind = message.__class__
         if kind is m.ClaimReply:
             self._on_claim_reply(message)  # type: ignore[arg-type]
@@ -281,7 +281,7 @@ class WorkerCore:
         now_ms = self._clock.monotonic_ms()
         if now_ms - self._expected_step_ms > STALL_MS:
             # A handler blocked the loop or the process was paused, so the silence is not the broker's fault.
-            self._silence.on_received(now_ms)
+            self._keepalive.on_received(now_ms)
         self._expected_step_ms = now_ms + FOREVER_MS  # No further step is due until `wake_ms` schedules one.
         side_channel = self.side_channel
         if side_channel.is_busy:  # Running handlers have made requests, or have suspended their tasks.
@@ -296,7 +296,7 @@ class WorkerCore:
         elif self.state is WorkerState.CLOSING and now_ms >= self._drain_until_ms:
             self._log_event("could not close the session", {"unreported": self.stats().unreported})
             self._set_stopped()
-        if not self._is_connected or self._is_dropped:
+        if not self._is_connected or self._is_disconnect_requested:
             return []
         if self._goaway_deadline_ms is not None:
             self._handle_goaway(now_ms)
@@ -334,7 +334,7 @@ class WorkerCore:
             due_times_ms.append(attempts_ms)
         if self.state is WorkerState.DRAINING or self.state is WorkerState.CLOSING:
             due_times_ms.append(self._drain_until_ms)
-        if self._is_connected and not self._is_dropped:
+        if self._is_connected and not self._is_disconnect_requested:
             now_ms = self._clock.monotonic_ms()
             # Mirror ``step``, which sends nothing after GOAWAY or during a backoff.
             if self._goaway_deadline_ms is not None:
@@ -342,7 +342,7 @@ class WorkerCore:
             elif self._backoff_until_ms > now_ms:
                 due_times_ms.append(self._backoff_until_ms)
             else:
-                due_times_ms.append(self._silence.next_deadline_ms())
+                due_times_ms.append(self._keepalive.next_deadline_ms())
                 if self._claim_after_ms > now_ms:
                     due_times_ms.append(self._claim_after_ms)
                 reports_ms = self._reports.wake_ms()
@@ -370,7 +370,7 @@ class WorkerCore:
         types = [*self._handlers.types, *Feature][: limits.SESSION_TYPES_MAX]
         messages.append(
             m.RegisterWorker(
-                self._register_rid, self._next_session, settings.name, types, settings.queues, settings.info
+                self._register_rid, self._next_session_id, settings.name, types, settings.queues, settings.info
             )
         )  # fmt: skip
         if self._queue_checker:
@@ -415,7 +415,7 @@ class WorkerCore:
 
         New outcomes are held back for ``linger_ms``, so that more of them fit into one request.
         """
-        session = self.session or self._next_session  # The broker validates the fence, so any session ID works.
+        session = self.session or self._next_session_id  # The broker validates the fence, so any session ID works.
         batches = self._reports.take_batches(self._next_rid, now_ms, linger_ms)
         messages += [m.TaskResult(rid, session, items) for rid, items in batches]
 
@@ -431,11 +431,11 @@ class WorkerCore:
 
     def _check_liveness(self, messages: list[m.Message], now_ms: int) -> None:
         """Ping a silent broker. Drop the connection if it stays silent, or if its features may be outdated."""
-        liveness = self._silence.poll(now_ms)
+        liveness = self._keepalive.poll(now_ms)
         if self.attempts.is_waiting_for_upgrade and now_ms - self._connected_ms >= FEATURES_RECHECK_MS:
             self._drop_connection("reconnecting to check whether all brokers are upgraded")
         elif liveness is Liveness.DEAD:
-            self._drop_connection("broker is not responding", silent_ms=now_ms - self._silence.silent_since_ms)
+            self._drop_connection("broker is not responding", silent_ms=now_ms - self._keepalive.silent_since_ms)
         elif liveness is Liveness.NEEDS_PING:
             messages.append(m.Ping(self._next_rid()))
 
@@ -457,7 +457,7 @@ class WorkerCore:
 
     def _drop_connection(self, event: str, **fields: Any) -> None:
         """Ask the driver to close the connection and open another, and log the reason."""
-        self._is_dropped = True
+        self._is_disconnect_requested = True
         self._log_event(event, fields)
 
     # ---- sessions ----------------------------------------------------------------------------------
@@ -469,7 +469,7 @@ class WorkerCore:
         self.success_count += 1  # This resets the driver's backoff between connections.
         self._register_rid = None
         self._logged_rejections.clear()  # If the worker is rejected again, that is logged again.
-        self.session = self._next_session
+        self.session = self._next_session_id
         self._schedule_declarer.on_session_opened()
         self.registration = reply
         self._claim_seq = 0
@@ -486,7 +486,7 @@ class WorkerCore:
             return
         self._log_event("session lost", {"session": session.hex(), "running": len(self.attempts.running)})
         self.session = None
-        self._next_session = self._random.bytes(limits.ID_BYTES)
+        self._next_session_id = self._random.bytes(limits.ID_BYTES)
         self._claim = None
         self.attempts.on_all_leases_lost()
         self._drop_lost_outcomes(lambda _fence: True)
@@ -622,7 +622,7 @@ class WorkerCore:
             return []
         if on_new_connection:
             self._reports.on_disconnected()
-        elif not self._is_connected or self._is_dropped or self._goaway_deadline_ms is not None:
+        elif not self._is_connected or self._is_disconnect_requested or self._goaway_deadline_ms is not None:
             return []
         messages: list[m.Message] = []
         now_ms = self._clock.monotonic_ms()

@@ -23,7 +23,7 @@ from tq.protocol.peer import CONNECT_TIMEOUT_MS, ConnectionLost
 from tq.system import Clock, Random
 from tq.worker.attempts.attempt import Executor, RunningAttempt
 from tq.worker.attempts.side_channel import STEP_BATCH_TASKS
-from tq.worker.attempts.tracker import OVERTAKEN_EVENT
+from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
 from tq.worker.core import (
     INTERNAL_ERROR_EVENT,
     UNREPORTABLE_EVENT,
@@ -46,7 +46,7 @@ WARNING_EVENTS: Final = frozenset({
     "task of an unregistered type released", "task needs a newer version of tq", "session lost",
     "broker is not responding",
     INTERNAL_ERROR_EVENT, UPDATE_RETRY_EVENT, UNREPORTABLE_EVENT, WORKER_REJECTED_EVENT, UNKNOWN_QUEUE_EVENT,
-    OVERTAKEN_EVENT,
+    STEP_OUTLIVED_EVENT,
 })  # fmt: skip
 DEBUG_EVENTS: Final = frozenset({"broker asked to retry later"})
 

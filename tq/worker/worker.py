@@ -103,7 +103,7 @@ class Worker:
         self._log = get_log()
         self._clock = RealClock()
         self._random = RealRandom()
-        self._code = EXIT_OK  # The exit code, or `RESTART`.
+        self._planned_exit_code = EXIT_OK  # The exit code, or `RESTART`.
         self._is_signalled = False
         self._client_name = f"tq-worker/{self._settings.name}"
         self._call_soon = _CallSoon()
@@ -150,7 +150,7 @@ class Worker:
     @property
     def _exit_code(self) -> int:
         """The code for a normal or forced exit. A shutdown signal cancels a pending restart."""
-        return EXIT_OK if self._code == RESTART and self._is_signalled else self._code
+        return EXIT_OK if self._planned_exit_code == RESTART and self._is_signalled else self._planned_exit_code
 
     # ---- signals, the watchdog and heartbeats ---------------------------------------------------------
 
@@ -165,7 +165,7 @@ class Worker:
 
     def _on_second_signal(self) -> None:
         """Stop without waiting for running tasks, and arm a timer that forces the exit if the event loop is blocked."""
-        self._code = EXIT_INTERRUPTED
+        self._planned_exit_code = EXIT_INTERRUPTED
         self._stop_timer.arm(EXIT_INTERRUPTED)
         self._call_soon(self._quit)
 
@@ -262,7 +262,7 @@ class Worker:
     def _restart(self, reason: str) -> None:
         """Drain and then restart, unless the worker is already shutting down."""
         if self._core is not None and self._core.state is WorkerState.RUNNING:
-            self._code = RESTART
+            self._planned_exit_code = RESTART
             if self._core.has_registered:
                 # Tell the restarted worker that its configuration works, so that it retries if brokers reject it.
                 os.environ[HAS_REGISTERED_VARIABLE] = "1"

@@ -34,7 +34,11 @@ MUTANTS = (
     ),
     _steps(
         "an error that ends the attempt is stored",
-        ("app/durable/step_call.py", "step_log.list_end(self.key, has_failed=True)", "self.append(record)"),
+        (
+            "app/durable/step_call.py",
+            "step_log.note_end_in_next_record(self.key, has_failed=True)",
+            "self.append(record)",
+        ),
     ),
     _steps(
         "step errors are never stored",
@@ -52,21 +56,25 @@ MUTANTS = (
         "a durable task does not hold new calls",
         (
             "worker/durable/sequencer.py",
-            "        if not self._log.is_strict:\n            return None",
+            "        if not self._step_log.requires_full_replay:\n            return None",
             "        if True:\n            return None",
         ),
     ),
     _steps(
         "a retry forgets the results after the error",
-        ("worker/durable/history.py", "timeline.spare[key] = entry._replace(attempt=attempt)", "pass"),
+        ("worker/durable/history.py", "attempt_history.reusable[key] = entry._replace(failed_attempt=attempt)", "pass"),
     ),
     _steps(
         "a retry does not check the failed attempt",
-        ("worker/durable/history.py", "if index in attempts]", "if False]"),
+        ("worker/durable/history.py", "if index in attempt_indexes]", "if False]"),
     ),
     _steps(
         "the end of a sleep is not recorded",
-        ("app/durable/step_call.py", "            self.step_log.list_end(self.key)\n", "            pass\n"),
+        (
+            "app/durable/step_call.py",
+            "            self.step_log.note_end_in_next_record(self.key)\n",
+            "            pass\n",
+        ),
     ),
     _steps(
         "a cancellation is not recorded",

@@ -65,8 +65,8 @@ def _decide_new_patch(step_log: StepLog, key: bytes, name: str) -> bool:
     The record does not count as progress, so it does not reset the attempt count. A plain ``@app.task`` stores the
     patch's name in an otherwise empty record.
     """
-    spare = step_log.sequencer.matcher.unused_spare.values()
-    if step_log.is_rerun or any(entry.has_effect for entry in spare):
+    spare = step_log.sequencer.matcher.unused_reusable.values()
+    if step_log.is_rerun or any(entry.has_completed_work for entry in spare):
         return False
     if step_log.is_durable:
         step_log.append(step_record.encode_patch(key, name), continues=False)

@@ -94,7 +94,7 @@ def _wait(
             yield flush_step_log(step_log)
         deadline_ms = None if timeout_ms is None else step_log.stored_ms + timeout_ms
     arrival = yield from source.wait_and_reserve(operation, deadline_ms)
-    step_log.list_end(operation.key)
+    step_log.note_end_in_next_record(operation.key)
     return arrival
 
 

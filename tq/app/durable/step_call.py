@@ -47,7 +47,7 @@ from tq.worker.durable.branches import (
 from tq.worker.durable.expiry import expired_timeout_depth
 from tq.worker.durable.matching import Call, RecordTest
 from tq.worker.durable.retry_check import CHECK
-from tq.worker.durable.sequencer import Ticket
+from tq.worker.durable.sequencer import Waiter
 from tq.worker.durable.step_errors import unreadable_result_error
 from tq.worker.durable.step_log import ambiguous_owner_error
 
@@ -169,7 +169,7 @@ class DurableOperation(Call):
         not have to wait for a replay to finish.
         """
         self._match(is_step=True)
-        if self.entry is not None or self._errors.pending or self._sequencer.is_holding:
+        if self.entry is not None or self._errors.pending or self._sequencer.must_hold_new_calls:
             return False
         self._branch.has_called_step = True
         return True
@@ -205,19 +205,19 @@ class DurableOperation(Call):
         """
         while True:
             entry = self.entry
-            if entry is not None and entry.order is not None:
-                yield from self._wait(self._sequencer.await_recorded(self))
+            if entry is not None and entry.end_order is not None:
+                yield from self._wait(self._sequencer.queue_recorded_outcome(self))
                 self._check_open()
                 if entry.step.kind is not Kind.CUT:
                     self.has_ended = True
                     return
-                self.entry = entry.previous  # Nothing cancelled the call this time.
+                self.entry = entry.before_failure  # Nothing cancelled the call this time.
                 self._errors.unhandled_keys.pop(self.key, None)
                 continue
-            ticket = self._sequencer.hold(self)
-            if ticket is None:
+            waiter = self._sequencer.hold(self)
+            if waiter is None:
                 return
-            yield from self._wait(ticket)
+            yield from self._wait(waiter)
             self._check_open()
             if self.entry is entry:
                 return
@@ -240,35 +240,37 @@ class DurableOperation(Call):
         entry = self.entry
         if entry is not None and entry.step.kind is Kind.CUT:
             if self._is_recording:
-                ticket = self._sequencer.await_recorded(self)
-                yield from self._wait_cancelled(ticket)
+                waiter = self._sequencer.queue_recorded_outcome(self)
+                yield from self._wait_cancelled(waiter)
             if self.step_log.is_durable and not entry.is_final:
                 self._add_pending(error)
-        elif self._sequencer.is_replaying or (entry is not None and entry.order is not None and entry.attempt is None):
+        elif self._sequencer.is_replaying or (
+            entry is not None and entry.end_order is not None and entry.failed_attempt is None
+        ):
             if self.step_log.is_durable:  # An earlier run crashed before it recorded this cancellation.
                 self._add_pending(error)
         else:
-            self._is_end_recorded = entry is not None and entry.order is not None
+            self._is_end_recorded = entry is not None and entry.end_order is not None
             yield from self.deliver_error(error)
 
-    def _wait(self, ticket: Ticket | None) -> Effects[None]:
-        """Wait until the sequencer serves the ticket, and withdraw it if interrupted. None means no wait is needed."""
-        if ticket is not None:
+    def _wait(self, waiter: Waiter | None) -> Effects[None]:
+        """Wait until the sequencer serves the waiter, and withdraw it if interrupted. None means no wait is needed."""
+        if waiter is not None:
             sequencer = self._sequencer
             try:
-                yield Effect(partial(sequencer.wait, ticket), partial(sequencer.await_ticket, ticket))
+                yield Effect(partial(sequencer.wait, waiter), partial(sequencer.wait_on_loop, waiter))
             finally:
-                sequencer.withdraw(ticket)
+                sequencer.withdraw(waiter)
 
-    def _wait_cancelled(self, ticket: Ticket | None) -> Effects[None]:
+    def _wait_cancelled(self, waiter: Waiter | None) -> Effects[None]:
         """Delay raising a cancellation until all earlier outcomes have been passed to the task function.
 
-        ``ticket`` is the operation's place in that order, or None if it need not wait. A second cancellation ends the
+        ``waiter`` is the operation's place in that order, or None if it need not wait. A second cancellation ends the
         wait.
         """
-        if ticket is not None:
-            ticket.is_cancelled = True
-            yield from self._wait(ticket)
+        if waiter is not None:
+            waiter.is_cancelled = True
+            yield from self._wait(waiter)
 
     def _check_open(self) -> None:
         """Raise an exception that stops the task function if this run must not continue.
@@ -276,13 +278,13 @@ class DurableOperation(Call):
         That is the case when the run is stopping. It is also the case when the run existed only to compare the code
         with a failed attempt's history, and that comparison has finished.
         """
-        if self._sequencer.is_check and self._sequencer.is_stopped and not self.step_log.is_stopping:
+        if self._sequencer.is_verifying_code and self._sequencer.is_stopped and not self.step_log.is_stopping:
             raise create_stop_error()
         self.step_log.check_open()
 
     def until_blocked(self) -> Effects[None]:
         """Wait until no other branch is ready and no outcome can be delivered. A thread does not wait."""
-        yield from self._wait(self._sequencer.await_blocked(self))
+        yield from self._wait(self._sequencer.queue_until_blocked(self))
 
     @property
     def record(self) -> StepRecord:
@@ -342,7 +344,7 @@ class DurableOperation(Call):
                 raise unreadable_result_error(self.name, mismatch) from mismatch
         # In a thread pool, the error could cancel items that have not started yet, such as those of `pool.map`. Their
         # steps ran in the failed attempt, so a run that compares the code with that attempt lets them start first.
-        is_retried = self._sequencer.is_check and self.key in self.step_log.history.timelines[-1].retried
+        is_retried = self._sequencer.is_verifying_code and self.key in self.step_log.history.attempts[-1].retried
         if is_retried and self._branch.task is None and not self.step_log.is_main_branch():
             self._sequencer.let_threads_catch_up()
         error = restore_error(self._codec, record)
@@ -368,7 +370,7 @@ class DurableOperation(Call):
             yield from self.deliver_error(error)
             raise
         if not self._is_end_recorded and (self._is_sleeping or self.kind is Kind.SLEEP):
-            self.step_log.list_end(self.key)
+            self.step_log.note_end_in_next_record(self.key)
         yield from self.deliver()
         return value
 
@@ -406,7 +408,7 @@ class DurableOperation(Call):
     @property
     def can_deliver_immediately(self) -> bool:
         """Whether ``deliver`` would have nothing to do. This is the common case."""
-        return self._sequencer.is_unopposed()
+        return self._sequencer.can_deliver_now()
 
     def deliver(self) -> Effects[None]:
         """Wait until the task function may receive the outcome that was just recorded.
@@ -415,7 +417,7 @@ class DurableOperation(Call):
         place of the outcome.
         """
         try:
-            yield from self._wait(self._sequencer.await_new(self))
+            yield from self._wait(self._sequencer.queue_new_outcome(self))
         except BaseException as error:
             if is_cancellation(error):  # The function never sees the outcome, so a replay must not deliver it either.
                 if self._failure is not None and self.step_log.is_durable:
@@ -438,7 +440,7 @@ class DurableOperation(Call):
             self._sequencer.abandon(self)
             return error
         if is_cancellation(error):
-            yield from self._wait_cancelled(self._sequencer.await_new(self))
+            yield from self._wait_cancelled(self._sequencer.queue_new_outcome(self))
         else:
             yield from self.deliver()
             if self.is_step and self.step_log.is_durable:  # The function sees the same exception on every run.
@@ -484,7 +486,7 @@ class DurableOperation(Call):
             self._errors.unhandled_keys[self.key] = None
             self.append(record, continues=False)
         else:
-            step_log.list_end(self.key, has_failed=True)
+            step_log.note_end_in_next_record(self.key, has_failed=True)
         return record
 
     def _add_pending(self, error: BaseException, record: bytes = b"") -> None:
@@ -607,7 +609,7 @@ class StepCall(DurableOperation):
     def record_undo(self, undo: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Record the step's start and its compensation, unless an earlier run did. Raises ``InvalidRequest``."""
         # A `BEGUN` record means that an earlier run already stored the compensation.
-        if self.entry is None or Kind.BEGUN not in (self.kind, self.entry.first.kind):
+        if self.entry is None or Kind.BEGUN not in (self.kind, self.entry.first_record.kind):
             self.record_start(self.key, self.name, to_text(self.step_id()), undo.spec(*args, **kwargs))
 
     def __enter__(self) -> None:

@@ -74,8 +74,8 @@ RECORDED_BY_BROKER: Final = (
     StopReason.DEADLINE,
     StopReason.LOST,
 )  # The worker reports no outcome for these.
-OVERTAKEN_EVENT: Final = "step has outlived its attempt, so its compensation may run before it finishes"
-OVERTAKEN_HINT: Final = (
+STEP_OUTLIVED_EVENT: Final = "step has outlived its attempt, so its compensation may run before it finishes"
+STEP_OUTLIVED_HINT: Final = (
     "check that the step's effect was undone. Give the calls in the step a timeout that is shorter than the task's, or "
     'use `executor="process"`, which lets the worker kill the step.'
 )
@@ -554,5 +554,5 @@ class AttemptTracker:
         step_log = attempt.context.step_log
         # Warn about each running step that has a compensation, which could now run before the step finishes.
         for name in sorted({call.name for call in list(step_log.running) if call.has_undo} if step_log else ()):
-            self._log_event(OVERTAKEN_EVENT, {**fields, "step": name, "hint": OVERTAKEN_HINT})
+            self._log_event(STEP_OUTLIVED_EVENT, {**fields, "step": name, "hint": STEP_OUTLIVED_HINT})
         self._notify_if_overdue(attempt)

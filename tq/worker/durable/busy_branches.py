@@ -13,7 +13,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
 from tq.util.event_loop import current_loop_library, current_loop_task
-from tq.worker.durable.loops import run_of
+from tq.worker.durable.loops import attempt_context_of
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
@@ -60,7 +60,7 @@ def is_handler_thread() -> bool:
 def _trio_tasks(context: Context) -> Iterator[Any]:
     """Yield the trio tasks that run this attempt's function: the outermost one and all of its descendants."""
     root = current_loop_task()
-    while root.parent_nursery is not None and run_of(root.parent_nursery.parent_task.context) is context:
+    while root.parent_nursery is not None and attempt_context_of(root.parent_nursery.parent_task.context) is context:
         root = root.parent_nursery.parent_task
     remaining = [root]
     while remaining:
@@ -78,7 +78,7 @@ def _asyncio_tasks(context: Context) -> Iterator[Any]:
         else:  # On Python 3.11, a task's context is reachable only through the callback that will wake it.
             callbacks = getattr(getattr(task, "_fut_waiter", None), "_callbacks", None) or ()
             candidates = [variables for wake, variables in callbacks if getattr(wake, "__self__", None) is task]
-        if any(run_of(variables) is context for variables in candidates):
+        if any(attempt_context_of(variables) is context for variables in candidates):
             yield task
 
 

@@ -158,7 +158,7 @@ def replay_history(
     )  # fmt: skip
     step_log = context.ensure_step_log()
     step_log.is_dry_run = True
-    step_log.patience_ms = round(patience_s * 1000 / 2)  # A blocked replay diverges after twice this timeout.
+    step_log.stall_timeout_ms = round(patience_s * 1000 / 2)  # A blocked replay diverges after twice this timeout.
     outcome = _run_on_thread(loaded, handler, history.payload, step_log, timeout_s)
     return _build_report(history, step_log, outcome)
 

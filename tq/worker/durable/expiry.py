@@ -16,7 +16,7 @@ from typing import Any, Final
 from tq.model.step_record import NOT_A_TIMEOUT, StepRecord
 from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.worker.durable.branches import PREVIOUS_STEP_KEY
-from tq.worker.durable.loops import run_of
+from tq.worker.durable.loops import attempt_context_of
 
 SLACK_S: Final = 1.0  # How much later than its deadline a timer may have cancelled a call.
 
@@ -104,7 +104,7 @@ def _expire_on_asyncio(
     if scheduled is None:
         return Expiry.UNKNOWN
     waiters, now = _futures_waiting_for(task), loop.time()
-    timers = [timer for timer in scheduled if not timer.cancelled() and run_of(timer._context) is context]
+    timers = [timer for timer in scheduled if not timer.cancelled() and attempt_context_of(timer._context) is context]
     timeouts = [timer for timer in timers if _target_of(timer) in waiters and not _is_sleep(timer)]
     # The code may cancel the call after an ordinary sleep.
     may_cancel_after_sleep = any(

@@ -136,7 +136,7 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
     context = step_log.context
     if context.codec is None:  # The codec is set just before the function is called, so it was never called.
         return
-    if not step_log.is_strict and is_worker():
+    if not step_log.requires_full_replay and is_worker():
         recommend_durable_task(context)
     step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
     has_succeeded = kind in (COMPLETE, CONTINUE, FOLLOW)  # It returned a result or a workflow, or continues as new.

@@ -26,42 +26,42 @@ class Entry(NamedTuple):
         step: The latest record.
         time_ms: The log time of that record.
         number: The row number of the first record, by which operators refer to the entry.
-        began: The position of the first record in the order of events.
-        order: The position of the operation's end in the order of events, or None if it has not ended.
-        first: The first record, which has the data for matching a call.
-        previous: For an error or cancellation, the entry that applies if the failure is retried or cannot be repeated.
+        start_order: The position of the first record in the order of events.
+        end_order: The position of the operation's end in the order of events, or None if it has not ended.
+        first_record: The first record, which has the data for matching a call.
+        before_failure: For an error or cancellation, the entry that applies if the failure is retried or not repeated.
         is_final: Whether a failed attempt handled this error, so that it is never retried.
-        attempt: For a spare entry, the index of the failed attempt that last used it.
+        failed_attempt: For a reusable entry, the index of the failed attempt that last used it.
     """
 
     step: StepRecord
     time_ms: int
     number: int
-    began: float
-    order: float | None
-    first: StepRecord
-    previous: Entry | None = None
+    start_order: float
+    end_order: float | None
+    first_record: StepRecord
+    before_failure: Entry | None = None
     is_final: bool = False
-    attempt: int | None = None
+    failed_attempt: int | None = None
 
     @property
     def position(self) -> float:
         """The position of the entry's latest event."""
-        return self.began if self.order is None else self.order
+        return self.start_order if self.end_order is None else self.end_order
 
     @property
-    def has_effect(self) -> bool:
+    def has_completed_work(self) -> bool:
         """Whether the entry shows completed work, such as a step's result or a submission, which must not be repeated.
 
         An operation that failed may have completed work first, as when a task was submitted and the wait for it failed.
         """
         if self.step.kind in FAILURE_KINDS:
-            return self.previous is not None and self.previous.has_effect
+            return self.before_failure is not None and self.before_failure.has_completed_work
         return self.step.kind in (Kind.RESULT, Kind.TASKS)
 
 
 @attrs.define
-class Timeline:
+class AttemptHistory:
     """The history entries of one attempt of a task, by operation key.
 
     Attributes:
@@ -71,7 +71,7 @@ class Timeline:
     """
 
     required: dict[bytes, Entry] = attrs.Factory(dict)
-    spare: dict[bytes, Entry] = attrs.Factory(dict)
+    reusable: dict[bytes, Entry] = attrs.Factory(dict)
     retried: dict[bytes, bytes] = attrs.Factory(dict)
 
 
@@ -80,20 +80,21 @@ class History:
 
     def __init__(self) -> None:
         self.is_durable = False  # Whether the history was begun under the rules of `@app.durable_task`.
-        self.timelines = [Timeline()]  # The history of each failed attempt, followed by that of the current attempt.
+        # The history of each failed attempt, followed by that of the current attempt.
+        self.attempts = [AttemptHistory()]
         # The keys of the records that an earlier replay of an ordinary `@app.task` did not use.
-        self.passed: set[bytes] = set()
+        self.unreplayed_keys: set[bytes] = set()
         self.repeated: set[str] = set()  # The names of the steps that an ordinary `@app.task` seems to have run twice.
         self.patches: set[str] = set()  # The names for which `patched()` has returned True.
         # An operator resolves a paused task in one of three ways. First, by exempting these rows from matching.
-        self.skipped: set[int] = set()
+        self.skipped_rows: set[int] = set()
         # Second, by giving a row's outcome to a call: row number -> name of the call.
-        self.bindings: dict[int, str] = {}
+        self.assigned_calls: dict[int, str] = {}
         # Third, by allowing an unmatched call to run. These are the unused permissions, by their own row number.
-        self.releases: dict[int, StepRecord] = {}
+        self.run_permissions: dict[int, StepRecord] = {}
         # Call key -> key of the record that the call matched in this run, if they differ.
-        self.aliases: dict[bytes, bytes] = {}
-        self._used_releases: dict[int, StepRecord] = {}  # The permissions that a call has used.
+        self.key_aliases: dict[bytes, bytes] = {}
+        self._used_run_permissions: dict[int, StepRecord] = {}  # The permissions that a call has used.
         self._events = 0  # The number of operation starts and ends so far, which gives each its order.
         # When each failure occurred, by key. An ordinary `@app.task` stores the failure's row only later.
         self._failure_orders: dict[bytes, int] = {}
@@ -109,7 +110,7 @@ class History:
                 self.is_durable = True
             # Notes of an ordinary `@app.task`: unused records, repeated steps, or a `patched()` that returned True.
             case Kind.PASSED:
-                self.passed.update(step.keys)
+                self.unreplayed_keys.update(step.keys)
                 self.repeated.update(step.repeated)
                 if step.patch:
                     self.patches.add(step.patch)
@@ -121,26 +122,30 @@ class History:
             case _:
                 self._add_operation(number, time_ms, step)
 
-    def attempts_to_check(self) -> list[Timeline]:
+    def attempts_to_check(self) -> list[AttemptHistory]:
         """Return the failed attempts with completed work that the current attempt has not reused yet.
 
         Before a retry, the task function is replayed against each of them to verify that its code has not changed. Work
         that an operator has chosen to skip does not count.
         """
-        spare = self.timelines[-1].spare.values()
-        attempts = {entry.attempt for entry in spare if entry.has_effect and entry.number not in self.skipped}
-        return [timeline for index, timeline in enumerate(self.timelines) if index in attempts]
+        reusable = self.attempts[-1].reusable.values()
+        attempt_indexes = {
+            entry.failed_attempt
+            for entry in reusable
+            if entry.has_completed_work and entry.number not in self.skipped_rows
+        }
+        return [attempt_history for index, attempt_history in enumerate(self.attempts) if index in attempt_indexes]
 
-    def use_release(self, number: int) -> StepRecord | None:
+    def use_run_permission(self, number: int) -> StepRecord | None:
         """Mark an operator's permission to run an unmatched call as used, and return its record, or None if none
         exists.
 
         ``number`` is the row that stores the permission. A used permission is still returned, because several rows of
         the same call can refer to it.
         """
-        if number in self.releases:
-            self._used_releases[number] = self.releases.pop(number)
-        return self._used_releases.get(number)
+        if number in self.run_permissions:
+            self._used_run_permissions[number] = self.run_permissions.pop(number)
+        return self._used_run_permissions.get(number)
 
     def _next_event(self) -> int:
         """Return the next position in the order in which operations started and ended."""
@@ -153,11 +158,11 @@ class History:
         For a failure, whose row is written later, only the order is remembered. For a sleep or an outcome reused from a
         failed attempt, the entry becomes a required one of the current attempt, which every replay must match.
         """
-        timeline = self.timelines[-1]
+        attempt_history = self.attempts[-1]
         if has_failed:
             self._failure_orders[key] = self._next_event()
-        elif (entry := timeline.spare.pop(key, None) or timeline.required.get(key)) is not None:
-            timeline.required[key] = entry._replace(order=self._next_event(), attempt=None)
+        elif (entry := attempt_history.reusable.pop(key, None) or attempt_history.required.get(key)) is not None:
+            attempt_history.required[key] = entry._replace(end_order=self._next_event(), failed_attempt=None)
 
     def _add_operation(self, number: int, time_ms: int, step: StepRecord) -> None:
         """Merge a row about a step, sleep, wait or submission into that operation's entry in the current attempt.
@@ -166,51 +171,58 @@ class History:
         number, record and start order. If the operation had an entry from a failed attempt, that entry moves to this
         one.
         """
-        timeline, key, order = self.timelines[-1], step.key, self._next_event()
-        existing = timeline.spare.pop(key, None) or timeline.required.get(key)
+        attempt_history, key, order = self.attempts[-1], step.key, self._next_event()
+        existing = attempt_history.reusable.pop(key, None) or attempt_history.required.get(key)
         entry = Entry(step, time_ms, number, order, order if step.is_end else None, step)
         if existing is not None:
-            entry = entry._replace(number=existing.number, began=existing.began, first=existing.first)
+            entry = entry._replace(
+                number=existing.number, start_order=existing.start_order, first_record=existing.first_record
+            )
         if step.is_signal:
             if existing is None:
                 return  # The signal was discarded, so no call returned it.
-            entry = entry._replace(order=existing.order or order)  # The wait ended before its signal was recorded.
+            # The wait ended before its signal was recorded.
+            entry = entry._replace(end_order=existing.end_order or order)
         # The operation raised or was cancelled. Keep its last entry that was not a failure, for use by a retry.
         if step.kind in FAILURE_KINDS:
-            previous = existing.previous if existing is not None and existing.step.kind in FAILURE_KINDS else existing
-            entry = entry._replace(previous=previous, order=self._failure_orders.pop(key, order))
+            previous = (
+                existing.before_failure if existing is not None and existing.step.kind in FAILURE_KINDS else existing
+            )
+            entry = entry._replace(before_failure=previous, end_order=self._failure_orders.pop(key, order))
         elif step.has_failed and self.is_durable and existing is not None and existing.step.kind is Kind.ERROR:
             # The row reports that awaited tasks failed, after the error of the wait was stored. The error stays until
             # it is retried.
-            entry = existing._replace(previous=entry)
+            entry = existing._replace(before_failure=entry)
         elif step.kind is Kind.PATCH:
             self.patches.add(step.name)
         # The operation is in use again, so replays must match it.
-        self.passed.discard(key)
+        self.unreplayed_keys.discard(key)
         # A call that an operator allowed to run as new is inserted where the task had paused, instead of at the end.
-        if step.resolution is None or not self._insert_released(entry, step.resolution):
-            timeline.required[key] = entry
+        if step.resolution is None or not self._insert_allowed_call(entry, step.resolution):
+            attempt_history.required[key] = entry
 
-    def _insert_released(self, entry: Entry, resolution: int) -> bool:
+    def _insert_allowed_call(self, entry: Entry, resolution: int) -> bool:
         """Insert a call that an operator allowed to run, just before the history entry at which the task had paused.
 
         ``resolution`` is the row number of the operator's permission. The call is inserted into every attempt that has
         that entry. It gets a fractional order, so that other entries keep theirs. Return whether the current attempt
         received it.
         """
-        permission = self.use_release(resolution)
+        permission = self.use_run_permission(resolution)
         if permission is None:
             return False
         is_placed = False
-        for timeline in self.timelines:
-            for entries in (timeline.required, timeline.spare):
+        for attempt_history in self.attempts:
+            for entries in (attempt_history.required, attempt_history.reusable):
                 paused_at = next((other for other in entries.values() if other.number == permission.position), None)
                 if paused_at is not None:
                     # Calls that were allowed later get a smaller offset, so they come after those allowed earlier.
                     position = paused_at.position - 1 / (2 + resolution)
-                    order = None if entry.order is None else position
-                    entries[entry.step.key] = entry._replace(began=position, order=order, attempt=paused_at.attempt)
-                    is_placed = timeline is self.timelines[-1]
+                    order = None if entry.end_order is None else position
+                    entries[entry.step.key] = entry._replace(
+                        start_order=position, end_order=order, failed_attempt=paused_at.failed_attempt
+                    )
+                    is_placed = attempt_history is self.attempts[-1]
         return is_placed
 
     def _add_resolution(self, number: int, step: StepRecord) -> None:
@@ -220,11 +232,11 @@ class History:
         the call named ``step.name``, or allows that call to run.
         """
         if step.action == Action.SKIP:
-            self.skipped.add(step.position)
+            self.skipped_rows.add(step.position)
         elif step.action == Action.USE_RECORDED:
-            self.bindings[step.position] = step.name
+            self.assigned_calls[step.position] = step.name
         elif step.action == Action.RUN_NEW:
-            self.releases[number] = step
+            self.run_permissions[number] = step
 
     def _begin_retry(self, step: StepRecord) -> None:
         """Start the history of a new attempt, which retries the failed operations listed in ``step.keys``.
@@ -232,27 +244,29 @@ class History:
         Entries from before the first of those failures must still be replayed. Later entries are only reusable, because
         the retry may take another path. Failures that are not retried become final.
         """
-        failed, attempt = self.timelines[-1], len(self.timelines) - 1
+        failed, attempt = self.attempts[-1], len(self.attempts) - 1
         retried = {key: failed.required[key] for key in step.keys if key in failed.required}
         if not retried:
             return
         first_failure = min(entry.position for entry in retried.values())
         # For each retried failure, remember the key of the step that preceded it.
-        preceding_keys = {key: entry.first.after for key, entry in retried.items()}
-        timeline = Timeline(required={}, spare=dict(failed.spare), retried=failed.retried | preceding_keys)
+        preceding_keys = {key: entry.first_record.after for key, entry in retried.items()}
+        attempt_history = AttemptHistory(
+            required={}, reusable=dict(failed.reusable), retried=failed.retried | preceding_keys
+        )
         for key, entry in failed.required.items():
             if key in retried:
                 # The retried operation returns to the state that it had before it failed.
-                if entry.previous is not None:
-                    timeline.spare[key] = entry.previous._replace(attempt=attempt)
-                elif entry.step.resolution in self._used_releases:
+                if entry.before_failure is not None:
+                    attempt_history.reusable[key] = entry.before_failure._replace(failed_attempt=attempt)
+                elif entry.step.resolution in self._used_run_permissions:
                     # The call ran only because an operator had allowed it. Restore that permission for the retry.
-                    self.releases[entry.step.resolution] = self._used_releases[entry.step.resolution]
+                    self.run_permissions[entry.step.resolution] = self._used_run_permissions[entry.step.resolution]
                 continue
             if entry.step.kind in FAILURE_KINDS:
                 entry = entry._replace(is_final=True)
             if entry.position < first_failure:
-                timeline.required[key] = entry
+                attempt_history.required[key] = entry
             else:
-                timeline.spare[key] = entry._replace(attempt=attempt)
-        self.timelines.append(timeline)
+                attempt_history.reusable[key] = entry._replace(failed_attempt=attempt)
+        self.attempts.append(attempt_history)

@@ -16,7 +16,7 @@ from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, Final
 
 from tq.util.event_loop import current_loop_library
-from tq.worker.durable.loops import run_of
+from tq.worker.durable.loops import attempt_context_of
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
@@ -53,7 +53,7 @@ def has_asyncio_timeout(context: Context) -> bool:
         timeouts = getattr(loop, _TRACKED).prune()
     else:
         return True
-    return any(run_of(variables) is context for variables in timeouts)
+    return any(attempt_context_of(variables) is context for variables in timeouts)
 
 
 def track_timeouts(loop: Any) -> None:

@@ -58,7 +58,7 @@ def open_loop(context: Context) -> Loop:
     return _TrioLoop(context) if current_loop_library() == "trio" else _AsyncioLoop(context)
 
 
-def run_of(variables: Variables) -> object:
+def attempt_context_of(variables: Variables) -> object:
     """Return the ``Context`` of the attempt that these context variables belong to, or None inside a step's body."""
     return variables.get(_current_variable()) if variables.get(CURRENT_STEP) is None else None
 
@@ -145,17 +145,18 @@ class _ReadyTasks:
     """
 
     def __init__(self) -> None:
-        self.by_run: dict[object, set[Any]] = {}  # The ready trio tasks of each tracked attempt, by its `Context`.
+        # The ready trio tasks of each tracked attempt, by its `Context`.
+        self.ready_by_attempt: dict[object, set[Any]] = {}
 
     def task_scheduled(self, task: Any) -> None:
         """Add a trio task that has become ready to its attempt's set, if that attempt is tracked. Trio calls this."""
-        tasks = self.by_run.get(run_of(task.context))
+        tasks = self.ready_by_attempt.get(attempt_context_of(task.context))
         if tasks is not None:
             tasks.add(task)
 
     def before_task_step(self, task: Any) -> None:
         """Remove a trio task from its attempt's ready set, because it is about to run. Trio calls this."""
-        tasks = self.by_run.get(run_of(task.context))
+        tasks = self.ready_by_attempt.get(attempt_context_of(task.context))
         if tasks is not None:
             tasks.discard(task)
 
@@ -205,7 +206,7 @@ class _TrioLoop:
         if getattr(_trio_threads, "token", None) is not self._token:
             _trio_threads.token, _trio_threads.ready = self._token, _ReadyTasks()
         instrument = self._instrument = _trio_threads.ready
-        instrument.by_run[self._context] = set()
+        instrument.ready_by_attempt[self._context] = set()
         self._trio.lowlevel.add_instrument(instrument)
         return True
 
@@ -218,7 +219,7 @@ class _TrioLoop:
         if is_newly_watched:  # Tasks that were ready before the instrument was installed run first.
             await self._trio.lowlevel.checkpoint()
         for _ in range(BUSY_TURNS_MAX):
-            if self._instrument is None or not self._instrument.by_run[self._context]:
+            if self._instrument is None or not self._instrument.ready_by_attempt[self._context]:
                 break
             await self._trio.lowlevel.checkpoint()
         callback()
@@ -245,6 +246,6 @@ class _TrioLoop:
             self._timer.cancel()
         instrument, self._instrument = self._instrument, None
         if instrument is not None:
-            del instrument.by_run[self._context]
-            if not instrument.by_run:
+            del instrument.ready_by_attempt[self._context]
+            if not instrument.ready_by_attempt:
                 self._trio.lowlevel.remove_instrument(instrument)

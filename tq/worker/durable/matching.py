@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Any
 
 from tq.model.step_record import Kind, StepRecord
-from tq.worker.durable.history import Entry, History, Timeline
+from tq.worker.durable.history import AttemptHistory, Entry, History
 
 RecordTest = Callable[[StepRecord], bool]
 
@@ -53,21 +53,25 @@ class Call:
 class Matcher:
     """Pairs the steps, sleeps and waits of one replay with the history entries of one attempt."""
 
-    def __init__(self, history: History, timeline: Timeline) -> None:
+    def __init__(self, history: History, attempt_history: AttemptHistory) -> None:
         self._history = history
-        self._timeline = timeline
-        self._entries = timeline.spare | timeline.required  # Every entry that a call can match, by key.
+        self._attempt_history = attempt_history
+        # Every entry that a call can match, by key.
+        self._entries = attempt_history.reusable | attempt_history.required
         self._matched: set[bytes] = set()  # The keys of the entries that calls have matched.
         # A record's fallback key, which survives some changes to the call, mapped to its main key.
-        self._second_keys = {entry.first.second_key: key for key, entry in self._entries.items()}
-        required = sorted(timeline.required.items(), key=lambda item: item[1].began)
+        self._second_keys = {entry.first_record.second_key: key for key, entry in self._entries.items()}
+        required = sorted(attempt_history.required.items(), key=lambda item: item[1].start_order)
         # The entries whose calls the replay must still make, oldest first.
         self.unmatched = {key: entry for key, entry in required if self._needs_match(entry)}
         # The entries of failed attempts that a call may still reuse.
-        self.unused_spare = {key: entry for key, entry in timeline.spare.items() if self._needs_match(entry)}
+        self.unused_reusable = {
+            key: entry for key, entry in attempt_history.reusable.items() if self._needs_match(entry)
+        }
         # `(end order, key)` of the unmatched entries that have ended, with the earliest last.
         self._orders = sorted(
-            ((entry.order, key) for key, entry in self.unmatched.items() if entry.order is not None), reverse=True
+            ((entry.end_order, key) for key, entry in self.unmatched.items() if entry.end_order is not None),
+            reverse=True,
         )
 
     def _needs_match(self, entry: Entry) -> bool:
@@ -77,9 +81,9 @@ class Matcher:
         unless the call was cancelled or an earlier replay has already left it out.
         """
         if self._history.is_durable:
-            return entry.number not in self._history.skipped
+            return entry.number not in self._history.skipped_rows
         # An ordinary task does not store every error, so its replay may never reach a cancelled step.
-        return entry.step.kind is not Kind.CUT and entry.step.key not in self._history.passed
+        return entry.step.kind is not Kind.CUT and entry.step.key not in self._history.unreplayed_keys
 
     # ---- Exact matches -------------------------------------------------------------------------------
 
@@ -89,7 +93,7 @@ class Matcher:
         if entry is not None:
             self._matched.add(key)
             self.unmatched.pop(key, None)
-            self.unused_spare.pop(key, None)
+            self.unused_reusable.pop(key, None)
         return entry
 
     def is_taken(self, key: bytes) -> bool:
@@ -104,7 +108,7 @@ class Matcher:
         """
         if not self._entries:
             return
-        previously_matched_key = self._history.aliases.get(call.key)
+        previously_matched_key = self._history.key_aliases.get(call.key)
         keys = [call.key, previously_matched_key, self._second_keys.get(call.key)]
         if call.second_key:
             keys += [self._second_keys.get(call.second_key), call.second_key]
@@ -119,7 +123,7 @@ class Matcher:
         If the call had another key, the pair is remembered, so that a further replay in this run finds the same entry.
         """
         if key != call.key:
-            self._history.aliases[call.key] = key
+            self._history.key_aliases[call.key] = key
         call.key, call.entry = key, self.take(key)
 
     # ---- Looser matches ------------------------------------------------------------------------------
@@ -132,9 +136,9 @@ class Matcher:
         """
         if call.same_place is None or call.entry is not None:
             return False
-        for entries in (self.unmatched, self.unused_spare):
+        for entries in (self.unmatched, self.unused_reusable):
             for key, entry in entries.items():
-                if entry.first.name == call.name and call.same_place(entry.first):
+                if entry.first_record.name == call.name and call.same_place(entry.first_record):
                     self._bind(call, key)
                     return True
         return False
@@ -146,8 +150,8 @@ class Matcher:
         of them has the entry's name and is equal to it.
         """
         key, entry = next(iter(self.unmatched.items()))
-        calls = [call for call in held if call.name == entry.first.name and call.entry is None]
-        if len(calls) != 1 or not _is_same_call(calls[0], entry.first):
+        calls = [call for call in held if call.name == entry.first_record.name and call.entry is None]
+        if len(calls) != 1 or not _is_same_call(calls[0], entry.first_record):
             return None
         self._bind(calls[0], key)
         return calls[0]
@@ -160,25 +164,29 @@ class Matcher:
         None if no decision applies.
         """
         history = self._history
-        if not history.bindings and not history.releases:
+        if not history.assigned_calls and not history.run_permissions:
             return None
         # A task pauses at its oldest unmatched entry or, if it has none, at an unused result of a failed attempt.
-        entries = [next(iter(self.unmatched.values()))] if self.unmatched else list(self.unused_spare.values())
+        entries = [next(iter(self.unmatched.values()))] if self.unmatched else list(self.unused_reusable.values())
         new_calls = [call for call in held if call.entry is None]
         for entry in entries:
-            permissions = history.releases if self.unmatched else {}
+            permissions = history.run_permissions if self.unmatched else {}
             for number, permission in permissions.items():
                 call = next((call for call in new_calls if call.name == permission.name), None)
                 if permission.position == entry.number and call is not None:
                     call.resolution = number
-                    history.use_release(number)
+                    history.use_run_permission(number)
                     return call
-            calls = [call for call in new_calls if call.name == history.bindings.get(entry.number)]
+            calls = [call for call in new_calls if call.name == history.assigned_calls.get(entry.number)]
             # Concurrent calls can share a name. Prefer one with the record's preceding step, and then with its position
             # among the calls.
             if calls:
                 call = min(
-                    calls, key=lambda call: (call.after != entry.first.after, call.ordinal != entry.first.ordinal)
+                    calls,
+                    key=lambda call: (
+                        call.after != entry.first_record.after,
+                        call.ordinal != entry.first_record.ordinal,
+                    ),
                 )
                 self._bind(call, entry.step.key)
                 return call
@@ -186,12 +194,12 @@ class Matcher:
 
     # ---- Queries -------------------------------------------------------------------------------------
 
-    def is_spare(self, entry: Entry) -> bool:
+    def is_optional(self, entry: Entry) -> bool:
         """Return whether a replay may use the entry at any point, or not at all.
 
         That applies to entries that are left over from a failed attempt, and to those that an operator has skipped.
         """
-        return entry.attempt is not None or entry.number in self._history.skipped
+        return entry.failed_attempt is not None or entry.number in self._history.skipped_rows
 
     @property
     def first_uncalled_order(self) -> float:
@@ -211,10 +219,10 @@ class Matcher:
         """
         return [
             entry.step
-            for key, entry in self._timeline.required.items()
+            for key, entry in self._attempt_history.required.items()
             if key not in self._matched
             and entry.step.kind is not Kind.CUT
-            and entry.number not in self._history.skipped
+            and entry.number not in self._history.skipped_rows
         ]
 
     def find_resembled(self, call: Call) -> Entry | None:
@@ -228,14 +236,14 @@ class Matcher:
 
         A result is ignored if an operator has allowed the call to run as new in spite of it.
         """
-        if call.entry is not None or call.key in self._timeline.retried:
+        if call.entry is not None or call.key in self._attempt_history.retried:
             return None
         candidates = [self._only_successors.get(call.after), *(self._bare_results if call.is_bare else ())]
         for entry in candidates:
-            if entry is not None and entry.first.name == call.name and entry.step.key in self.unused_spare:
+            if entry is not None and entry.first_record.name == call.name and entry.step.key in self.unused_reusable:
                 is_allowed = any(
                     permission.position == entry.number and permission.name == call.name
-                    for permission in self._history.releases.values()
+                    for permission in self._history.run_permissions.values()
                 )
                 if not is_allowed:
                     return entry
@@ -248,19 +256,25 @@ class Matcher:
         A step that was followed by several operations is left out, because a new call cannot be paired with one of
         them.
         """
-        preceding_keys = self._timeline.retried | {key: entry.first.after for key, entry in self._entries.items()}
+        preceding_keys = self._attempt_history.retried | {
+            key: entry.first_record.after for key, entry in self._entries.items()
+        }
         successor_counts = Counter(preceding_keys.values())
-        reusable = self._timeline.spare.values()
+        reusable = self._attempt_history.reusable.values()
         return {
-            entry.first.after: entry
+            entry.first_record.after: entry
             for entry in reusable
-            if entry.has_effect and successor_counts[entry.first.after] == 1
+            if entry.has_completed_work and successor_counts[entry.first_record.after] == 1
         }
 
     @cached_property
     def _bare_results(self) -> list[Entry]:
         """The failed attempts' results of steps without arguments."""
-        return [entry for entry in self._timeline.spare.values() if entry.has_effect and entry.first.is_bare]
+        return [
+            entry
+            for entry in self._attempt_history.reusable.values()
+            if entry.has_completed_work and entry.first_record.is_bare
+        ]
 
 
 def _is_same_call(call: Call, record: StepRecord) -> bool:

@@ -2,7 +2,7 @@
 
 A retry cannot hold new calls until all recorded calls have been made, because a retried step may own a semaphore that
 they need. The function is therefore first replayed against the failed attempt, including its errors, until every
-record is matched. That pass is then stopped, and the function is called again for the retry.
+record is matched. That replay is then stopped, and the function is called again for the retry.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tq.worker.durable.sequencer import Sequencer
 from tq.worker.durable.step_log import StepLog
 
 CHECK: Final[ContextVar[Sequencer | None]] = ContextVar("tq_check", default=None)
-"""The check that the calling branch belongs to. Branches that outlive their check must not join the next pass."""
+"""The verifying replay that the caller belongs to. Coroutines and threads that outlive it must not join the retry."""
 
 
 def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> None:
@@ -39,8 +39,8 @@ def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> 
         except BaseException:  # noqa: BLE001  # The function is expected to fail, as it did before.
             return
 
-    for timeline in step_log.history.attempts_to_check():
-        copy_context().run(run, step_log.begin_pass(timeline))
+    for attempt_history in step_log.history.attempts_to_check():
+        copy_context().run(run, step_log.begin_replay(attempt_history))
         wait_until(step_log, step_log.is_idle)
         _begin_retry(step_log)
 
@@ -64,8 +64,8 @@ async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Await
         except BaseException:  # noqa: BLE001  # The function is expected to fail, as it did before.
             return
 
-    for timeline in step_log.history.attempts_to_check():
-        sequencer = step_log.begin_pass(timeline)
+    for attempt_history in step_log.history.attempts_to_check():
+        sequencer = step_log.begin_replay(attempt_history)
         # The sequencer calls `on_stop` once every record is matched, which cancels the replay.
         library: Any = sys.modules[current_loop_library() or "asyncio"]
         if current_loop_library() == "trio":
@@ -87,4 +87,4 @@ def _begin_retry(step_log: StepLog) -> None:
     """
     if step_log.is_stopping or step_log.context.cancelled:
         raise Stopped
-    step_log.begin_pass()
+    step_log.begin_replay()

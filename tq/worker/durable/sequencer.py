@@ -43,26 +43,26 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.02  # How often a held thread checks the timers.
 CATCH_UP_POLL_S: Final = 0.005
 CATCH_UP_POLLS: Final = 40  # The number of polls without a match after which a thread raises its error.
-FROZEN_POLLS: Final = 5  # If the clock is virtual and stands still, this many polls count as one period of patience.
+FROZEN_POLLS: Final = 5  # If the clock is virtual and stands still, this many polls count as one stall timeout.
 
 
-class Ticket:
+class Waiter:
     """A step, sleep or wait of a durable task that is blocked until the sequencer lets it continue."""
 
-    __slots__ = ("call", "event", "expiry", "is_cancelled", "is_open", "task")
+    __slots__ = ("call", "event", "expiry", "is_cancelled", "is_waiting", "task")
 
     def __init__(self, call: Call, event: Any, task: Any) -> None:
         self.call = call
         self.event = event  # Set when the call may continue.
         # The waiting trio or asyncio task. None if no event loop can wake the caller, which then polls.
         self.task = task
-        self.is_open = True  # False once the call has been resumed or has given up waiting.
+        self.is_waiting = True  # False once the call has been resumed or has given up waiting.
         self.is_cancelled = False  # Whether the call was cancelled, and only waits for the right moment to raise that.
         # If an earlier run cancelled the call, whether the responsible timeout could be made to fire again.
         self.expiry: Expiry | None = None
 
 
-_Heap = list[tuple[float, int, Ticket]]
+_Heap = list[tuple[float, int, Waiter]]
 
 
 class Sequencer:
@@ -71,31 +71,32 @@ class Sequencer:
     A sequencer lasts for one call of the task function.
     """
 
-    def __init__(self, step_log: StepLog, matcher: Matcher, *, is_check: bool = False) -> None:
+    def __init__(self, step_log: StepLog, matcher: Matcher, *, is_verifying_code: bool = False) -> None:
         self.matcher = matcher  # Pairs the function's calls with the entries of its step history.
         # Whether the function runs only to verify that its code still matches a failed attempt.
-        self.is_check = is_check
+        self.is_verifying_code = is_verifying_code
         self.is_stopped = False  # Whether this call of the task function is over, so that nothing more may start.
         self.on_stop: Any = None  # Cancels the function once the verification of a failed attempt is complete.
         # The running calls that match no history entry, but that an operator has allowed to run.
-        self.released: set[Call] = set()
-        self._log = step_log
+        self.operator_allowed_calls: set[Call] = set()
+        self._step_log = step_log
         self._lock = step_log.writer.lock
         self._loop: Loop | None = None  # The event loop on which the function's coroutines run, if any.
-        self._recorded: _Heap = []  # Calls whose outcome an earlier run stored, in the stored order.
-        self._new: deque[Ticket] = deque()  # Calls whose outcome this run has just stored, oldest first.
-        self._spare: _Heap = []  # Calls that reuse the outcome of a failed attempt, in the stored order.
-        self._held: dict[Call, Ticket] = {}  # Calls without a stored outcome, which may start only after the replay.
-        self._idle: list[Ticket] = []  # Calls that only wait until nothing else can run.
-        self._numbers = count()  # Breaks ties in the heaps.
-        self._loop_tickets = 0  # The number of waiters that the event loop wakes. The other waiters poll.
-        self._is_armed = False  # Whether the loop will call `_on_blocked` when no coroutine can run.
+        self._recorded_outcomes: _Heap = []  # Calls whose outcome an earlier run stored, in the stored order.
+        self._new_outcomes: deque[Waiter] = deque()  # Calls whose outcome this run has just stored, oldest first.
+        self._reused_outcomes: _Heap = []  # Calls that reuse the outcome of a failed attempt, in the stored order.
+        # Calls without a stored outcome, which may start only after the replay.
+        self._held_new_calls: dict[Call, Waiter] = {}
+        self._idle_waiters: list[Waiter] = []  # Calls that only wait until nothing else can run.
+        self._tie_breakers = count()  # Breaks ties in the heaps.
+        self._waiting_coroutine_count = 0  # The number of waiters that the event loop wakes. The other waiters poll.
+        self._is_resume_scheduled = False  # Whether the loop will call `_on_blocked` when no coroutine can run.
         self._stalled_since_ms: int | None = None  # When the replay was first seen to make no progress.
-        self._has_yielded = False  # Whether a stall has made the sequencer give up the stored order.
+        self._is_order_relaxed = False  # Whether a stall has made the sequencer give up the stored order.
 
-    # ---- Taking tickets. Each method returns None if the call may continue immediately. ----------------
+    # ---- Queueing calls. Each method returns None if the call may continue immediately. ----------------
 
-    def await_recorded(self, call: Call) -> Ticket | None:
+    def queue_recorded_outcome(self, call: Call) -> Waiter | None:
         """Queue a call whose outcome an earlier run stored, so that outcomes are replayed in their stored order.
 
         Return the waiter to block on, or None if the outcome can be delivered now. That is the case in a thread, or if
@@ -105,56 +106,65 @@ class Sequencer:
         """
         entry = call.entry
         assert entry is not None
-        assert entry.order is not None
+        assert entry.end_order is not None
         with self._lock:
-            is_spare = self.matcher.is_spare(entry)
+            is_optional = self.matcher.is_optional(entry)
             # The outcome is due if every call with an earlier outcome has been made. Only an `@app.durable_task`
             # enforces that.
-            is_due = not self._log.is_strict or (not is_spare and entry.order < self.matcher.first_uncalled_order)
+            is_due = not self._step_log.requires_full_replay or (
+                not is_optional and entry.end_order < self.matcher.first_uncalled_order
+            )
             loop = self._own_loop()
-            if loop is None or (is_due and entry.step.kind is not Kind.CUT and self._is_unopposed(loop)):
-                if is_spare:
-                    self._list_reuse(call)
+            if loop is None or (is_due and entry.step.kind is not Kind.CUT and self._is_only_runnable(loop)):
+                if is_optional:
+                    self._record_reuse(call)
                 return None
-            ticket = self._issue(call, loop)
-            heapq.heappush(self._spare if is_spare else self._recorded, (entry.order, next(self._numbers), ticket))
-            return ticket
+            waiter = self._create_waiter(call, loop)
+            heapq.heappush(
+                self._reused_outcomes if is_optional else self._recorded_outcomes,
+                (entry.end_order, next(self._tie_breakers), waiter),
+            )
+            return waiter
 
-    def await_new(self, call: Call) -> Ticket | None:
+    def queue_new_outcome(self, call: Call) -> Waiter | None:
         """Queue a call whose outcome has just been stored. Return the waiter to block on, or None if no wait is needed.
 
         Concurrent coroutines receive outcomes one at a time and in the stored order, as they will on a replay. No wait
         is needed in a thread, or if no other coroutine could run first.
         """
         with self._lock:
-            self.released.discard(call)
+            self.operator_allowed_calls.discard(call)
             loop = None if self.is_stopped else self._own_loop()
-            if loop is None or self._is_unopposed(loop):
+            if loop is None or self._is_only_runnable(loop):
                 return None
-            ticket = self._issue(call, loop)
-            self._new.append(ticket)
-            return ticket
+            waiter = self._create_waiter(call, loop)
+            self._new_outcomes.append(waiter)
+            return waiter
 
-    def hold(self, call: Call) -> Ticket | None:
+    def hold(self, call: Call) -> Waiter | None:
         """Hold back a call without a stored outcome. Return the waiter to block on, or None if the call may start now.
 
         An ``@app.durable_task`` starts no new work until it has replayed its history, so that changed code cannot
         repeat a step. The wait also ends if the call is matched to a history entry after all.
         """
-        if not self._log.is_strict:
+        if not self._step_log.requires_full_replay:
             return None
         with self._lock:
             # The task paused at this call once, and an operator allowed the call to run. That permission still applies.
-            if call.entry is not None and call.entry.first.resolution is not None and not self._log.is_dry_run:
-                call.resolution = call.entry.first.resolution
-                self.released.add(call)
+            if (
+                call.entry is not None
+                and call.entry.first_record.resolution is not None
+                and not self._step_log.is_dry_run
+            ):
+                call.resolution = call.entry.first_record.resolution
+                self.operator_allowed_calls.add(call)
                 return None
-            if not self.is_holding:
+            if not self.must_hold_new_calls:
                 return None
-            ticket = self._held[call] = self._issue(call, self._own_loop())
-            return ticket
+            waiter = self._held_new_calls[call] = self._create_waiter(call, self._own_loop())
+            return waiter
 
-    def await_blocked(self, call: Call) -> Ticket | None:
+    def queue_until_blocked(self, call: Call) -> Waiter | None:
         """Queue a call until no other coroutine of the task can run and no outcome is left to deliver.
 
         Return the waiter to block on. Return None if no wait is needed, or if the caller is not on the function's event
@@ -162,18 +172,18 @@ class Sequencer:
         """
         with self._lock:
             loop = None if self.is_stopped else self._own_loop()
-            if loop is None or self._is_unopposed(loop):
+            if loop is None or self._is_only_runnable(loop):
                 return None
-            ticket = self._issue(call, loop)
-            self._idle.append(ticket)
-            return ticket
+            waiter = self._create_waiter(call, loop)
+            self._idle_waiters.append(waiter)
+            return waiter
 
-    def withdraw(self, ticket: Ticket) -> None:
+    def withdraw(self, waiter: Waiter) -> None:
         """Remove a waiting call that was cancelled, and let the next waiting call continue."""
         with self._lock:
-            if ticket.is_open:
-                self._close(ticket)
-                self._arm()
+            if waiter.is_waiting:
+                self._remove_waiter(waiter)
+                self._schedule_resume()
 
     def abandon(self, call: Call) -> None:
         """Handle a call that has ended without an outcome.
@@ -182,9 +192,9 @@ class Sequencer:
         so they are resumed here. Any other call needs no action.
         """
         with self._lock:
-            if call in self.released:
-                self.released.remove(call)
-                self._arm()
+            if call in self.operator_allowed_calls:
+                self.operator_allowed_calls.remove(call)
+                self._schedule_resume()
 
     def let_threads_catch_up(self) -> None:
         """Block a thread that is about to raise a replayed error until the task's other threads have replayed their
@@ -205,48 +215,59 @@ class Sequencer:
         self._stalled_since_ms = None
         # Waiting coroutines are resumed by their event loop. If only threads are waiting, resume them from here once
         # the whole history has been matched.
-        if self._loop_tickets:
-            self._arm()
-        elif self._held and not self.matcher.unmatched and current_loop_library() is None:
-            self._advance()
+        if self._waiting_coroutine_count:
+            self._schedule_resume()
+        elif self._held_new_calls and not self.matcher.unmatched and current_loop_library() is None:
+            self._resume_next()
 
     @property
     def is_replaying(self) -> bool:
         """Whether recorded outcomes remain to be matched or delivered."""
-        return self.is_check or bool(self.matcher.unmatched) or _peek(self._recorded) is not None
+        return (
+            self.is_verifying_code
+            or bool(self.matcher.unmatched)
+            or _first_waiting(self._recorded_outcomes) is not None
+        )
 
     @property
-    def is_holding(self) -> bool:
+    def must_hold_new_calls(self) -> bool:
         """Whether a new step must wait instead of starting.
 
         In a durable task, it waits while the history is being replayed, while it could still match a result of a failed
         attempt, or while earlier new steps are waiting. In a dry run, it always waits.
         """
-        log = self._log
-        return log.is_strict and bool(self.is_replaying or self.matcher.unused_spare or self._held or log.is_dry_run)
+        log = self._step_log
+        return log.requires_full_replay and bool(
+            self.is_replaying or self.matcher.unused_reusable or self._held_new_calls or log.is_dry_run
+        )
 
-    def is_unopposed(self) -> bool:
+    def can_deliver_now(self) -> bool:
         """Return whether the caller can receive a new outcome immediately.
 
         It cannot while another coroutine could run first, or while a call that an operator has allowed is running.
         """
         with self._lock:
             loop = self._own_loop()
-            return not self.released and (loop is None or self._is_unopposed(loop))
+            return not self.operator_allowed_calls and (loop is None or self._is_only_runnable(loop))
 
     @property
     def has_waiting_calls(self) -> bool:
         """Whether a call is waiting to start or to receive its outcome, which prevents suspension."""
         # The replay waits for the calls that an operator has allowed, however long they take. Only new outcomes count
         # then.
-        if self.released:
-            return bool(self._new)
-        return bool(self._held or self._new or _peek(self._recorded) or _peek(self._spare))
+        if self.operator_allowed_calls:
+            return bool(self._new_outcomes)
+        return bool(
+            self._held_new_calls
+            or self._new_outcomes
+            or _first_waiting(self._recorded_outcomes)
+            or _first_waiting(self._reused_outcomes)
+        )
 
     @property
     def held_calls(self) -> list[Call]:
         """The calls that are waiting to start and match no history entry, in the order in which they were made."""
-        return [call for call in self._held if call.entry is None]
+        return [call for call in self._held_new_calls if call.entry is None]
 
     def stop(self) -> None:
         """Mark this call of the task function as over, and wake its waiting calls. Any thread may call this."""
@@ -262,38 +283,41 @@ class Sequencer:
         """Wake every waiting call after ``stop``. Coroutines are woken only if the caller is on their event loop."""
         with self._lock:
             is_on_loop = self._loop is not None and self._loop.is_current()
-            heaps = [ticket for _order, _number, ticket in (*self._recorded, *self._spare)]
-            for ticket in (*heaps, *self._new, *self._held.values(), *self._idle):
-                if ticket.is_open and (is_on_loop or ticket.task is None):
-                    self._serve(ticket)
-            self._new.clear()
+            heaps = [waiter for _order, _number, waiter in (*self._recorded_outcomes, *self._reused_outcomes)]
+            for waiter in (*heaps, *self._new_outcomes, *self._held_new_calls.values(), *self._idle_waiters):
+                if waiter.is_waiting and (is_on_loop or waiter.task is None):
+                    self._resume(waiter)
+            self._new_outcomes.clear()
             if self._loop is not None and is_on_loop:
                 self._loop.close()
 
     # ---- Waiting -------------------------------------------------------------------------------------
 
-    def wait(self, ticket: Ticket) -> None:
+    def wait(self, waiter: Waiter) -> None:
         """Block the calling thread until the waiter is resumed, the sequencer stops or the task is cancelled.
 
         ``polls`` counts consecutive polls in which neither the clock nor the replay advanced. It stands in for elapsed
         time when a test's virtual clock is standing still.
         """
         polls, state = 0, None
-        while self._poll(ticket, polls):
-            previous, state = state, (self._log.now_ms, len(self.matcher.unmatched), len(self.released))
+        while self._poll(waiter, polls):
+            previous, state = (
+                state,
+                (self._step_log.now_ms, len(self.matcher.unmatched), len(self.operator_allowed_calls)),
+            )
             polls = polls + 1 if state == previous else 0
-            ticket.event.wait(POLL_S)
+            waiter.event.wait(POLL_S)
 
-    async def await_ticket(self, ticket: Ticket) -> None:
+    async def wait_on_loop(self, waiter: Waiter) -> None:
         """Block the calling coroutine until the waiter is resumed. An already cancelled call is shielded meanwhile."""
-        if ticket.task is not None:
-            await (shielded(ticket.event) if ticket.is_cancelled else ticket.event.wait())
+        if waiter.task is not None:
+            await (shielded(waiter.event) if waiter.is_cancelled else waiter.event.wait())
             return
         # The caller is on another event loop than the sequencer, which cannot wake it, so it polls.
-        while self._poll(ticket, 0):
+        while self._poll(waiter, 0):
             await sys.modules[current_loop_library() or "asyncio"].sleep(POLL_S)
 
-    def _poll(self, ticket: Ticket, frozen_polls: int) -> bool:
+    def _poll(self, waiter: Waiter, frozen_polls: int) -> bool:
         """Resume the calls that are due, and return whether the caller must keep waiting.
 
         Threads call this repeatedly, because no event loop wakes them. While coroutines are waiting too, their event
@@ -301,13 +325,13 @@ class Sequencer:
         which a test's virtual clock stood still. Those polls count as elapsed time, so that a stall is still detected.
         """
         with self._lock:
-            while ticket.is_open and not self._loop_tickets and not self.is_stopped:
-                assumed_wait_ms = frozen_polls * self._log.patience_ms // FROZEN_POLLS
-                if not self._advance(assumed_wait_ms):
+            while waiter.is_waiting and not self._waiting_coroutine_count and not self.is_stopped:
+                assumed_wait_ms = frozen_polls * self._step_log.stall_timeout_ms // FROZEN_POLLS
+                if not self._resume_next(assumed_wait_ms):
                     break
-            return ticket.is_open and not self.is_stopped and not self._log.context.cancelled
+            return waiter.is_waiting and not self.is_stopped and not self._step_log.context.cancelled
 
-    # ---- Tickets and the loop ------------------------------------------------------------------------
+    # ---- Waiters and the loop ------------------------------------------------------------------------
 
     def _own_loop(self) -> Loop | None:
         """Return the caller's event loop if this sequencer can order calls on it, and otherwise None.
@@ -318,52 +342,52 @@ class Sequencer:
         loop = self._loop
         if loop is not None and loop.is_current():
             return loop
-        if self._loop_tickets or current_loop_library() is None:
+        if self._waiting_coroutine_count or current_loop_library() is None:
             return None
-        self._is_armed = False
-        self._loop = open_loop(self._log.context)
+        self._is_resume_scheduled = False
+        self._loop = open_loop(self._step_log.context)
         return self._loop
 
-    def _is_unopposed(self, loop: Loop) -> bool:
+    def _is_only_runnable(self, loop: Loop) -> bool:
         """Return whether no other coroutine of the task is waiting here or is ready to run, so order cannot matter."""
-        return not self._loop_tickets and loop.is_alone()
+        return not self._waiting_coroutine_count and loop.is_alone()
 
-    def _issue(self, call: Call, loop: Loop | None) -> Ticket:
+    def _create_waiter(self, call: Call, loop: Loop | None) -> Waiter:
         """Create the waiter for a call. The event loop ``loop`` wakes the caller, or the caller polls if it is None."""
         if loop is None:
-            ticket = Ticket(call, threading.Event(), None)
+            waiter = Waiter(call, threading.Event(), None)
         else:
-            ticket = Ticket(call, loop.create_event(), current_loop_task())
-            self._loop_tickets += 1
-        self._arm()
-        return ticket
+            waiter = Waiter(call, loop.create_event(), current_loop_task())
+            self._waiting_coroutine_count += 1
+        self._schedule_resume()
+        return waiter
 
-    def _close(self, ticket: Ticket) -> None:
+    def _remove_waiter(self, waiter: Waiter) -> None:
         """Stop tracking a call that was resumed or cancelled. This counts as progress, so the stall timer resets."""
-        ticket.is_open = False
-        if ticket.task is not None:
-            self._loop_tickets -= 1
-        self._held.pop(ticket.call, None)
+        waiter.is_waiting = False
+        if waiter.task is not None:
+            self._waiting_coroutine_count -= 1
+        self._held_new_calls.pop(waiter.call, None)
         self._stalled_since_ms = None
 
-    def _serve(self, ticket: Ticket) -> None:
-        self._close(ticket)
-        ticket.event.set()
+    def _resume(self, waiter: Waiter) -> None:
+        self._remove_waiter(waiter)
+        waiter.event.set()
 
-    def _arm(self) -> None:
+    def _schedule_resume(self) -> None:
         """Ask the event loop to resume the next waiting call as soon as none of the task's coroutines can run.
 
         Nothing happens if that is already scheduled or no coroutine is waiting. Another thread forwards the request to
         the loop.
         """
         with self._lock:
-            if self._is_armed or not self._loop_tickets or self._loop is None or self.is_stopped:
+            if self._is_resume_scheduled or not self._waiting_coroutine_count or self._loop is None or self.is_stopped:
                 return
             if self._loop.is_current():
-                self._is_armed = True
+                self._is_resume_scheduled = True
                 self._loop.when_blocked(self._on_blocked)
             else:
-                self._post(self._arm)
+                self._post(self._schedule_resume)
 
     def _post(self, callback: Any) -> bool:
         """Schedule a call on the loop from another thread, and return False if the loop has closed."""
@@ -377,13 +401,13 @@ class Sequencer:
     def _on_blocked(self) -> None:
         """Resume the next waiting call, now that no coroutine of the task can run, and schedule the one after it."""
         with self._lock:
-            self._is_armed = False
-            if not self.is_stopped and self._advance():
-                self._arm()
+            self._is_resume_scheduled = False
+            if not self.is_stopped and self._resume_next():
+                self._schedule_resume()
 
     # ---- Decisions -----------------------------------------------------------------------------------
 
-    def _advance(self, waited_ms: int = 0) -> bool:
+    def _resume_next(self, waited_ms: int = 0) -> bool:
         """Resume the next waiting call, and return whether anything changed. No coroutine may be ready to run.
 
         Stored outcomes go first, in their stored order, followed by new outcomes. If the function has not made all the
@@ -391,65 +415,67 @@ class Sequencer:
         reused from a failed attempt are delivered, and then the new calls that were held back start. Callers that only
         wait until nothing else can run come last. ``waited_ms`` is time that the caller has already waited.
         """
-        matcher, is_strict = self.matcher, self._log.is_strict
-        if self.is_check and not matcher.unmatched:  # The code has made all the calls of the failed attempt.
-            self._end_check()
+        matcher, requires_full_replay = self.matcher, self._step_log.requires_full_replay
+        if self.is_verifying_code and not matcher.unmatched:  # The code has made all the calls of the failed attempt.
+            self._end_verification()
             return False
         # A stored outcome is due once the function has made every call whose outcome came earlier.
-        ticket = _peek(self._recorded)
-        if ticket is not None and (not is_strict or self._recorded[0][0] < matcher.first_uncalled_order):
-            return self._deliver_recorded(ticket)
-        while self._new:
-            new = self._new.popleft()
-            if new.is_open:
-                self._serve(new)
+        waiter = _first_waiting(self._recorded_outcomes)
+        if waiter is not None and (
+            not requires_full_replay or self._recorded_outcomes[0][0] < matcher.first_uncalled_order
+        ):
+            return self._deliver_recorded(waiter)
+        while self._new_outcomes:
+            new = self._new_outcomes.popleft()
+            if new.is_waiting:
+                self._resume(new)
                 return True
-        is_recorded_call_missing = is_strict and bool(matcher.unmatched)
+        is_recorded_call_missing = requires_full_replay and bool(matcher.unmatched)
         # A call that an operator has allowed may take any time, so the replay is not stalled while one is running.
-        if is_recorded_call_missing and not self.released:
-            return self._match_held() or self._handle_stall(ticket, waited_ms)
+        if is_recorded_call_missing and not self.operator_allowed_calls:
+            return self._match_held() or self._handle_stall(waiter, waited_ms)
         if not is_recorded_call_missing:
-            if (ticket := _peek(self._spare)) is not None:
-                return self._deliver_recorded(ticket)
-            if self._held:
+            if (waiter := _first_waiting(self._reused_outcomes)) is not None:
+                return self._deliver_recorded(waiter)
+            if self._held_new_calls:
                 # A held call may still turn out to reuse a failed attempt's result. Otherwise all of them start.
-                return (bool(matcher.unused_spare) and self._match_held()) or self._release_held()
-        idle, self._idle = [ticket for ticket in self._idle if ticket.is_open], []
-        for ticket in idle:
-            self._serve(ticket)
+                return (bool(matcher.unused_reusable) and self._match_held()) or self._start_held_calls()
+        idle, self._idle_waiters = [waiter for waiter in self._idle_waiters if waiter.is_waiting], []
+        for waiter in idle:
+            self._resume(waiter)
         return bool(idle)
 
-    def _deliver_recorded(self, ticket: Ticket) -> bool:
+    def _deliver_recorded(self, waiter: Waiter) -> bool:
         """Let a call receive the outcome that an earlier run stored, and return whether anything changed.
 
         If that outcome is a cancellation, the timeout that caused it is made to fire now, so that the call is cancelled
         again. If the timeout no longer exists, or no cancellation arrives in time, the call continues without one.
         """
-        entry = ticket.call.entry
+        entry = waiter.call.entry
         assert entry is not None
-        if entry.step.kind is Kind.CUT and not ticket.is_cancelled:
-            if ticket.expiry is None:
-                ticket.expiry = expire_timeout(ticket.task, self._log.context, entry.step, self._log.ended_s)
+        if entry.step.kind is Kind.CUT and not waiter.is_cancelled:
+            if waiter.expiry is None:
+                waiter.expiry = expire_timeout(waiter.task, self._step_log.context, entry.step, self._step_log.ended_s)
                 # `_has_waited` starts a timer, which is needed if the expired timeout does not cancel the call.
-                if ticket.expiry is Expiry.EXPIRED:
-                    self._has_waited(self._log.patience_ms)
+                if waiter.expiry is Expiry.EXPIRED:
+                    self._has_waited(self._step_log.stall_timeout_ms)
                     return True
             # If the source of the cancellation is unknown, also allow as much time as the call originally ran.
-            limit_ms = self._log.patience_ms + (entry.step.ms if ticket.expiry is Expiry.UNKNOWN else 0)
-            if ticket.expiry is not Expiry.REMOVED and not self._has_waited(limit_ms):
+            limit_ms = self._step_log.stall_timeout_ms + (entry.step.ms if waiter.expiry is Expiry.UNKNOWN else 0)
+            if waiter.expiry is not Expiry.REMOVED and not self._has_waited(limit_ms):
                 return False
-        elif self.matcher.is_spare(entry):
-            self._list_reuse(ticket.call)
-        self._serve(ticket)
+        elif self.matcher.is_optional(entry):
+            self._record_reuse(waiter.call)
+        self._resume(waiter)
         return True
 
-    def _list_reuse(self, call: Call) -> None:
+    def _record_reuse(self, call: Call) -> None:
         """Note in the history that a call reuses a failed attempt's result now, so that replays keep this order.
 
         Nothing is noted while the function runs only to verify its code against that attempt.
         """
-        if not self.is_check and call.entry is not None and call.entry.attempt is not None:
-            self._log.list_end(call.key)
+        if not self.is_verifying_code and call.entry is not None and call.entry.failed_attempt is not None:
+            self._step_log.note_end_in_next_record(call.key)
 
     def _match_held(self) -> bool:
         """Try to resume one call that matched no history entry exactly, and return whether one was resumed.
@@ -457,20 +483,20 @@ class Sequencer:
         An operator's decision about the paused task applies first. Otherwise the call may match an entry that was
         recorded at the same place in the code with other arguments.
         """
-        call = self.matcher.apply_resolution(self._held)
-        call = call or next((call for call in self._held if self.matcher.match_same_place(call)), None)
+        call = self.matcher.apply_resolution(self._held_new_calls)
+        call = call or next((call for call in self._held_new_calls if self.matcher.match_same_place(call)), None)
         if call is None:
             return False
         if call.resolution is not None:
             # A dry run cannot execute the call that the operator has allowed, so it cannot check any further.
-            if self._log.is_dry_run:
+            if self._step_log.is_dry_run:
                 self.stop()
                 return False
-            self.released.add(call)
-        self._serve(self._held[call])
+            self.operator_allowed_calls.add(call)
+        self._resume(self._held_new_calls[call])
         return True
 
-    def _handle_stall(self, ticket: Ticket | None, waited_ms: int) -> bool:
+    def _handle_stall(self, waiter: Waiter | None, waited_ms: int) -> bool:
         """Handle a replay that is blocked before its next recorded call. Return whether a waiting call was resumed.
 
         The function may only be slow, so nothing happens until the stall timeout. After that, the stored order is no
@@ -480,22 +506,22 @@ class Sequencer:
         2. A call receives its stored outcome early: ``waiter``, or else a call that reuses a failed attempt's result.
         3. After twice the timeout, the task pauses, because its code no longer matches its history.
         """
-        spare = _peek(self._spare)
-        if ticket is None and spare is None and not self._held:
+        reusing_waiter = _first_waiting(self._reused_outcomes)
+        if waiter is None and reusing_waiter is None and not self._held_new_calls:
             return False  # Nothing is waiting, so the function may take as long as it needs.
-        patience_ms = self._log.patience_ms
-        if not self._has_yielded and not self._has_waited(patience_ms, waited_ms):
+        stall_timeout_ms = self._step_log.stall_timeout_ms
+        if not self._is_order_relaxed and not self._has_waited(stall_timeout_ms, waited_ms):
             return False
-        call = self.matcher.match_same_call(self._held)
+        call = self.matcher.match_same_call(self._held_new_calls)
         if call is not None:
-            self._has_yielded = True
-            self._serve(self._held[call])
+            self._is_order_relaxed = True
+            self._resume(self._held_new_calls[call])
             return True
-        if (ticket := ticket or spare) is not None:
-            self._has_yielded = True
-            return self._deliver_recorded(ticket)
-        if self._has_waited(2 * patience_ms, waited_ms):
-            self._log.diverge(Cause.BLOCKED, next(iter(self.matcher.unmatched.values())))
+        if (waiter := waiter or reusing_waiter) is not None:
+            self._is_order_relaxed = True
+            return self._deliver_recorded(waiter)
+        if self._has_waited(2 * stall_timeout_ms, waited_ms):
+            self._step_log.diverge(Cause.BLOCKED, next(iter(self.matcher.unmatched.values())))
         return False
 
     def _has_waited(self, limit_ms: int, waited_ms: int = 0) -> bool:
@@ -503,46 +529,46 @@ class Sequencer:
 
         ``waited_ms`` is a lower bound on the elapsed time, for when a test's virtual clock is standing still.
         """
-        now_ms = self._log.now_ms
+        now_ms = self._step_log.now_ms
         if self._stalled_since_ms is None:
             self._stalled_since_ms = now_ms
         left_ms = limit_ms - max(waited_ms, now_ms - self._stalled_since_ms)
-        if left_ms > 0 and self._loop is not None and self._loop_tickets:
+        if left_ms > 0 and self._loop is not None and self._waiting_coroutine_count:
             # The extra millisecond keeps the timer from firing just too early. Waiters that poll need no timer.
-            self._loop.set_timer((left_ms + 1) / 1000, self._arm)
+            self._loop.set_timer((left_ms + 1) / 1000, self._schedule_resume)
         return left_ms <= 0
 
-    def _release_held(self) -> bool:
+    def _start_held_calls(self) -> bool:
         """Start the new calls that were held back during the replay, and return whether they were started.
 
         If one of them resembles a failed attempt's unused result, it might repeat that work, so the task pauses
         instead. A dry run starts nothing, and ends here.
         """
-        if self.matcher.unused_spare:
-            for call in self._held:
+        if self.matcher.unused_reusable:
+            for call in self._held_new_calls:
                 entry = self.matcher.find_resembled(call)
                 if entry is not None:
-                    self._log.diverge(Cause.RESEMBLES, entry)
+                    self._step_log.diverge(Cause.RESEMBLES, entry)
                     return False
-        if self._log.is_dry_run:
+        if self._step_log.is_dry_run:
             self.stop()
             return False
-        for ticket in list(self._held.values()):
-            self._serve(ticket)
+        for waiter in list(self._held_new_calls.values()):
+            self._resume(waiter)
         return True
 
-    def _end_check(self) -> None:
+    def _end_verification(self) -> None:
         """Stop a function that ran only to verify its code against a failed attempt, and has made all its calls."""
         self.stop()
         if self.on_stop is not None and self._loop is not None and self._loop.is_current():
             self.on_stop()
 
 
-def _peek(heap: _Heap) -> Ticket | None:
+def _first_waiting(heap: _Heap) -> Waiter | None:
     """Return the first call in the heap that is still waiting, or None. Calls that no longer wait are removed."""
     while heap:
-        _order, _tie_breaker, ticket = heap[0]
-        if ticket.is_open:
-            return ticket
+        _order, _tie_breaker, waiter = heap[0]
+        if waiter.is_waiting:
+            return waiter
         heapq.heappop(heap)
     return None

@@ -31,7 +31,7 @@ from tq.util.event_loop import current_loop_task
 from tq.verdicts import Stopped
 from tq.worker.durable.ambiguous_calls import AmbiguousCallDetector
 from tq.worker.durable.branches import Branch, create_stop_error, errors_seen_by
-from tq.worker.durable.history import FAILURE_KINDS, Entry, History, Timeline
+from tq.worker.durable.history import FAILURE_KINDS, AttemptHistory, Entry, History
 from tq.worker.durable.matching import Call, Matcher
 from tq.worker.durable.sequencer import Sequencer
 from tq.worker.durable.step_errors import StepErrors, summarize
@@ -51,8 +51,8 @@ class StepLog:
     """The step history of one run of a durable task.
 
     Attributes:
-        sequencer: Orders the calls of the current pass of the function. A retry may check the code in earlier passes.
-        errors: The errors that operations have raised in the current pass.
+        sequencer: Orders the steps of the current call of the function. A retry calls the function more than once.
+        errors: The errors that operations have raised in the current call of the function.
         ambiguous_calls: Detects concurrent step calls whose results a replay could swap.
     """
 
@@ -69,7 +69,7 @@ class StepLog:
         self.history = History()  # The records of earlier runs.
         self.patches: dict[str, bool] = {}  # What `patched(name)` has returned in this run, by name.
         # How long a blocked replay waits for the next recorded call before it gives up the stored order.
-        self.patience_ms = PATIENCE_MS << patience_doublings(tries[0] if tries else 0)
+        self.stall_timeout_ms = PATIENCE_MS << stall_timeout_doublings(tries[0] if tries else 0)
         # Whether the run only checks that the code matches the history. It starts and writes nothing.
         self.is_dry_run = False
         # Where the code stopped matching the history, which pauses the task, or None.
@@ -96,7 +96,7 @@ class StepLog:
         self._is_attempt_count_settled = context.attempt == 1 and not context.crashes
         # The last known cluster time, and the local time at which it was received.
         self._log_ms, self._synced_at_ms = log_ms, self.now_ms
-        self.begin_pass()
+        self.begin_replay()
 
     # ---- loading --------------------------------------------------------------------------------------
 
@@ -117,7 +117,7 @@ class StepLog:
             self.history.add(self.writer.next_number, time_ms, step)
             self.writer.next_number += 1
         if self.cursor is None:  # That was the last page, so the replay can be prepared.
-            self.begin_pass()
+            self.begin_replay()
 
     def load_page(self, rows: list[list[Any]] | None, cursor: bytes | None) -> None:
         """Load the next page of the step history. ``cursor`` is the position of the following page, or None.
@@ -144,7 +144,7 @@ class StepLog:
         return self.history.is_durable
 
     @property
-    def is_strict(self) -> bool:
+    def requires_full_replay(self) -> bool:
         """Whether the function must replay its whole history before a new step may start."""
         return self.history.is_durable or self.is_dry_run
 
@@ -152,24 +152,26 @@ class StepLog:
         """Return whether the caller is the task function itself, and not a branch that it started."""
         return self._main_branch == (threading.get_ident(), current_loop_task())
 
-    def begin_pass(self, failed_attempt: Timeline | None = None) -> Sequencer:
+    def begin_replay(self, failed_attempt: AttemptHistory | None = None) -> Sequencer:
         """Reset the replay state for a new call of the task function, and return the sequencer that orders its steps.
 
         Steps are matched against the current attempt's history. With ``failed_attempt``, they are matched against that
         attempt instead, only to verify that the code still makes the same calls.
         """
-        timeline = failed_attempt or self.history.timelines[-1]
-        self.sequencer = Sequencer(self, Matcher(self.history, timeline), is_check=failed_attempt is not None)
+        attempt_history = failed_attempt or self.history.attempts[-1]
+        self.sequencer = Sequencer(
+            self, Matcher(self.history, attempt_history), is_verifying_code=failed_attempt is not None
+        )
         self.errors = StepErrors()
         self.ambiguous_calls = AmbiguousCallDetector()
-        self._call_counts: dict[bytes, int] = {}  # The number of equal calls so far in this pass, by key.
+        self._call_counts: dict[bytes, int] = {}  # The number of equal step calls so far, by key.
         self._call_total = 0
         # The function or bound object that first used each step key.
         self._owners: dict[bytes, object] = {}
         if self.is_durable:
             # A stored failure that no earlier attempt has caught counts as unhandled until this call of the function
             # catches it and continues.
-            for key, entry in timeline.required.items():
+            for key, entry in attempt_history.required.items():
                 if entry.step.kind in FAILURE_KINDS and not entry.is_final:
                     self.errors.unhandled_keys[key] = None
         return self.sequencer
@@ -180,11 +182,11 @@ class StepLog:
         try:
             yield
         except BaseException as error:
-            self._end_pass(Cause.RAISED, summarize(error))
+            self._on_function_end(Cause.RAISED, summarize(error))
             raise
-        self._end_pass(Cause.RETURNED)
+        self._on_function_end(Cause.RETURNED)
 
-    def _end_pass(self, cause: Cause, detail: str = "") -> None:
+    def _on_function_end(self, cause: Cause, detail: str = "") -> None:
         """Pause a durable task whose function returned or raised without making all the calls in its step history.
 
         Missing calls show that the code has changed. They prove nothing if the function was interrupted or was never
@@ -195,9 +197,10 @@ class StepLog:
             unmatched = sequencer.matcher.unmatched
             is_interrupted = sequencer.is_stopped or self.is_stopping or context.cancelled or self.writer.failure
             was_called = context.codec is not None  # Invalid arguments prevent the call and leave no codec.
-            if self.is_strict and unmatched and was_called and not is_interrupted:
+            if self.requires_full_replay and unmatched and was_called and not is_interrupted:
                 self.diverge(cause, next(iter(unmatched.values())), detail)
-            if sequencer.is_check:  # Coroutines that the verification left behind must not run during the retry.
+            # Coroutines that the verification left behind must not run during the retry.
+            if sequencer.is_verifying_code:
                 sequencer.stop()
 
     def diverge(self, cause: Cause, entry: Entry, detail: str = "") -> None:
@@ -208,7 +211,9 @@ class StepLog:
         """
         calls, matcher = self.sequencer.held_calls, self.sequencer.matcher
         self.held_calls = [(call.name, *call.arguments) for call in calls]
-        name = f"patched({entry.first.name})" if entry.first.kind is Kind.PATCH else entry.first.name
+        name = (
+            f"patched({entry.first_record.name})" if entry.first_record.kind is Kind.PATCH else entry.first_record.name
+        )
         names = [call.name for call in calls]
         unmatched_count = len(matcher.unmatched) or 1  # A failed attempt's result is not in `unmatched`, but counts.
         self.divergence = Divergence(entry.number, name, names, cause, unmatched_count, detail)
@@ -267,7 +272,7 @@ class StepLog:
         A sleep ends at its wake-up time. If the key is not in the history, return the time at which the task's first
         operation started. If the history is empty, return 0.
         """
-        entries = self.history.timelines[-1].required
+        entries = self.history.attempts[-1].required
         entry = entries.get(key)
         if entry is None:
             oldest = next(iter(entries.values()), None)
@@ -280,7 +285,7 @@ class StepLog:
     @property
     def is_rerun(self) -> bool:
         """Whether this run is still replaying the steps of earlier runs."""
-        return self.sequencer.is_check or bool(self.sequencer.matcher.unmatched)
+        return self.sequencer.is_verifying_code or bool(self.sequencer.matcher.unmatched)
 
     @property
     def unused_step_names(self) -> list[str]:
@@ -326,7 +331,7 @@ class StepLog:
                 record = step_record.with_extras(record, **extras)
             # While the code is verified against a failed attempt, only a call that an operator has allowed can run. The
             # retry that follows in this run must find that call's record.
-            if self.sequencer.is_check:
+            if self.sequencer.is_verifying_code:
                 self.history.add(self.writer.next_unsent_number, self.log_ms, step_record.decode(record))
             is_first_progress = continues and not self._is_attempt_count_settled and not self.is_rerun
             self._is_attempt_count_settled |= is_first_progress
@@ -334,7 +339,7 @@ class StepLog:
             self.waits.last_active_ms = self.now_ms
             self.writer.write(record, undo, has_progressed=is_first_progress)
 
-    def list_end(self, key: bytes, *, has_failed: bool = False) -> None:
+    def note_end_in_next_record(self, key: bytes, *, has_failed: bool = False) -> None:
         """Note that an operation has ended without a record of its own, as a sleep does.
 
         The operation's key is attached to the next record, so that replays know in which order the operations ended.
@@ -385,7 +390,7 @@ class StepLog:
             raise Stopped
         if self.sequencer.is_stopped:
             # After a verification, the attempt goes on, so only the leftover coroutine is cancelled.
-            raise create_stop_error() if self.sequencer.is_check else Stopped
+            raise create_stop_error() if self.sequencer.is_verifying_code else Stopped
 
     def has_seen_errors(self, branch: Branch) -> bool:
         """Return whether the coroutine or thread ``branch``, which is starting a step or wait, has caught step errors.
@@ -438,7 +443,7 @@ class StepLog:
         """
         with self._lock:
             unmatched = self.sequencer.matcher.unmatched
-            if self.is_strict or not (unmatched or (is_complete and self.history.repeated)):
+            if self.requires_full_replay or not (unmatched or (is_complete and self.history.repeated)):
                 return
             names = {entry.step.name for entry in unmatched.values() if entry.step.kind is Kind.RESULT}
             # A step was probably repeated if its stored result went unused while a step of the same name was started.
@@ -472,7 +477,7 @@ class StepLog:
                 self.append(step_record.encode_failure_note(failure), continues=False, error=failure.error)
 
 
-def patience_doublings(tries: int) -> int:
+def stall_timeout_doublings(tries: int) -> int:
     """Return how many times to double a replay's stall timeout, for a paused task that is tried for the n-th time.
 
     The task paused because its code did not make the next recorded call in time. It may only have been slow, so each

@@ -54,26 +54,31 @@ EXIT_TIMEOUT_S = 2.0  # How long leaked threads may delay the exit.
 
 
 def main(
-    target: str, pipe_fd: int, parent_pid: int, spare_fd: int = -1, log_level: str = "", log_format: str = "text"
+    target: str,
+    pipe_fd: int,
+    parent_pid: int,
+    shared_memory_fd: int = -1,
+    log_level: str = "",
+    log_format: str = "text",
 ) -> None:
     """Load the app, report readiness or the load error to the worker, and run handlers until the pipe closes.
 
-    ``spare_fd`` is the worker's descriptor for the ``SpareMemory``, or -1. An empty ``log_level`` leaves logging
-    unconfigured.
+    ``shared_memory_fd`` is the worker's descriptor for the ``SharedMemoryFile``, or -1. An empty ``log_level``
+    leaves logging unconfigured.
     """
     die_with_parent(parent_pid)
     forks.install_fork_hooks()
     for number in forks.SHUTDOWN_SIGNALS:
         # The worker decides when to stop. Unlike SIG_IGN, this is not inherited by subprocesses.
         signal.signal(number, lambda _number, _frame: None)
-    spare_path = f"/proc/{parent_pid}/fd/{spare_fd}"
-    pipe = WorkerPipe(pipe_fd, spare_path)
+    shared_memory_path = f"/proc/{parent_pid}/fd/{shared_memory_fd}"
+    pipe = WorkerPipe(pipe_fd, shared_memory_path)
     with ExitStack() as stack, running_as_worker():
         try:
             if log_level:
                 configure_logging(log_level, log_format)
                 with suppress(OSError):  # Without shared memory, only failed attempts keep their last lines.
-                    mirror_to(shared_log_buffer.RingWriter(spare_path).write)
+                    mirror_to(shared_log_buffer.RingWriter(shared_memory_path).write)
                 stack.enter_context(pinned_logger())  # The app must not be able to reconfigure tq's own logger.
             loaded = load(target)
             names = plan_resources(loaded.handlers, loaded.resources).child
@@ -103,7 +108,7 @@ def die_with_parent(parent_pid: int) -> None:
 class WorkerPipe:
     """The child's end of the pipe. A handler may have closed it, and its descriptor may since have been reused."""
 
-    def __init__(self, fd: int, spare_path: str) -> None:
+    def __init__(self, fd: int, shared_memory_path: str) -> None:
         # Move the pipe to the highest descriptor, where handlers are least likely to close it.
         self._socket = socket.socket(fileno=os.dup2(fd, high_fd(0), inheritable=False))
         os.close(fd)
@@ -111,7 +116,7 @@ class WorkerPipe:
         forks.close_on_fork(self._socket)
         # Identifies the pipe, in case its descriptor is closed and reused.
         self._inode = os.fstat(self._socket.fileno()).st_ino
-        self._spare_path = spare_path  # The shared memory file, for an outcome that cannot be sent.
+        self._shared_memory_path = shared_memory_path  # The shared memory file, for an outcome that cannot be sent.
         self._lock = threading.Lock()  # Keeps frames from interleaving.
 
     @property
@@ -130,10 +135,10 @@ class WorkerPipe:
                 raise BrokenPipeError("a handler closed this process's pipe to the worker")
             self._socket.sendall(data)
 
-    def write_to_spare(self, fields: list[Any]) -> None:
+    def write_to_shared_memory(self, fields: list[Any]) -> None:
         """Write the process's last frame to the memory that it shares with the worker, because the pipe is closed."""
         try:
-            with os.fdopen(os.open(self._spare_path, os.O_WRONLY), "wb") as file:
+            with os.fdopen(os.open(self._shared_memory_path, os.O_WRONLY), "wb") as file:
                 file.seek(shared_log_buffer.RING_BYTES)  # The file starts with the buffer of log lines.
                 file.write(pipe_protocol.pack(fields))
         except OSError:  # The worker has exited or there is no shared memory, so this counts as a crash.
@@ -213,7 +218,7 @@ class ChildRunner:
             try:
                 self._pipe.send(frame)
             except OSError:
-                self._pipe.write_to_spare(frame)
+                self._pipe.write_to_shared_memory(frame)
                 return
             initial_state.restore()  # After sending, so that the outcome is not delayed.
 
@@ -243,7 +248,7 @@ class ChildRunner:
                 try:
                     self._pipe.send(frame)
                 except OSError:
-                    self._pipe.write_to_spare(frame)
+                    self._pipe.write_to_shared_memory(frame)
                 os._exit(1)
 
     def _on_checkpoint_reply(self, request_number: int, error: list[Any] | None) -> None:
@@ -430,8 +435,8 @@ class ProgressSender(threading.Thread):
 
 
 if __name__ == "__main__":
-    spare_number = int(sys.argv[4]) if len(sys.argv) > 4 else -1
-    main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), spare_number, *sys.argv[5:])
+    shared_memory_fd = int(sys.argv[4]) if len(sys.argv) > 4 else -1
+    main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), shared_memory_fd, *sys.argv[5:])
     telemetry.flush()
     # A normal interpreter exit shuts down process pools and runs atexit hooks, but leaked threads could block it
     # forever.

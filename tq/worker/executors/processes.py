@@ -12,7 +12,7 @@ A child that has reached its recycling limits is retired between attempts. It cl
 and has ``CLOSE_TIMEOUT_S`` to do so.
 
 A child's frames apply only to the attempt whose fence they carry. A child that sends invalid data is killed. A child
-whose handler closed the pipe may have left its outcome in ``SpareMemory``.
+whose handler closed the pipe may have left its outcome in ``SharedMemoryFile``.
 
 Children are spawned on the main thread on purpose, because ``PR_SET_PDEATHSIG`` fires when the spawning thread exits.
 """
@@ -69,7 +69,7 @@ class ForkServer(Protocol):
     def start(self, arguments: Sequence[str], descriptors: Sequence[int]) -> ForkedProcess:
         """Fork a child that runs ``tq.worker.executors.child.main`` with these arguments. Raises ``OSError``.
 
-        ``descriptors`` are those of the child's pipe and of its ``SpareMemory``.
+        ``descriptors`` are those of the child's pipe and of its ``SharedMemoryFile``.
         """
 
     def on_worker_ready(self) -> None:
@@ -82,7 +82,7 @@ class ForkServer(Protocol):
         """Called after all children have exited."""
 
 
-class SpareMemory:
+class SharedMemoryFile:
     """A shared memory file that the worker can still read after a child process has died, on Linux only.
 
     It holds the child's last log lines, followed by an outcome that the child could not send through its pipe.
@@ -117,7 +117,7 @@ class ChildProcess:
     process: subprocess.Popen[bytes] | ForkedProcess
     connection: socket.socket
     budget: RecyclingBudget
-    spare: SpareMemory
+    shared_memory: SharedMemoryFile
     started_s: float
     unpacker: pipe_protocol.Unpacker = attrs.field(factory=pipe_protocol.Unpacker)
     frames: list[list[Any]] = attrs.field(factory=list)
@@ -137,7 +137,7 @@ class ChildProcess:
 
     def close_pipe(self) -> None:
         self.connection.close()
-        self.spare.close()
+        self.shared_memory.close()
 
 
 class PipeClosed(Exception):
@@ -212,7 +212,7 @@ class ProcessExecutor:
         attempt.executor_handle = child
 
         def read_log_lines() -> list[str]:
-            lines, _dropped_count = child.spare.read_lines(attempt.fence)
+            lines, _dropped_count = child.shared_memory.read_lines(attempt.fence)
             return lines
 
         attempt.read_lines = read_log_lines
@@ -274,7 +274,8 @@ class ProcessExecutor:
             # A handler that closed the pipe may keep running until it is asked to stop.
             await _wait_or_kill(child.process, EXIT_TIMEOUT_S, lambda: attempt.stop_reason is None)
             outcome = _outcome_after_exit(child, attempt)
-            lines, dropped = child.spare.read_lines(attempt.fence)  # Copy the log lines before the memory is closed.
+            # Copy the log lines before the memory is closed.
+            lines, dropped = child.shared_memory.read_lines(attempt.fence)
             attempt.read_lines = lambda: lines
             report_dropped_lines(attempt.context, dropped)
             self._forget(child)
@@ -442,37 +443,37 @@ class ProcessExecutor:
     def _spawn(self) -> ChildProcess:
         """Start a child process with its socket pair and shared memory. Both are closed again if starting fails."""
         with ExitStack() as stack:
-            spare = SpareMemory()
-            stack.callback(spare.close)
+            shared_memory = SharedMemoryFile()
+            stack.callback(shared_memory.close)
             worker_end, child_end = socket.socketpair()
             stack.callback(worker_end.close)
             child_end.setblocking(True)
             with child_end:
-                process = self._popen(child_end.fileno(), spare.fd)
+                process = self._popen(child_end.fileno(), shared_memory.fd)
             stack.pop_all()
         worker_end.setblocking(False)
         forks.close_on_fork(worker_end)
         child = ChildProcess(
-            process, worker_end, RecyclingBudget(self._recycling, self._random), spare, trio.current_time()
+            process, worker_end, RecyclingBudget(self._recycling, self._random), shared_memory, trio.current_time()
         )
         self._children.add(child)
         return child
 
-    def _popen(self, pipe_fd: int, spare_fd: int) -> subprocess.Popen[bytes] | ForkedProcess:
+    def _popen(self, pipe_fd: int, shared_memory_fd: int) -> subprocess.Popen[bytes] | ForkedProcess:
         """Create the child process through the app's fork server if it has one, and otherwise as a new interpreter."""
         if self._fork_server is not None:
-            fds = [fd for fd in (pipe_fd, spare_fd) if fd >= 0]
+            fds = [fd for fd in (pipe_fd, shared_memory_fd) if fd >= 0]
             return self._fork_server.start([self._target, *log_setup.current_settings()], fds)
-        return self._popen_fresh(pipe_fd, spare_fd)
+        return self._popen_fresh(pipe_fd, shared_memory_fd)
 
-    def _popen_fresh(self, pipe_fd: int, spare_fd: int) -> subprocess.Popen[bytes]:
+    def _popen_fresh(self, pipe_fd: int, shared_memory_fd: int) -> subprocess.Popen[bytes]:
         """Spawn an interpreter with the worker's original directory, environment and umask.
 
         ``-P`` leaves the working directory off ``sys.path``, so that a user's module cannot shadow a standard one while
         tq is imported. The child adds the directory when it loads the app. It does not inherit the shared memory, but
         opens the worker's descriptor through ``/proc``.
         """
-        arguments = map(str, (pipe_fd, os.getpid(), spare_fd))
+        arguments = map(str, (pipe_fd, os.getpid(), shared_memory_fd))
         initial = self._initial_state
         return subprocess.Popen(
             [
@@ -535,7 +536,7 @@ def _outcome_after_exit(child: ChildProcess, attempt: RunningAttempt) -> Attempt
     stopped if the worker killed the child for that purpose, and has crashed in any other case.
     """
     try:
-        for frame in child.spare.read_frames():
+        for frame in child.shared_memory.read_frames():
             if frame[:2] == [pipe_protocol.OUTCOME, attempt.fence]:
                 return _unpack_outcome(attempt, frame[2:])
     except ValueError:  # The child was killed while writing.

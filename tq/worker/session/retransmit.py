@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 @attrs.frozen(eq=False)
-class IsolatedItem(Generic[T]):
+class RejectedItem(Generic[T]):
     """An item that was rejected, or was in a rejected batch, and is sent in its own message."""
 
     item: T
@@ -45,19 +45,19 @@ class RetransmitQueue(Generic[T]):
         self._unsent: list[T] = []
         self._linger_until_ms: int | None = None  # Until when unsent items wait for more to join their batch.
         # The items of rejected requests, sorted by `due_ms`. Each is sent again in a message of its own.
-        self._isolated: list[IsolatedItem[T]] = []
+        self._rejected: list[RejectedItem[T]] = []
         self._in_flight: dict[int, tuple[list[T], int]] = {}  # (items, earlier rejections), by request ID.
 
     def __len__(self) -> int:
         """Return the number of unacknowledged items."""
-        return len(self._unsent) + len(self._isolated) + sum(len(items) for items, _ in self._in_flight.values())
+        return len(self._unsent) + len(self._rejected) + sum(len(items) for items, _ in self._in_flight.values())
 
     def __contains__(self, rid: int) -> bool:
         return rid in self._in_flight
 
     @property
     def has_unsent(self) -> bool:
-        return bool(self._unsent or self._isolated)
+        return bool(self._unsent or self._rejected)
 
     @property
     def has_in_flight(self) -> bool:
@@ -66,7 +66,7 @@ class RetransmitQueue(Generic[T]):
     @property
     def rejected_bytes(self) -> int:
         """The total size of the items that are waiting for a retry after a rejection."""
-        return sum(self._size_of(isolated.item) for isolated in self._isolated)
+        return sum(self._size_of(rejected.item) for rejected in self._rejected)
 
     def wake_ms(self) -> int | None:
         """Return when the next delayed item is due, or None if there is none or too many requests are in flight.
@@ -77,7 +77,7 @@ class RetransmitQueue(Generic[T]):
             return None
         if self._unsent and self._linger_until_ms is not None:
             return self._linger_until_ms
-        return self._isolated[0].due_ms if self._isolated else None
+        return self._rejected[0].due_ms if self._rejected else None
 
     def add(self, item: T) -> None:
         self._unsent.append(item)
@@ -87,8 +87,8 @@ class RetransmitQueue(Generic[T]):
     ) -> Iterator[tuple[int, list[T]]]:
         """Yield ``(request ID, items)`` for each message to send now, and mark those items as in flight.
 
-        New items wait ``linger_ms`` for others to join their batch. Items from a rejected request are *isolated*: each
-        is sent alone, after the new items, once its backoff has elapsed.
+        New items wait ``linger_ms`` for others to join their batch. Items from a rejected request are each sent
+        alone, after the new items, once their backoff has elapsed.
         """
         if linger_ms and self._unsent:
             if self._linger_until_ms is None:
@@ -101,9 +101,9 @@ class RetransmitQueue(Generic[T]):
             if self._unsent:
                 count = self._next_batch_size()
                 items, self._unsent = self._unsent[:count], self._unsent[count:]
-            elif self._isolated and self._isolated[0].due_ms <= now_ms:
-                isolated = self._isolated.pop(0)
-                items, rejections = [isolated.item], isolated.rejections
+            elif self._rejected and self._rejected[0].due_ms <= now_ms:
+                rejected = self._rejected.pop(0)
+                items, rejections = [rejected.item], rejected.rejections
             else:
                 return
             rid = next_rid()
@@ -118,7 +118,7 @@ class RetransmitQueue(Generic[T]):
         """Put a request's items back at the front of the queue, without counting a rejection."""
         items, rejections = self._in_flight.pop(rid)
         if rejections:  # The request retried one rejected item, which keeps its count and is due immediately.
-            self._isolated.insert(0, IsolatedItem(items[0], due_ms=0, rejections=rejections))
+            self._rejected.insert(0, RejectedItem(items[0], due_ms=0, rejections=rejections))
         else:
             self._unsent[:0] = items
 
@@ -130,15 +130,15 @@ class RetransmitQueue(Generic[T]):
         """
         items, rejections = self._in_flight.pop(rid)
         if len(items) > 1:
-            self._isolated[:0] = [IsolatedItem(item, now_ms, 0) for item in items]
-            self._isolated.sort(key=_due_ms)
+            self._rejected[:0] = [RejectedItem(item, now_ms, 0) for item in items]
+            self._rejected.sort(key=_due_ms)
             return None
         (item,) = items
         rejections += 1
         if rejections >= tries_max:
             return item
         due_ms = now_ms + (wait_ms << min(rejections - 1, DOUBLINGS_MAX))
-        insort(self._isolated, IsolatedItem(item, due_ms, rejections), key=_due_ms)
+        insort(self._rejected, RejectedItem(item, due_ms, rejections), key=_due_ms)
         return None
 
     def on_disconnected(self) -> None:
@@ -148,9 +148,9 @@ class RetransmitQueue(Generic[T]):
 
     def drop_rejected(self, is_obsolete: Callable[[T], bool]) -> list[T]:
         """Remove and return the rejected items that no longer need to be sent again."""
-        obsolete = [rejected.item for rejected in self._isolated if is_obsolete(rejected.item)]
+        obsolete = [rejected.item for rejected in self._rejected if is_obsolete(rejected.item)]
         if obsolete:
-            self._isolated = [rejected for rejected in self._isolated if not is_obsolete(rejected.item)]
+            self._rejected = [rejected for rejected in self._rejected if not is_obsolete(rejected.item)]
         return obsolete
 
     def drop(self, is_obsolete: Callable[[T], bool]) -> list[T]:
@@ -165,5 +165,5 @@ class RetransmitQueue(Generic[T]):
         return count_fitting(map(self._size_of, self._unsent[: self._count_max]))
 
 
-def _due_ms(isolated: IsolatedItem[T]) -> int:
-    return isolated.due_ms
+def _due_ms(rejected: RejectedItem[T]) -> int:
+    return rejected.due_ms

@@ -11,7 +11,7 @@ import structlog
 
 from tq import App, Retry, sleep, step
 from tq.testing import memory_broker
-from tq.worker.attempts.tracker import OVERTAKEN_EVENT
+from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
 
 app = App()
 approval = app.promise("approval", bool)
@@ -80,4 +80,4 @@ def test_step_that_its_compensation_may_overtake_is_logged() -> None:
         worker = broker.worker(app)
         times_out.submit()
         broker.advance(12)
-        assert [fields["step"] for event, fields in worker.notes if event == OVERTAKEN_EVENT] == ["stubborn"]
+        assert [fields["step"] for event, fields in worker.notes if event == STEP_OUTLIVED_EVENT] == ["stubborn"]
