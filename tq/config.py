@@ -15,13 +15,13 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, Literal
 
 import attrs
 import cattrs
+import tomli
 
 from tq import limits
 from tq.errors import ConfigError
@@ -872,17 +872,15 @@ def find_confusable(line: str) -> str:
 
 
 def _parse_toml(text: str) -> dict[str, Any]:
-    """Parse TOML. If the invalid line has a confusable character, the ``TOMLDecodeError`` names it."""
+    """Parse TOML 1.1. Raises ValueError, which names a confusable character if the invalid line has one."""
     try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        position = re.search(r"at line (\d+)", str(error))
-        line = text.split("\n")[int(position[1]) - 1] if position else ""
-        confusable = find_confusable(line)
-        raise tomllib.TOMLDecodeError(
+        return tomli.loads(text)
+    except tomli.TOMLDecodeError as error:
+        confusable = find_confusable(text.split("\n")[error.lineno - 1])
+        if not confusable:
+            raise
+        raise ValueError(
             f"{error}: the line contains {confusable}. Replace it with the plain ASCII character"
-            if confusable
-            else str(error)
         ) from None
 
 

@@ -10,14 +10,14 @@ from typing import Any
 from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 CLIENT = ("anyio", "attrs", "cbor2", "cronsim", "tzdata")
-WORKER = ("psutil", "structlog", "trio", "typer")
+WORKER = ("psutil", "rich", "structlog", "trio", "typer")
 EXTRAS = ("celery", "django", "fastapi", "otel", "sentry")
 
 
 class OfTq(MetadataHookInterface):
     def update(self, metadata: dict[str, Any]) -> None:
         tq = tomllib.loads(Path(self.root, "..", "..", "pyproject.toml").read_text("utf-8"))["project"]
-        needs = {re.split("[^a-z0-9]", line)[0]: line for line in tq["dependencies"]}
+        needs = {re.split("[^a-z0-9-]", line)[0]: line for line in tq["dependencies"]}
         extras = tq["optional-dependencies"]
         metadata |= {name: tq[name] for name in ("version", "requires-python", "scripts", "entry-points")}
         metadata["dependencies"] = [needs[name] for name in CLIENT]

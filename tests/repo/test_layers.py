@@ -122,7 +122,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
 PURE = {
     "__future__", "abc", "array", "base64", "binascii", "bisect", "collections", "contextlib", "copy", "dataclasses", "decimal", "difflib", "enum",
     "errno", "fractions", "functools", "graphlib", "hashlib", "heapq", "hmac", "inspect", "io.BytesIO", "ipaddress", "itertools", "json",
-    "math", "numbers", "operator", "re", "reprlib", "shlex", "statistics", "string", "struct", "sys.byteorder", "sys.maxsize", "tomllib", "traceback", "types", "typing",
+    "math", "numbers", "operator", "re", "reprlib", "shlex", "statistics", "string", "struct", "sys.byteorder", "sys.maxsize", "tomli", "traceback", "types", "typing",
     "uuid.UUID",
     "attrs", "cattrs", "crc32c", "sortedcontainers",
 }  # fmt: skip
@@ -147,7 +147,8 @@ ALLOWED_IO: dict[str, set[str]] = {
     "observability.log_bridge": {"inspect", "io", "logging", "signal", "structlog", "sys", "threading", "traceback", "weakref"},
     "model.cbor": {"cbor2"},
     "model.cron": {"cronsim", "datetime", "importlib.resources", "tzdata", "zoneinfo"},
-    "auth": {"bcrypt"},
+    "auth.password_scheme": {"bcrypt", "passlib", "warnings"},
+    "auth.passwords": {"passlib.context.CryptContext"},
     "store": {"lmdb", "os", "fcntl", "threading"},
     "raft": {"socket", "ssl", "trio", "threading", "queue", "pysyncobj", "structlog.get_logger"},
     "broker": {

@@ -223,6 +223,11 @@ def test_windows_encodings_are_accepted(tmp_path: Path, encoding: str) -> None:
     assert (actual.node.id, actual.log.level) == ("grün", "info")
 
 
+def test_inline_table_may_span_lines(tmp_path: Path) -> None:
+    """This is TOML 1.1, which the standard library's parser rejects up to Python 3.14."""
+    assert load(tmp_path, 'node = {\n  id = "n7",  # a comment\n}\n').config.node.id == "n7"
+
+
 def test_confusable_character_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"line 2.* no-break space"):
         load(tmp_path, "\nid\xa0=\xa05")

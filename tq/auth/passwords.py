@@ -6,25 +6,18 @@ loop.
 
 from __future__ import annotations
 
-import hmac
-import re
-from base64 import b64encode
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import attrs
 
-from tq.errors import InvalidRequest
+from tq.errors import InvalidRequest, Unsupported
+
+if TYPE_CHECKING:
+    from passlib.context import CryptContext
 
 ROUNDS: Final = 12
-ROUNDS_MAX: Final = 14
 SECRET_CHARS_MIN: Final = 12
 SECRET_CHARS_MAX: Final = 1_000
-SALT_CHARS: Final = 22
-DIGEST_CHARS: Final = 31
-_PATTERN: Final = re.compile(
-    rb"\$bcrypt-sha256\$v=2,t=2b,r=(?P<rounds>\d{1,2})\$(?P<salt>[./0-9A-Za-z]{22})\$[./0-9A-Za-z]{31}"
-)
-"""The hash format of passlib's ``bcrypt_sha256``."""
 
 
 @attrs.frozen
@@ -42,13 +35,16 @@ def parse(text: str) -> PasswordKey | None:
 
 
 def hash_password(secret: str) -> bytes:
-    """Hash a password with a new salt. Raises InvalidRequest if it is too short or too long."""
-    from bcrypt import gensalt
+    """Hash a password with a new salt.
 
+    Raises:
+        InvalidRequest: The password is too short or too long.
+        Unsupported: passlib or bcrypt is not installed.
+    """
     if not SECRET_CHARS_MIN <= len(secret) <= SECRET_CHARS_MAX:
         bound = f"{SECRET_CHARS_MIN} to {SECRET_CHARS_MAX} characters"
         raise InvalidRequest(f"a password must have {bound}", detail={"field": "secret"})
-    return _hash(secret, ROUNDS, gensalt(ROUNDS)[-SALT_CHARS:])
+    return _load_context().hash(secret).encode("ascii")
 
 
 def verify(secret: str, hash_: bytes) -> bool:
@@ -57,19 +53,18 @@ def verify(secret: str, hash_: bytes) -> bool:
     A malformed hash never matches, and neither does one that would take minutes to check. The client that registered
     the key may have crafted the hash.
     """
-    match = _PATTERN.fullmatch(hash_)
-    if match is None or int(match["rounds"]) > ROUNDS_MAX:
-        return False
     try:
-        return hmac.compare_digest(_hash(secret, int(match["rounds"]), match["salt"]), hash_)
+        return _load_context().verify(secret, hash_)
     except ValueError:
         return False
 
 
-def _hash(secret: str, rounds: int, salt: bytes) -> bytes:
-    """Compute the hash. bcrypt uses only the first 72 bytes of its input, so the password is digested first."""
-    from bcrypt import hashpw  # tq-client does not install bcrypt, and needs it only to create such keys.
-
-    prehash = b64encode(hmac.digest(salt, secret.encode(), "sha256"))
-    digest = hashpw(prehash, b"$2b$%02d$%s" % (rounds, salt))[-DIGEST_CHARS:]
-    return b"$bcrypt-sha256$v=2,t=2b,r=%d$%s$%s" % (rounds, salt, digest)
+def _load_context() -> CryptContext:
+    """Import passlib and bcrypt, which tq-client does not install, and return the hashing context."""
+    try:
+        from tq.auth.password_scheme import crypt_context
+    except ModuleNotFoundError as error:
+        raise Unsupported(
+            f"cannot hash a chosen secret: {error.name} is not installed. Run `pip install passlib bcrypt`"
+        ) from error
+    return crypt_context(ROUNDS)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 
 from tq.auth import passwords
-from tq.errors import InvalidRequest
+from tq.errors import InvalidRequest, Unsupported
 
 
 def test_hash_matches_only_its_password(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,6 +37,24 @@ def test_malformed_or_slow_hash_never_matches() -> None:
     slow = b"$bcrypt-sha256$v=2,t=2b,r=31$XHxWMb3bM7CHcpL1kV7JPe$Y5MEK1ycr6ooNclzV7EEUB45xOC.BEa"
     for hash_ in (b"", b"\xff", b"password", b"$2b$12$short", slow):
         assert not passwords.verify("correct horse", hash_)
+
+
+def test_new_hash_has_the_format_that_older_nodes_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passwords, "ROUNDS", 4)
+    _, scheme, settings, salt, digest = passwords.hash_password("correct horse").split(b"$")
+    assert (scheme, settings, len(salt), len(digest)) == (b"bcrypt-sha256", b"v=2,t=2b,r=4", 22, 31)
+
+
+def test_missing_library_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "tq.auth.password_scheme", raising=False)
+    monkeypatch.setitem(sys.modules, "bcrypt", None)
+    with pytest.raises(Unsupported, match="pip install passlib bcrypt"):
+        passwords.hash_password("correct horse")
+
+
+def test_passlib_is_imported_on_first_use() -> None:
+    program = "import sys, tq.auth.passwords; sys.exit('passlib' in sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_verify_accepts_any_string(monkeypatch: pytest.MonkeyPatch) -> None:
