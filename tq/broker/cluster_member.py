@@ -51,7 +51,7 @@ def new_node(
     }
     node = Node(
         node_id=config.node.id, peers=list(identity.initial_members), disk=disk, clock=clock,
-        random=random, sync=sync, applied_index=applied_index, is_joiner=identity.is_joiner, founders=identity.initial_members,
+        random=random, sync=sync, applied_index=applied_index, is_joiner=identity.is_joiner, initial_members=identity.initial_members,
         **(configured | overrides),
     )  # fmt: skip
     identity.mark_log_created()

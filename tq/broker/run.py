@@ -130,7 +130,7 @@ async def serve(config: Config) -> bool:
         rebuild.resume(disk, random)
         identity = Identity(
             disk, random, node_id=config.node.id, peers=node_ids, has_journal=has_journal(disk),
-            may_bootstrap=config.cluster.bootstrap == "true", waits_for_contact=True,
+            may_bootstrap=config.cluster.bootstrap == "true", delays_bootstrap=True,
         )  # fmt: skip
 
         def listeners(field: str, address: str) -> list[socket]:
@@ -235,7 +235,7 @@ class BrokerProcess:
     async def _allow_new_cluster_after_delay(self) -> None:
         """End the initial period in which a new node waits to hear from its peers before it forms a cluster."""
         await trio.sleep(limits.BOOTSTRAP_WAIT_MS / 1000)
-        self.identity.end_contact_wait()
+        self.identity.end_bootstrap_delay()
 
     def _describe_conflict(self, node: Node) -> str | None:
         """Return an explanation if peers of this node belong to another cluster, in which case it must not serve.
@@ -277,7 +277,7 @@ class BrokerProcess:
         responder = BootstrapResponder(
             self.config,
             self.clock,
-            lambda: self.identity.missing_founders,
+            lambda: self.identity.awaited_peers,
             peers.statistics,
             self.admin_file.keys,
             self.revision,
@@ -595,7 +595,7 @@ def _bootstrap_routes(identity: Identity) -> health.Routes:
     return {
         "/health/live": lambda _visible_queues: health.json_response(200, {"live": True}),
         "/health/ready": lambda _visible_queues: health.json_response(
-            503, {"ready": False, "waits_for": identity.missing_founders}
+            503, {"ready": False, "waits_for": identity.awaited_peers}
         ),
     }
 

@@ -34,17 +34,19 @@ class Candidate:
     """
 
     def __init__(
-        self, node_id: str, journal: Journal, voting: Membership, elections: ElectionState, *, core: SyncObjAdapter,
+        self, node_id: str, journal: Journal, membership: Membership, elections: ElectionState, *, syncobj: SyncObjAdapter,
         known_leader: Callable[[], str | None], send: Callable[[str, Message], None],
     ) -> None:  # fmt: skip
+        # True from an election timeout or the leader's exit until a leader makes contact.
         self.is_leader_missing = False
         self._node_id = node_id
         self._journal = journal
-        self._membership = voting
+        self._membership = membership
         self._elections = elections
-        self._syncobj = core
-        self._known_leader = known_leader
+        self._syncobj = syncobj
+        self._known_leader = known_leader  # Returns the other node that is the current term's leader, or None.
         self._send = send
+        # Outgoing votes and vote requests, held until this node's vote is on disk.
         self._unsynced_votes = UnsyncedVotes(node_id, journal)
 
     def has_live_leader(self, now_s: float) -> bool:
@@ -60,30 +62,32 @@ class Candidate:
         neither prevotes nor votes, unless that leader requested the election to transfer its leadership. A received
         vote counts only after this node's vote for itself is synced to disk.
         """
-        core = self._syncobj
+        syncobj = self._syncobj
         match message:
             case PreVote():
-                granted = message.term >= core.term and not self.has_live_leader(now_s) and self._is_up_to_date(message)
+                granted = (
+                    message.term >= syncobj.term and not self.has_live_leader(now_s) and self._is_up_to_date(message)
+                )
                 if granted:
                     self._elections.on_prevote_granted(now_s)
-                self._send(peer, PreVoteReply(core.term, message.round, granted))
+                self._send(peer, PreVoteReply(syncobj.term, message.round, granted))
             case PreVoteReply():
-                if not message.granted or core.role is Role.LEADER:
+                if not message.granted or syncobj.role is Role.LEADER:
                     return
                 if self._elections.count_prevote(peer, message.round):
                     self.start_election(now_s, transfer=False)
             case RequestVote():
                 if message.transfer or not self.has_live_leader(now_s):
-                    core.feed_vote_request(peer, message.term, message.last_index, message.last_term, now_s)
+                    syncobj.feed_vote_request(peer, message.term, message.last_index, message.last_term, now_s)
             case Vote():
                 if (
-                    core.role is Role.CANDIDATE
-                    and self._unsynced_votes.is_vote_synced(core.term, self._node_id)
+                    syncobj.role is Role.CANDIDATE
+                    and self._unsynced_votes.is_vote_synced(syncobj.term, self._node_id)
                     and self._elections.count_vote(peer)
                 ):
-                    core.feed_vote(peer, now_s)
+                    syncobj.feed_vote(peer, now_s)
             case TimeoutNow():
-                if core.role is Role.FOLLOWER and self._known_leader() == peer:
+                if syncobj.role is Role.FOLLOWER and self._known_leader() == peer:
                     self.start_election(now_s, transfer=True)
             case _:
                 assert_never(message)
@@ -118,17 +122,19 @@ class Candidate:
 
         ``transfer`` means that the leader requested the election, so voters grant it even if they have a live leader.
         """
-        core, journal, peers = self._syncobj, self._journal, self._membership.peers
+        syncobj, journal, peers = self._syncobj, self._journal, self._membership.peers
         self._elections.start_election(self._node_id, now_s)
         last_index, last_term = journal.last_index, journal.last_term
-        core.campaign(now_s)
-        if core.role is not Role.CANDIDATE:
+        syncobj.campaign(now_s)
+        if syncobj.role is not Role.CANDIDATE:
             raise InternalError("PySyncObj did not become a candidate when asked to start an election")
-        requested_peers = [peer for peer, message in core.outbox if message["type"] == "request_vote"]
-        core.outbox[:] = [sent for sent in core.outbox if sent[1]["type"] != "request_vote"]
+        requested_peers = [peer for peer, message in syncobj.outbox if message["type"] == "request_vote"]
+        syncobj.outbox[:] = [(peer, message) for peer, message in syncobj.outbox if message["type"] != "request_vote"]
         if sorted(requested_peers) != peers:
             raise InternalError(f"PySyncObj requested votes from {sorted(requested_peers)}, expected {peers}")
-        self._unsynced_votes.hold([(peer, RequestVote(core.term, last_index, last_term, transfer)) for peer in peers])
+        self._unsynced_votes.hold(
+            [(peer, RequestVote(syncobj.term, last_index, last_term, transfer)) for peer in peers]
+        )
 
     def on_vote_granted(self, peer: str, term: int, now_s: float) -> None:
         """Record that PySyncObj voted for ``peer`` in ``term``. The vote is held until it is synced."""

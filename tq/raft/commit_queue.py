@@ -47,11 +47,12 @@ class CommitQueue:
     def __init__(
         self, journal: Journal, incoming: IncomingSnapshot, applied_index: int, check: Callable[[], None]
     ) -> None:
+        # The last entry that is committed and synced on this node.
         self.commit_index = min(journal.commit_index, journal.durable_index)
-        self.delivered_index = applied_index
+        self.delivered_index = applied_index  # The last entry that the state machine has received.
         self._journal = journal
         self._incoming = incoming
-        self._check_healthy = check
+        self._check_healthy = check  # Raises if the node has failed.
 
     def take(self, limit_bytes: int) -> list[Entry]:
         """Remove and return the next committed entries, up to ``limit_bytes``. The first entry may exceed the limit."""
@@ -60,8 +61,11 @@ class CommitQueue:
         if self.delivered_index >= self.commit_index:
             return entries
         size = 0
-        if self.pending_snapshot is not None or FIRST_BASE_INDEX < self._journal.base_index > self.delivered_index:
-            return entries  # the next entries are in a snapshot that must be installed first
+        # The log starts after ``base_index``. In a new log, that is a placeholder entry, which is always deliverable.
+        base_index = self._journal.base_index
+        is_next_entry_compacted = base_index > self.delivered_index and base_index > FIRST_BASE_INDEX
+        if self.pending_snapshot is not None or is_next_entry_compacted:
+            return entries  # The next entries are in a snapshot that must be installed first.
         while self.delivered_index < self.commit_index:
             entry = self._read_entry(self.delivered_index + 1)
             size += len(entry.data)

@@ -41,12 +41,12 @@ class Wakeup:
     """
 
     def __init__(self) -> None:
-        self._token = trio.lowlevel.current_trio_token()
+        self._token = trio.lowlevel.current_trio_token()  # Lets other threads schedule a call on the event loop.
         self._loop_thread = threading.get_ident()
-        self._is_pending = False
+        self._has_pending_notification = False  # ``notify`` was called while no task was waiting.
         self._waiter: trio.lowlevel.Task | None = None
-        self._deadline_s = math.inf
-        self._alarm = trio.CancelScope()
+        self._deadline_s = math.inf  # When the current wait times out.
+        self._alarm_scope = trio.CancelScope()  # The background timer task sleeps in this scope until its deadline.
         self._is_open = True
         trio.lowlevel.spawn_system_task(self._run_alarm)
 
@@ -62,8 +62,8 @@ class Wakeup:
 
     async def wait(self, timeout_s: float) -> None:
         """Return when notified, or after ``timeout_s``."""
-        if self._is_pending:
-            self._is_pending = False
+        if self._has_pending_notification:
+            self._has_pending_notification = False
             await trio.lowlevel.checkpoint()
             return
         self.set_timeout(timeout_s)
@@ -77,20 +77,20 @@ class Wakeup:
         that fires slightly early rearms itself.
         """
         deadline_s = self._deadline_s = trio.current_time() + timeout_s
-        if not 0 <= deadline_s - self._alarm.deadline < _ALARM_SLACK_S:
-            self._alarm.deadline = deadline_s
+        if not 0 <= deadline_s - self._alarm_scope.deadline < _ALARM_SLACK_S:
+            self._alarm_scope.deadline = deadline_s
 
     def close(self) -> None:
         """End the background task that implements the timeouts."""
         self._is_open = False
-        self._alarm.cancel()
+        self._alarm_scope.cancel()
 
     def _notify(self) -> None:
         """Wake the waiting task, or remember the notification if no task is waiting. Call this on the event loop's
         thread.
         """
         if self._waiter is None:
-            self._is_pending = True
+            self._has_pending_notification = True
         else:
             task, self._waiter = self._waiter, None
             trio.lowlevel.reschedule(task)
@@ -103,18 +103,18 @@ class Wakeup:
     async def _run_alarm(self) -> None:
         """Wake the waiting task whenever its deadline passes, until this object is closed.
 
-        One background task serves as the timer for all waits. It sleeps inside the cancel scope ``_alarm``, which ends
-        the sleep when it expires. The deadline may have been postponed since the scope was set, so the time is checked
-        again before the waiting task is woken.
+        One background task serves as the timer for all waits. It sleeps inside the cancel scope ``_alarm_scope``, which
+        ends the sleep when it expires. The deadline may have been postponed since the scope was set, so the time is
+        checked again before the waiting task is woken.
         """
         while self._is_open:
-            with self._alarm:
+            with self._alarm_scope:
                 await trio.sleep_forever()
             if trio.current_time() >= self._deadline_s:
                 self._deadline_s = math.inf
                 if self._waiter is not None:
                     self._notify()
-            self._alarm = trio.CancelScope(deadline=self._deadline_s)
+            self._alarm_scope = trio.CancelScope(deadline=self._deadline_s)
 
 
 class PassRunner:
@@ -136,11 +136,12 @@ class PassRunner:
         on_reads: Callable[[list[ReadResult]], None],
     ) -> None:
         self._node = node
-        self._before_turn = before_turn
+        self._before_turn = before_turn  # Called at the start of each iteration. It may propose entries.
         self._on_committed = on_committed
-        self._on_role = on_role
-        self._on_reads = on_reads
-        self._leader_term = 0
+        self._on_role = on_role  # Called with True on becoming the leader, and with False on losing leadership.
+        self._on_reads = on_reads  # Receives the results of linearizable reads.
+        # The term for which ``on_role(True)`` was called, or 0 if this node is not the leader.
+        self._reported_leader_term = 0
 
     def run_once(self) -> bool:
         """Run one iteration of the node's main loop, and return whether it made progress.
@@ -160,14 +161,13 @@ class PassRunner:
         # A node can win an election while it installs a snapshot. It must not act as the leader until the store
         # contains all earlier committed entries.
         is_installing = node.is_leader and node.commit_queue.pending_snapshot is not None
-        for change in node.take_role_changes() if not is_installing else ():
-            is_leader = node.is_leader and change.term == node.term
-            # A nonzero _leader_term is the term for which the callback was told that this node is the leader.
-            if self._leader_term and (not is_leader or change.term != self._leader_term):
-                self._leader_term = 0
+        for role_change in node.take_role_changes() if not is_installing else ():
+            is_leader = node.is_leader and role_change.term == node.term
+            if self._reported_leader_term and (not is_leader or role_change.term != self._reported_leader_term):
+                self._reported_leader_term = 0
                 self._on_role(False)
-            if is_leader and self._leader_term == 0:
-                self._leader_term = change.term
+            if is_leader and self._reported_leader_term == 0:
+                self._reported_leader_term = role_change.term
                 self._on_role(True)
             made_progress = True
         if reads := node.reads.take():

@@ -53,17 +53,19 @@ class ElectionState:
     def __init__(self, voters: int, random: Random, election_ms: tuple[int, int], now_s: float) -> None:
         self._quorum = voters // 2 + 1
         self._random = random
-        self._election_ms = election_ms
-        self._leader_contact_s = float("-inf")
-        self._prevotes: set[str] | None = None
-        self._votes: set[str] | None = None
+        self._election_ms = election_ms  # The minimum and maximum election timeout.
+        self._leader_contact_s = float("-inf")  # When the leader's last message arrived.
+        self._prevotes: set[str] | None = None  # The nodes that granted a prevote, or None outside a PreVote round.
+        self._votes: set[str] | None = None  # The nodes that voted for this one, or None outside an election.
         self._has_leader_exited = False
-        self._slots_end_s = float("-inf")
-        self._slot_cycle_s = 0.0  # the time between two slots of this node
-        self._timeout_s = 0.0
-        self.round = 0
-        self.started_count = 0
-        self.deadline_s = 0.0
+        # When the leader's process exits, the voters campaign one after another instead of using random timeouts. This
+        # *fast failover* lasts until the time stored here.
+        self._fast_failover_end_s = float("-inf")
+        self._fast_failover_interval_s = 0.0  # The time between two campaigns of this node during a fast failover.
+        self._timeout_s = 0.0  # The current random election timeout.
+        self.round = 0  # The number of the latest PreVote round.
+        self.started_count = 0  # How many elections this node has started.
+        self.deadline_s = 0.0  # When the election timer expires.
         self.restart_timer(now_s)
 
     def set_voters(self, count: int, now_s: float) -> None:
@@ -73,11 +75,15 @@ class ElectionState:
         self.restart_timer(now_s)
 
     def restart_timer(self, now_s: float) -> None:
-        """Restart the election timer with a new random timeout."""
+        """Restart the election timer with a new random timeout.
+
+        This also ends any fast failover, in which the voters campaign at fixed times after the leader's process has
+        exited.
+        """
         if self._quorum == 1:
             return  # a single voter elects itself without a timer
         min_ms, max_ms = self._election_ms
-        self._slots_end_s = float("-inf")
+        self._fast_failover_end_s = float("-inf")
         self._timeout_s = (min_ms + self._random.below(max_ms - min_ms + 1)) / 1000
         self.deadline_s = now_s + self._timeout_s
 
@@ -118,8 +124,8 @@ class ElectionState:
         self.forget_leader()
         min_timeout_s = self._election_ms[0] / 1000
         slot_s = min_timeout_s * SLOT_PERMILLE / 1000
-        self._slot_cycle_s = slot_count * slot_s
-        self._slots_end_s = now_s + min_timeout_s
+        self._fast_failover_interval_s = slot_count * slot_s
+        self._fast_failover_end_s = now_s + min_timeout_s
         self.deadline_s = now_s + min_timeout_s * FIRST_SLOT_DELAY_PERMILLE / 1000 + slot * slot_s
 
     def has_live_leader(self, now_s: float) -> bool:
@@ -135,8 +141,8 @@ class ElectionState:
         timeout. For a short time after the leader's process has exited, the voters instead campaign in fixed time slots
         to avoid a split vote. During that time, the timer is set to this node's next slot.
         """
-        if now_s < self._slots_end_s:
-            self.deadline_s = now_s + self._slot_cycle_s
+        if now_s < self._fast_failover_end_s:
+            self.deadline_s = now_s + self._fast_failover_interval_s
         else:
             self.restart_timer(now_s)
         self.forget_leader()
@@ -157,11 +163,11 @@ class ElectionState:
     def on_prevote_granted(self, now_s: float) -> None:
         """Postpone this node's own campaign, because the node that received its prevote may be starting an election.
 
-        This applies only shortly after a leader's exit, while the voters campaign in turns. This node skips its next
-        turn.
+        This applies only during a fast failover: shortly after the leader's process has exited, each voter campaigns at
+        a fixed interval instead of after a random timeout. This node then waits one whole interval.
         """
-        if now_s < self._slots_end_s:
-            self.deadline_s = max(self.deadline_s, now_s + self._slot_cycle_s)
+        if now_s < self._fast_failover_end_s:
+            self.deadline_s = max(self.deadline_s, now_s + self._fast_failover_interval_s)
 
     # ---- votes -------------------------------------------------------------------------------------
 

@@ -34,20 +34,21 @@ class Follower:
         self.leader_id: str | None = None
         self.term = 0
         self._journal = journal
-        self._keepalive_s = keepalive_s
+        self._keepalive_s = keepalive_s  # The longest time for which appends may go without a response.
         self._reset(0)
 
     def _reset(self, commit_index: int) -> None:
         """Reset the state for a new leader."""
-        self.match_index = commit_index
-        self.leader_commit = commit_index
+        self.match_index = commit_index  # This log is known to equal the leader's up to this index.
+        self.leader_commit = commit_index  # The highest commit index that the leader has sent.
+        # The first commit index that the leader sent. This node must reach it to count as caught up.
         self.first_leader_commit: int | None = None
-        self.deferred_append: Append | None = None
+        self.deferred_append: Append | None = None  # A conflicting append that waits for a disk sync to end.
         self._last_response_s = float("-inf")
-        self._round = 0
-        self._sequence = 0
-        self._acked_index = 0
-        self._owes_ack = False
+        self._read_round = 0  # The leader's latest heartbeat round for linearizable reads. Responses echo it.
+        self._append_sequence = 0  # The number of the latest accepted append. Acknowledgements echo it.
+        self._acked_index = 0  # The log index in the last acknowledgement.
+        self._has_unacked_append = False  # Whether another acknowledgement must follow the next disk sync.
 
     def on_leader_contact(self, leader_id: str, term: int, commit_index: int, *, is_after_silence: bool) -> None:
         """Record a message from the leader of ``term``, and reset the replication state if the term is new.
@@ -105,8 +106,8 @@ class Follower:
             InternalError: the leader's log conflicts with a committed or matched entry.
         """
         journal = self._journal
-        is_new_round = message.round > self._round
-        self._round = max(self._round, message.round)
+        is_new_round = message.round > self._read_round
+        self._read_round = max(self._read_round, message.round)
         self.match_index = max(self.match_index, commit_index)
         self.leader_commit = max(self.leader_commit, message.commit_index)
         if self.first_leader_commit is None:
@@ -114,27 +115,30 @@ class Follower:
         if not self._has_prev_entry(message):
             self._last_response_s = now_s
             return Reject(
-                self.term, message.sequence, self._round, wall_ms, message.prev_index, self.match_index
+                self.term, message.sequence, self._read_round, wall_ms, message.prev_index, self.match_index
             )  # fmt: skip
         first_new_index = self._find_first_new_index(message)
-        if first_new_index <= journal.last_index and first_new_index <= message.prev_index + len(message.entries):
+        message_last_index = message.prev_index + len(message.entries)
+        # If the first new entry's index is already in use, the log conflicts with the leader's from there on.
+        has_conflict = first_new_index <= message_last_index and first_new_index <= journal.last_index
+        if has_conflict:
             if journal.is_syncing:
                 self.deferred_append = message
                 return self._build_ack(wall_ms, now_s)
             journal.truncate_from(first_new_index)
-        for index in range(first_new_index, message.prev_index + len(message.entries) + 1):
+        for index in range(first_new_index, message_last_index + 1):
             term, payload = message.entries[index - message.prev_index - 1]
             if term > self.term:
                 raise InternalError(f"the leader of term {self.term} sent an entry of term {term}")
             journal.append(payload, index, term)
-        self.match_index = max(self.match_index, message.prev_index + len(message.entries))
-        self._sequence = max(self._sequence, message.sequence)
-        self._owes_ack = True
+        self.match_index = max(self.match_index, message_last_index)
+        self._append_sequence = max(self._append_sequence, message.sequence)
+        self._has_unacked_append = True
         durable_index = self._durable_match_index()
-        has_update = (
-            is_new_round or durable_index > self._acked_index or (message.entries and durable_index >= self.match_index)
-        )
-        if has_update or now_s - self._last_response_s >= self._keepalive_s:
+        # No sync will follow for entries that are already on disk, so resent entries are acknowledged immediately.
+        are_entries_synced = message.entries and durable_index >= self.match_index
+        has_news_for_leader = is_new_round or durable_index > self._acked_index or are_entries_synced
+        if has_news_for_leader or now_s - self._last_response_s >= self._keepalive_s:
             return self._build_ack(wall_ms, now_s)
         return None
 
@@ -154,16 +158,20 @@ class Follower:
 
     def take_due_ack(self, wall_ms: int, now_s: float) -> Ack | None:
         """Return an acknowledgement if more entries have been synced since the last one, or else None."""
-        if self._owes_ack and self._durable_match_index() > self._acked_index:
+        if self._has_unacked_append and self._durable_match_index() > self._acked_index:
             return self._build_ack(wall_ms, now_s)
         return None
 
     def _build_ack(self, wall_ms: int, now_s: float) -> Ack:
-        """Return an acknowledgement of the synced entries, and record that it was sent."""
+        """Return an acknowledgement of the synced entries, and record that it was sent.
+
+        The acknowledgement echoes the number of the leader's latest append and its latest heartbeat round. If some
+        accepted entries are not synced yet, another acknowledgement must follow.
+        """
         self._last_response_s = now_s
         self._acked_index = self._durable_match_index()
-        self._owes_ack = self._acked_index < self.match_index
-        return Ack(self.term, self._sequence, self._round, wall_ms, self._acked_index)
+        self._has_unacked_append = self._acked_index < self.match_index
+        return Ack(self.term, self._append_sequence, self._read_round, wall_ms, self._acked_index)
 
     def _durable_match_index(self) -> int:
         """Return the last index that both matches the leader's log and is synced to disk, which is the most to

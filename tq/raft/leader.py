@@ -82,26 +82,27 @@ class PeerProgress:
 
     def __init__(self, next_index: int, now_s: float, *, is_voter: bool = True) -> None:
         self.is_voter = is_voter
-        self.next_index = next_index
-        self.match_index = 0
-        self.match_sequence = self.reset_sequence = self.sequence = 0
-        self.reported_index = 0
+        self.next_index = next_index  # The next entry to send.
+        self.match_index = 0  # The last entry that the peer has acknowledged.
+        self.sequence = 0  # Appends to this peer are numbered, and this is the number of the last one.
+        self.match_sequence = 0  # The value of ``sequence`` when ``match_index`` last increased.
+        self.reset_sequence = 0  # The value of ``sequence`` when a rejection last moved ``next_index`` back.
+        self.reported_index = 0  # The match index that was last passed to the PySyncObj library.
         self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of each unacknowledged append
         self.inflight_bytes = 0
-        self.is_paused = False
+        self.is_paused = False  # No entries are sent, because of flow control or because the peer needs a snapshot.
         self.snapshot_sender: SnapshotSender | None = None
-        self.catch_up_progress_s: float | None = (
-            # When the peer last made progress on the log after its snapshot. None if it is not catching up after a
-            # snapshot.
-            None
-        )
+        # After installing a snapshot, the peer fetches the later entries. This is when it last made progress on them,
+        # or None if it is not doing so.
+        self.catch_up_progress_s: float | None = None
         self.last_response_s = now_s
         self.last_sent_s = float("-inf")
-        self.commit_sent = 0
+        self.commit_sent = 0  # The commit index in the last append.
         self.commit_due_s = float("inf")  # when the peer must be sent the new commit index
-        self.acked_round = 0
-        self.sent_round = 0
+        self.acked_round = 0  # The latest heartbeat round for linearizable reads that the peer has confirmed.
+        self.sent_round = 0  # The latest such round that was sent to the peer.
         self.caught_up_s: float | None = None  # since when the peer has been caught up
+        # A recent end of the log that the peer must reach to count as caught up, and when it was chosen.
         self.target_index, self.target_set_s = next_index - 1, now_s
 
     def update_caught_up(self, last_index: int, now_s: float) -> None:
@@ -146,16 +147,26 @@ class Leader:
     """
 
     def __init__(
-        self, core: SyncObjAdapter, journal: Journal, send: Send, *, heartbeat_s: float, part_bytes: int, ready_ms: int
+        self,
+        syncobj: SyncObjAdapter,
+        journal: Journal,
+        send: Send,
+        *,
+        heartbeat_s: float,
+        part_bytes: int,
+        ready_ms: int,
     ) -> None:
+        # The term in which this node is the leader, and the latest heartbeat round for linearizable reads. Both are 0
+        # while it is not replicating.
         self.term = self.read_round = 0
         self.progress: dict[str, PeerProgress] = {}
         self.snapshot_source: SnapshotSource | None = None
-        self._syncobj = core
+        self._syncobj = syncobj
         self._journal = journal
         self._send = send
         self._heartbeat_s = heartbeat_s
-        self._part_bytes = part_bytes
+        self._part_bytes = part_bytes  # The size of a snapshot part.
+        # How long a peer must be caught up to be promoted, or silent to count as unavailable.
         self._ready_s = ready_ms / 1000
         self._now_s = 0.0
         self._wall_ms = 0
@@ -174,7 +185,11 @@ class Leader:
         return PeerProgress(self._journal.durable_index + 1, now_s, is_voter=False)
 
     def end_term(self) -> None:
-        """Stop replicating. Paused peers are resumed, so that PySyncObj can send to them in a later election."""
+        """Discard the replication state, because this node is no longer the leader or has no peers left.
+
+        A peer to which sending was paused appears disconnected to the PySyncObj library. It is resumed first, or the
+        library would not request its vote in a later election.
+        """
         for peer, progress in self.progress.items():
             if progress.is_paused:
                 self._resume(peer, progress)
@@ -203,9 +218,8 @@ class Leader:
         self._send_append(peer, progress, prev_index, prev_term, entries)
         if progress.next_index > journal.last_index:
             progress.catch_up_progress_s = None
-        progress.is_paused = (
-            is_from_disk or progress.is_full()
-        )  # read one message at a time from disk, to avoid stalling the event loop
+        # Read one message at a time from disk, to avoid stalling the event loop.
+        progress.is_paused = is_from_disk or progress.is_full()
         return not progress.is_paused
 
     @property
@@ -328,14 +342,15 @@ class Leader:
             )
         if ack.matched_index > progress.match_index:
             progress.match_index = ack.matched_index
-            progress.match_sequence = progress.sequence
+            progress.match_sequence = progress.sequence  # Used to tell an outdated rejection from data loss.
+            # The log is retained for a peer that has just installed a snapshot, as long as the peer makes progress.
             if progress.catch_up_progress_s is not None:
                 progress.catch_up_progress_s = now_s
             progress.acknowledge(ack.matched_index)
             progress.next_index = max(progress.next_index, ack.matched_index + 1)
         progress.update_caught_up(self._journal.last_index, now_s)
         needs_tick = self._report_match_index(peer, progress)
-        if progress.is_paused and not progress.is_full(2) and not self._needs_snapshot(progress):
+        if progress.is_paused and not progress.is_full(divisor=2) and not self._needs_snapshot(progress):
             self._resume(peer, progress)
             return True
         return needs_tick
@@ -381,10 +396,11 @@ class Leader:
 
         Return whether the node must run again, because entries may now be ready to commit or to send to non-voters.
         """
+        # Non-voters are sent only synced entries, so they are waiting for the sync too.
         waiting_peers = [
-            item
-            for item in self.progress.items()
-            if not item[1].is_voter or item[1].match_index > item[1].reported_index
+            (peer, progress)
+            for peer, progress in self.progress.items()
+            if not progress.is_voter or progress.match_index > progress.reported_index
         ]
         for peer, progress in waiting_peers:
             self._report_match_index(peer, progress)
@@ -499,17 +515,17 @@ class Leader:
             sender = progress.snapshot_sender
             if sender is None and self.snapshot_source is None:
                 continue
-            if (
-                sender is not None
-                and sender.restarts > _SNAPSHOT_RESTARTS_MAX
-                and sender.source is self.snapshot_source
-            ):
-                self.snapshot_source = None  # it repeatedly fails the digest check, so request a new one
+            # A peer restarts a transfer when the digest is wrong. If that keeps happening, withdraw the snapshot so
+            # that a new one is created.
+            keeps_restarting = sender is not None and sender.restarts > _SNAPSHOT_RESTARTS_MAX
+            if sender is not None and keeps_restarting and sender.source is self.snapshot_source:
+                self.snapshot_source = None
             is_needed = self._needs_snapshot(progress) and self._can_resume(progress)
             # Abandon the transfer if the peer no longer needs it, or if a different snapshot is now being offered.
             if not is_needed or (sender is not None and sender.source is not self.snapshot_source):
                 sender = None
             source = self.snapshot_source if self._is_usable(self.snapshot_source) else None
+            # A transfer survives a short silence of the peer, but a new one starts only if the peer is responding.
             if sender is None and source is not None and self._is_awaiting_snapshot(progress):
                 sender = SnapshotSender(source, self._journal.membership.at(source.id.index), now_s)
             progress.snapshot_sender = sender
@@ -525,16 +541,19 @@ class Leader:
         progress.last_response_s = now_s
         # The peer now has everything up to the snapshot's index, which is equivalent to acknowledging those entries.
         if response.done:
-            self._handle_ack(peer, Ack(self.term, 0, 0, response.wall_ms, response.index), now_s)
+            ack = Ack(self.term, sequence=0, round=0, wall_ms=response.wall_ms, matched_index=response.index)
+            self._handle_ack(peer, ack, now_s)
             if progress.snapshot_sender is not None and progress.snapshot_sender.source.id.index <= response.index:
                 progress.snapshot_sender = None
+                # Retain the entries after the snapshot while the peer fetches them.
                 progress.catch_up_progress_s = now_s
+            # Sending entries was paused because the peer needed a snapshot.
             if not self._needs_snapshot(progress) and progress.is_paused:
                 self._report_next_index(peer, progress, now_s)
                 self._resume(peer, progress)
             return
         if progress.is_voter:
-            self._syncobj.feed_keepalive(peer, now_s)
+            self._syncobj.feed_keepalive(peer, now_s)  # The response counts toward PySyncObj's quorum check.
         if progress.snapshot_sender is not None:
             snapshot_id = SnapshotId(response.index, response.snapshot_term, response.size, response.digest)
             progress.snapshot_sender.handle_ack(snapshot_id, response.offset, now_s)
@@ -575,7 +594,8 @@ class Leader:
         """Return how many bytes of snapshot and log each lagging peer still needs, or None while its snapshot is being
         created.
 
-        Briefly silent peers are included, because a slow link can delay their responses.
+        A peer is lagging if it needs a snapshot, or if it is not keeping up with the log (``caught_up_s`` is then
+        None). Briefly silent peers are included, because a slow link can delay their responses.
         """
         return {
             peer: self._missing_bytes(progress)

@@ -111,7 +111,7 @@ class Node:
         ready_ms: how long a new member must stay caught up before promotion, and how long a silent member counts as
             available.
         is_joiner: this node joins an existing cluster, so it is a voter only if a membership list makes it one.
-        founders: the members' incarnations, which apply until the log records them.
+        initial_members: the members' incarnations, which apply until the log records them.
 
     Raises:
         DataDamaged, StorageFailed: see ``recovery.open_journal``.
@@ -130,9 +130,14 @@ class Node:
         applied_index: int, election_ms: tuple[int, int], heartbeat_ms: int,
         segment_bytes: int = limits.JOURNAL_SEGMENT_BYTES, tail_bytes_max: int = limits.JOURNAL_TAIL_BYTES_MAX,
         keep_bytes: int = limits.RAFT_KEEP_BYTES, part_bytes: int = limits.SNAPSHOT_PART_BYTES,
-        ready_ms: int = limits.FOLLOWER_READY_MS, is_joiner: bool = False, founders: Mapping[str, bytes] | None = None,
+        ready_ms: int = limits.FOLLOWER_READY_MS, is_joiner: bool = False, initial_members: Mapping[str, bytes] | None = None,
     ) -> None:  # fmt: skip
-        """Open the Raft log, finish any interrupted snapshot installation, and start as a follower."""
+        """Open the Raft log, finish any interrupted snapshot installation, and start as a follower.
+
+        ``peers`` and ``initial_members`` (the data directory id of each node) apply until the log has a membership
+        list. A node that joined an existing cluster (``is_joiner``) is a voter only if such a list makes it one.
+        ``ready_ms`` is how long a new member must stay caught up before it is promoted.
+        """
         if not 0 < heartbeat_ms < election_ms[0] <= election_ms[1]:
             raise InternalError(
                 f"the heartbeat interval ({heartbeat_ms} ms) must be positive and below the election timeout range "
@@ -150,7 +155,7 @@ class Node:
         )  # fmt: skip
         try:
             self.membership = Membership(
-                node_id, () if is_joiner else tuple(sorted({node_id, *peers})), self.journal, founders
+                node_id, () if is_joiner else tuple(sorted({node_id, *peers})), self.journal, initial_members
             )
         except TqError:
             self.journal.close()
@@ -162,8 +167,9 @@ class Node:
         self._wall_ms = 0
         self._sync = sync
         self._sync_job: SyncJob | None = None
-        self._in_turn = False
+        self._is_processing = False  # An exception during processing leaves this set, which marks the node as failed.
         self._closed = False
+        # How much compacted log to retain for lagging peers, now and when disk space is plentiful.
         self._keep_bytes = self._keep_bytes_max = keep_bytes
         self._election_ms = election_ms
         self._heartbeat_s = heartbeat_ms / 1000
@@ -171,10 +177,10 @@ class Node:
             node_id, self.membership.peers, self.journal, applied_index=self.journal.commit_index, now_s=now_s,
             fallback_s=election_ms[1] / 1000, on_append=self._on_append,
         )  # fmt: skip
-        self._syncobj_role = Role.FOLLOWER
+        self._syncobj_role = Role.FOLLOWER  # PySyncObj's role when it was last read.
         self.elections = ElectionState(len(self.membership.voters), random, election_ms, now_s)
         self._candidate = Candidate(
-            node_id, self.journal, self.membership, self.elections, core=self._syncobj,
+            node_id, self.journal, self.membership, self.elections, syncobj=self._syncobj,
             known_leader=self._known_leader, send=self._send,
         )  # fmt: skip
         self._follower = Follower(self.journal, self._heartbeat_s / 2)
@@ -186,21 +192,21 @@ class Node:
         self._transfer = LeadershipTransfer(election_ms[1] / 1000)
         self._snapshot_receiver = SnapshotReceiver(self.journal, self.incoming_snapshot)
         self._outbox: list[tuple[str, m.Message]] = []
-        self._is_tick_requested = False
-        self._first_expansion_index = (
-            0  # The entry that added voters to a single voter. It must be synced before it is sent.
-        )
+        self._is_tick_requested = False  # PySyncObj must be stepped without waiting for a timer.
+        # The entry that added voters to a single-voter cluster, or 0. It must be synced before it is sent.
+        self._first_expansion_index = 0
         self._pending_removal: tuple[str, int] | None = None  # the member being removed, and the index of its removal
         self._quorum_check_due_s = 0.0  # when the leader must next run PySyncObj's quorum check
         self._last_tick_commit_index = 0  # PySyncObj's commit index at the follower's last tick
         self._role_changes: list[RoleChange] = []
-        self._peer_clocks_ms: dict[str, int] = {}  # each peer's last wall clock minus this node's monotonic clock
+        # Each peer's wall clock minus this node's monotonic clock, at the peer's last message.
+        self._peer_clock_offsets_ms: dict[str, int] = {}
         self.role = Role.FOLLOWER
         self.term = self._syncobj.term
         self.leader_id: str | None = None
-        self.ignored_messages = 0
-        self.send: Send | None = None
-        self.run_now: Callable[[], None] | None = None
+        self.ignored_messages = 0  # The number of messages that the membership rules dropped.
+        self.send: Send | None = None  # Sends an encoded message to a peer. The owner sets it.
+        self.run_now: Callable[[], None] | None = None  # Runs the main loop once, immediately. The driver sets it.
         if pending is not None:
             self.commit_queue.on_snapshot_installed()
 
@@ -255,9 +261,9 @@ class Node:
         """
         own_offset_ms = self._clock.wall_ms() - self._clock.monotonic_ms()
         return {
-            peer: self._peer_clocks_ms[peer] - own_offset_ms
+            peer: self._peer_clock_offsets_ms[peer] - own_offset_ms
             for peer in self.membership.peers
-            if peer in self._peer_clocks_ms
+            if peer in self._peer_clock_offsets_ms
         }
 
     def check_incarnation(self, peer: str, incarnation: bytes, index: int) -> str | None:
@@ -274,21 +280,34 @@ class Node:
     def statistics(self) -> NodeStatistics:
         """Return the node's role, log positions and disk sync timings.
 
-        The last field is true if the disk is slow compared with the election timeout: its p99 sync time exceeds a tenth
-        of the minimum timeout.
+        ``election_is_short`` warns that the disk is slow compared with the minimum election timeout.
         """
         journal, sync = self.journal.statistics(), self._sync.statistics()
+        min_election_ms, _max_election_ms = self._election_ms
         return NodeStatistics(
-            self.role, self.term, self.leader_id, self.journal.last_index, self.journal.durable_index, self.commit_queue.commit_index,
-            self.journal.base_index, journal.bytes, journal.segments, journal.tail_bytes,
-            sync.mode, sync.syncs, sync.last_ms, sync.p50_ms, sync.p99_ms, self.elections.started_count,
-            self._election_ms[0] < 10 * sync.p99_ms,
-        )  # fmt: skip
+            role=self.role,
+            term=self.term,
+            leader_id=self.leader_id,
+            last_index=self.journal.last_index,
+            durable_index=self.journal.durable_index,
+            commit_index=self.commit_queue.commit_index,
+            base_index=self.journal.base_index,
+            journal_bytes=journal.bytes,
+            journal_segments=journal.segments,
+            journal_tail_bytes=journal.tail_bytes,
+            sync_mode=sync.mode,
+            syncs=sync.syncs,
+            sync_last_ms=sync.last_ms,
+            sync_p50_ms=sync.p50_ms,
+            sync_p99_ms=sync.p99_ms,
+            terms_begun=self.elections.started_count,
+            election_is_short=min_election_ms < 10 * sync.p99_ms,
+        )
 
     # ---- leader operations ------------------------------------------------------------------------
 
     def propose(self, data: bytes) -> tuple[int, int]:
-        """Queue an entry for the next turn, and return the (term, index) that it will have if it is committed.
+        """Queue an entry for the log, and return the (term, index) that it will have if it is committed.
 
         Nothing is queued if an exception is raised.
 
@@ -298,7 +317,8 @@ class Node:
             InvalidRequest: ``data`` is empty or larger than ``ENTRY_BYTES_MAX``.
         """
         self._check_accepts_proposals()
-        return self._proposals.add(self.term, data, NO_OP)
+        # The type byte NO_OP keeps PySyncObj from interpreting the entry.
+        return self._proposals.add(self.term, data, prefix=NO_OP)
 
     def change_voters(self, voters: list[str], incarnation: bytes | None = None) -> tuple[int, int]:
         """Propose a list with one voter more or fewer, and return its (term, index). It takes effect in the next tick.
@@ -429,8 +449,9 @@ class Node:
 
     @property
     def is_idle_leader(self) -> bool:
-        """Whether this node is the leader and has no work before its next deadline, as after a redundant
-        acknowledgement.
+        """Whether this node is the leader and has nothing to do before its next timer.
+
+        The caller can then skip the node's main loop, for example after an acknowledgement that committed nothing new.
         """
         return (
             self._syncobj.role is Role.LEADER
@@ -456,7 +477,7 @@ class Node:
         if not self._should_process(peer, message, incarnation):
             self.ignored_messages += 1
             return
-        self._in_turn = True
+        self._is_processing = True
         self._now_s, self._wall_ms = self._clock.monotonic_s(), self._clock.wall_ms()
         try:
             if self._process_term(peer, message):
@@ -464,7 +485,7 @@ class Node:
             self._refresh_state()
         except OSError as error:
             raise StorageFailed(f"cannot store the incoming snapshot: {error.strerror or error}") from error
-        self._in_turn = False
+        self._is_processing = False
 
     def _should_process(self, peer: str, message: m.Message, incarnation: bytes | None) -> bool:
         """Return whether a message from ``peer`` should be processed, given the cluster's membership.
@@ -548,11 +569,13 @@ class Node:
             raise InternalError(
                 f"election safety violated: both {peer} and this node are leaders of term {message.term}"
             )
+        # A node that had not heard from a leader recently may have fallen behind.
         is_after_silence = not self.elections.has_live_leader(self._now_s)
         self._follower.on_leader_contact(
             peer, message.term, self._syncobj.commit_index, is_after_silence=is_after_silence
         )
-        self._peer_clocks_ms[peer] = message.wall_ms - round(self._now_s * 1000)
+        # Store the leader's wall clock relative to this node's monotonic clock, to detect clock skew later.
+        self._peer_clock_offsets_ms[peer] = message.wall_ms - round(self._now_s * 1000)
         self._candidate.is_leader_missing = False
         self.elections.on_leader_contact(self._now_s)
 
@@ -560,13 +583,13 @@ class Node:
         """Append the leader's entries, pass the verified commit index to PySyncObj, and queue the response."""
         self._on_leader_contact(peer, message)
         if self._snapshot_receiver.final_part is not None:
-            return  # a complete snapshot is about to replace the log
+            return  # A snapshot's final part has arrived, and the snapshot is about to replace the log.
         response = self._follower.handle_append(message, self._syncobj.commit_index, self._wall_ms, self._now_s)
         commit_index = min(message.commit_index, self._follower.match_index)
-        # The log matches the leader's, so a partly received snapshot is no longer needed.
+        # An acknowledgement shows that the log matches the leader's, so any partly received snapshot is not needed.
         if isinstance(response, m.Ack):
             self._snapshot_receiver.abandon()
-        self._apply_membership()
+        self._apply_membership()  # The append may have added or truncated a membership entry.
         self._syncobj.feed_heartbeat(peer, message.term, commit_index, self._now_s)
         if response is not None:
             self._outbox.append((peer, response))
@@ -574,14 +597,16 @@ class Node:
     def _handle_snapshot_part(self, peer: str, message: m.SnapshotPart) -> None:
         """Store a snapshot part and queue the response. After the last part, install the snapshot."""
         self._on_leader_contact(peer, message)
-        self._syncobj.feed_heartbeat(
-            peer, message.term, self._syncobj.commit_index, self._now_s
-        )  # commit index unchanged
+        # PySyncObj never sees snapshots. Send it a heartbeat with an unchanged commit index, so that it follows
+        # ``peer``.
+        self._syncobj.feed_heartbeat(peer, message.term, self._syncobj.commit_index, self._now_s)
         response = self._snapshot_receiver.handle_part(message, self._follower, self._wall_ms)
         if response is not None:
             self._outbox.append((peer, response))
+        # There is no response while a disk sync is awaited, or if the snapshot is complete and must be installed.
         elif self._install_snapshot():
-            self._handle_snapshot_part(peer, message)  # acknowledges the snapshot, which the log now covers
+            # The log now covers the snapshot, so handling the same part again produces the final acknowledgement.
+            self._handle_snapshot_part(peer, message)
 
     def _install_snapshot(self) -> bool:
         """Reset the log and PySyncObj to start after a complete snapshot, and return whether that was done.
@@ -602,11 +627,10 @@ class Node:
         """Process a follower's response if this node is the leader of its term, and complete any confirmed reads."""
         if self._syncobj.role is not Role.LEADER or self._leader.term != message.term:
             return
-        self._peer_clocks_ms[peer] = message.wall_ms - round(self._now_s * 1000)
+        self._peer_clock_offsets_ms[peer] = message.wall_ms - round(self._now_s * 1000)
         needs_tick = self._leader.handle_response(peer, message, self._now_s)
-        self._is_tick_requested |= (
-            needs_tick or self._transfer.target is not None
-        )  # the successor may now be up to date
+        # The successor may now be up to date.
+        self._is_tick_requested |= needs_tick or self._transfer.target is not None
         self.reads.confirm(self._leader.confirmed_round())
 
     # ---- turns and ticks --------------------------------------------------------------------------
@@ -621,38 +645,43 @@ class Node:
         self._sync.wake = wake
 
     def wait_ms(self) -> int:
-        """Return how long the driver may sleep before the next ``turn``, or 0 if there is work now."""
+        """Return how long the driver may sleep before it runs the node again, or 0 if there is work now."""
+        longest_wait_ms = limits.RAFT_SINGLE_NODE_WAKE_MS  # This also applies to a single node, which has no timers.
         if self._sync_job is None and self.journal.needs_sync:
-            return 0
+            return 0  # A disk sync must be started.
         if not self.can_tick:
-            return limits.RAFT_SINGLE_NODE_WAKE_MS  # the finished sync wakes the driver earlier
+            return longest_wait_ms  # Nothing can be done until the disk sync ends, which wakes the driver.
         wait_s = self.next_deadline_s - self._clock.monotonic_s()
-        if wait_s >= limits.RAFT_SINGLE_NODE_WAKE_MS / 1000 and not self._needs_tick:
-            return limits.RAFT_SINGLE_NODE_WAKE_MS
+        if wait_s >= longest_wait_ms / 1000 and not self._needs_tick:
+            return longest_wait_ms
         return 0 if self._needs_tick or wait_s <= 0 else math.ceil(wait_s * 1000)
 
     def turn(self) -> None:
-        """Do all work that is possible now: tick, send messages and sync the journal. Only an inline sync blocks.
+        """Do all work that is possible now: step (tick) the PySyncObj library, send messages and sync the log to disk.
+
+        The call blocks during a sync unless the sync strategy uses a thread.
 
         Raises:
             StorageFailed: a write or sync failed. None of its entries were acknowledged.
             InternalError: an invariant was violated.
         """
         self._check_healthy()
-        self._in_turn = True  # remains set after an exception, which marks the node as permanently failed
+        self._is_processing = True  # remains set after an exception, which marks the node as permanently failed
         journal = self.journal
         self._wall_ms = self._clock.wall_ms()
         self._finish_sync()
         # A follower with nothing to send syncs before it ticks, because the leader is waiting for its reply.
-        should_sync_first = self._syncobj.role is not Role.LEADER and not self._outbox
-        if not (should_sync_first and journal.needs_sync and not journal.is_syncing):
+        is_quiet_follower = self._syncobj.role is not Role.LEADER and not self._outbox
+        should_sync_first = is_quiet_follower and journal.needs_sync and not journal.is_syncing
+        if not should_sync_first:
             self._tick_and_send()
+        # A tick can append further entries, which need another sync. A sync on a thread ends the loop while it runs.
         while journal.needs_sync and not journal.is_syncing:
             self._sync_job = journal.begin_sync()
             self._sync.start(self._sync_job.run)
             self._finish_sync()
             self._tick_and_send()
-        self._in_turn = False
+        self._is_processing = False
 
     def _tick_and_send(self) -> None:
         """Advance the Raft state machine if that is currently safe, and pass the outgoing messages to ``send``."""
@@ -711,6 +740,8 @@ class Node:
         That is so if a single voter has yet to elect itself, if proposals are queued, or if other code requested a
         step.
         """
+        # A single voter needs steps until PySyncObj has elected it and its first entry is committed. Only then does
+        # ``self.role`` become LEADER.
         if self.membership.is_only_voter and (self._syncobj.role is not Role.LEADER or self.role is not Role.LEADER):
             return True
         return bool(self._proposals.queued) or (self._is_tick_requested and not self._is_only_member)
@@ -719,26 +750,34 @@ class Node:
     def next_deadline_s(self) -> float:
         """The monotonic time of the next heartbeat, transfer deadline or election timeout."""
         if self._is_only_member or not self.membership.can_campaign:
-            return float("inf")
+            return float("inf")  # A single node and a node that may not start elections have no timers.
+        # ``progress`` holds the state of each peer, and is empty until a new leader has started replicating.
         if self._leader.progress and self._syncobj.role is Role.LEADER:
             return min(self._leader.next_deadline_s(), self._transfer.next_deadline_s())
         return self.elections.deadline_s
 
     def tick(self) -> None:
-        """Run PySyncObj for the current role: commit, append proposals, send entries, or start an election."""
+        """Step the PySyncObj library once, if the node's role has work for it.
+
+        A leader appends queued proposals to the log, commits entries and sends them. A follower starts an election if
+        its timer has expired.
+        """
         if not self.can_tick:
             raise InternalError("a single voter must not tick before its log is synced")
         self._now_s = now_s = self._clock.monotonic_s()
         has_work, self._is_tick_requested = self._needs_tick, False
         if self._syncobj.role is Role.LEADER:
+            # A single voter commits its entries in a tick without any response, so it always ticks.
             if not (has_work or self.membership.is_only_voter or now_s >= self.next_deadline_s):
                 return
             self._tick_leader(has_work)
-        elif self.membership.is_only_voter:
+        elif self.membership.is_only_voter:  # Its own vote is a quorum, so it need not wait for a timeout.
             self.elections.start_election(self.node_id, now_s)
             self._syncobj.campaign(now_s)
-        elif not self._tick_follower():
-            return
+        else:
+            has_ticked = self._tick_follower()
+            if not has_ticked:
+                return  # PySyncObj's state is unchanged.
         self._refresh_state()
 
     def _tick_follower(self) -> bool:
@@ -764,17 +803,19 @@ class Node:
     def _tick_leader(self, has_work: bool) -> None:
         """Do the leader's work: check the quorum, append proposals, commit, and send entries, heartbeats and snapshots.
 
-        A PySyncObj tick sends before it appends, so a batch of proposals needs two ticks, while a single proposal is
-        sent in the tick that appends it. A sending tick examines every peer, so it runs only when needed. The quorum
-        check needs the current time, and runs periodically before anything is appended. ``has_work`` means that a tick
-        was requested.
+        ``has_work`` means that a step (tick) of the PySyncObj library was requested. ``tick_leader`` runs one, and
+        returns False if this node has lost its leadership, which ends the method.
+
+        Up to three ticks run. The first is the periodic quorum check, the second appends the queued proposals, and the
+        third commits and sends entries. A single proposal is sent in the tick that appends it. A sending tick examines
+        every peer, so it runs only when needed.
         """
         syncobj, now_s = self._syncobj, self._now_s
         self._leader.set_time(now_s, self._wall_ms)
         # Run the periodic quorum check. An empty progress table means that replication has not started in this term.
         if not self.membership.is_only_voter and (now_s >= self._quorum_check_due_s or not self._leader.progress):
             self._quorum_check_due_s = now_s + self._heartbeat_s / 2
-            has_work = False
+            has_work = False  # This tick also does the requested work.
             if not syncobj.tick_leader(now_s):
                 return
         if self.membership.non_voters and not self._leader.progress:
@@ -802,14 +843,13 @@ class Node:
                 self._first_expansion_index, self._is_tick_requested = self.journal.last_index, True
             if was_only_voter or self.membership.is_only_voter:
                 return  # the new entries must be synced before the next tick
-            has_work = not send_immediately
+            has_work = not send_immediately  # Entries that were appended but not sent need another tick.
         should_send = not self._leader.progress or self._leader.has_unsent_entries
-        if (has_work or should_send or self.membership.is_only_voter) and not syncobj.tick_leader(
-            now_s, should_send=should_send
-        ):
+        needs_final_tick = has_work or should_send or self.membership.is_only_voter
+        if needs_final_tick and not syncobj.tick_leader(now_s, should_send=should_send):
             return
         if not self._leader.progress:
-            return
+            return  # There are no peers to replicate to.
         target = self._transfer.poll(syncobj, now_s)
         if target is not None:
             self._outbox.append((target, m.TimeoutNow(syncobj.term)))
@@ -820,8 +860,8 @@ class Node:
     def _reconcile_membership(self) -> None:
         """Propose the next step of any unfinished addition or removal of members, even if an earlier leader started it.
 
-        A leader that is itself leaving transfers leadership instead. PySyncObj adds one voter per log entry, so a list
-        that promotes two members is proposed twice.
+        A leader that is itself leaving transfers leadership instead. Each step is a log entry with the complete new
+        membership. PySyncObj adds only one voter per entry, so an entry that promotes two members is proposed twice.
         """
         if self.role is not Role.LEADER or self._transfer.target is not None or self._proposals.is_full:
             return
@@ -838,8 +878,9 @@ class Node:
             self._transfer.begin(self._leader.find_most_up_to_date(staying), self._now_s)
             return
         if not self._leader.has_active_quorum(change.voters):
-            return  # the new voters could neither commit the list nor revert it
-        for _voter in change.new_voters or (None,):
+            return  # Too few of the new voters respond to commit the change or to revert it.
+        entry_count = max(1, len(change.new_voters))
+        for _ in range(entry_count):
             self._proposals.add_membership(self.term, voter_lists.encode(change.voters, change.records))
 
     def _queue_change(self, payload: bytes, voters: tuple[str, ...]) -> tuple[str, ...]:
@@ -944,6 +985,7 @@ class Node:
         if not self._reload_membership():
             return
         syncobj, records = self._syncobj, self.membership.records
+        # These members have a new data directory (incarnation), so their replication progress no longer applies.
         replaced = {
             id for id, record in old_records.items() if id in records and records[id].incarnation != record.incarnation
         }
@@ -952,7 +994,7 @@ class Node:
                 raise InternalError(
                     f"PySyncObj lists {syncobj.peers} as the other voters, but the log lists {self.membership.peers}"
                 )
-            if self._leader.term:
+            if self._leader.term:  # The term is 0 until replication has started.
                 self._leader.set_members(self.membership.peers, self.membership.non_voters, replaced, self._now_s)
         else:  # even with the same names, a member may have a new data directory
             syncobj.recreate(self.membership.peers, self.journal.commit_index, self._now_s)
@@ -970,18 +1012,21 @@ class Node:
         records = self.membership.records
         for id, record in old_records.items():
             if id not in records or records[id].incarnation != record.incarnation:
-                self._peer_clocks_ms.pop(id, None)
+                self._peer_clock_offsets_ms.pop(id, None)
         for removed in set(old_members) - set(self.membership.members):
             self._pending_removal = removed, self.membership.list_index
         return True
 
     def _notify_removed_member(self) -> None:
         """Notify a removed member once its removal is committed, so that it stops requesting votes."""
-        if self._pending_removal is not None and self._pending_removal[1] <= self.commit_queue.commit_index:
-            name, index = self._pending_removal
+        if self._pending_removal is None:
+            return
+        name, removal_index = self._pending_removal
+        if removal_index <= self.commit_queue.commit_index:
             self._pending_removal = None
-            if self._syncobj.role is Role.LEADER and name not in self.membership.members:  # unless the name was reused
-                self._outbox.append((name, m.Removed(self._syncobj.term, index)))
+            # A node with the same name may have been added in the meantime, and must not receive the notice.
+            if self._syncobj.role is Role.LEADER and name not in self.membership.members:
+                self._outbox.append((name, m.Removed(self._syncobj.term, removal_index)))
 
     def _known_leader(self) -> str | None:
         """Return the leader of the current term, if it is another node that has contacted this one."""
@@ -1027,9 +1072,10 @@ class Node:
         return self._leader.wants_snapshot
 
     def offer_snapshot(self, source: SnapshotSource | None) -> None:
-        """Provide the snapshot for peers whose next entries were compacted.
+        """Provide the snapshot for peers whose next entries were compacted. None withdraws the current one.
 
-        It must stay readable and unchanged until the first turn after it is replaced with another source or None.
+        A replaced snapshot may still be read until ``turn``, the node's main processing step, has run once more. Keep
+        it readable and unchanged until then.
         """
         self._check_healthy()
         self._leader.snapshot_source = source
@@ -1071,12 +1117,12 @@ class Node:
     def _check_healthy(self) -> None:
         """Raise if the node is closed or has failed.
 
-        ``_in_turn`` is still set only if an earlier call was interrupted by an exception, which may have left the state
-        inconsistent.
+        ``_is_processing`` is still set only if an earlier call was interrupted by an exception, which may have left the
+        state inconsistent.
         """
         if self._closed:
             raise InternalError("this Raft node is closed")
         if self.journal.failure is not None:
             raise StorageFailed(self.journal.failure)
-        if self._in_turn:
+        if self._is_processing:
             raise InternalError("this Raft node failed earlier and must be restarted")

@@ -32,8 +32,10 @@ class OfflineLogReader:
         self._disk = disk
         self._segments: list[tuple[str, SegmentScan]] = []
         self.last_index, self.last_term = FIRST_BASE_INDEX, 0
-        self.is_intact = True
+        self.is_intact = True  # False if corruption or a missing file cuts the log short.
         paths = [f"{DIRECTORY}/{name}" for name in disk.list(DIRECTORY) if name.endswith(SEGMENT_SUFFIX)]
+        # A crash interrupted the installation of this snapshot. A log that does not continue from the snapshot is
+        # obsolete, so the log counts as empty.
         if snapshot is not None and not is_log_past_snapshot(disk, paths, snapshot.index, snapshot.term):
             self.last_index, self.last_term = snapshot.index, snapshot.term
             return
@@ -48,7 +50,11 @@ class OfflineLogReader:
         return self._segments[0][1].header.base_index if self._segments else self.last_index
 
     def read_entries(self, above: int) -> Iterator[tuple[int, bytes]]:
-        """Yield (index, proposed data) for each entry after ``above``, or nothing if the log starts later than that."""
+        """Yield (index, data for the state machine) for each entry after ``above``, or nothing if the log starts later.
+
+        Each payload's leading type byte is removed. A membership entry has empty data, because the state machine has
+        nothing to apply for it.
+        """
         for index, payload in self._read_payloads(max(above, FIRST_BASE_INDEX)):
             yield index, b"" if is_membership_entry(payload) else payload[1:]
 

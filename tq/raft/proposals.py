@@ -12,6 +12,8 @@ from tq.errors import Backpressure, InvalidRequest
 from tq.raft.log.journal import Journal
 from tq.raft.log.voter_lists import is_membership_entry
 
+_MEMBERSHIP_ENTRY_BYTES = limits.KIB * limits.RAFT_VOTERS_MAX  # A generous estimate of a membership entry's size.
+
 
 class ProposalQueue:
     """The proposals that are queued or are in the log but uncommitted.
@@ -21,7 +23,7 @@ class ProposalQueue:
     """
 
     def __init__(self, journal: Journal) -> None:
-        self.queued: list[bytes] = []
+        self.queued: list[bytes] = []  # The payloads that are not in the log yet.
         self._journal = journal
         self._uncommitted: deque[tuple[int, int]] = deque()  # (index, bytes) of each queued or uncommitted proposal
         self._uncommitted_bytes = 0
@@ -47,10 +49,10 @@ class ProposalQueue:
 
     @property
     def is_full(self) -> bool:
-        """Whether ``add_membership`` could raise Backpressure."""
+        """Whether the limits on uncommitted proposals may leave no capacity for another membership entry."""
         return (
             len(self._uncommitted) >= limits.RAFT_PROPOSALS_MAX
-            or self._uncommitted_bytes + limits.KIB * limits.RAFT_VOTERS_MAX > limits.RAFT_PROPOSALS_BYTES_MAX
+            or self._uncommitted_bytes + _MEMBERSHIP_ENTRY_BYTES > limits.RAFT_PROPOSALS_BYTES_MAX
         )
 
     def _add(self, term: int, data: bytes, payload: bytes) -> tuple[int, int]:

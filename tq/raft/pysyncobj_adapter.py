@@ -115,11 +115,12 @@ class SyncObjAdapter:
         self, node_id: str, peers: list[str], journal: Journal, *, applied_index: int, now_s: float, fallback_s: float,
         on_append: OnAppend | None = None,
     ) -> None:  # fmt: skip
+        # The (peer, message) pairs that PySyncObj has sent, except appends. The caller empties the list.
         self.outbox: list[tuple[str, dict[str, Any]]] = []
         self._node_id = node_id
         self._journal = journal
-        self._fallback_s = fallback_s
-        self._on_append = on_append
+        self._fallback_s = fallback_s  # A leader steps down after this long without responses from a majority.
+        self._on_append = on_append  # Called when PySyncObj sends entries to a peer.
         self._syncobj: Any = None
         self.recreate(peers, applied_index, now_s)
 
@@ -191,13 +192,16 @@ class SyncObjAdapter:
         return self._on_append(peer, message["prevLogIdx"], message["prevLogTerm"], len(message["entries"]))
 
     def tick(self, now_s: float, *, should_send: bool = True) -> None:
-        """Run one PySyncObj tick: advance the commit index, send missing entries, and then append queued proposals.
+        """Run one step of PySyncObj: advance the commit index, send missing entries, and then append queued proposals.
 
-        If ``should_send`` is false, the clock stays at the time of the last send, so PySyncObj skips sending.
+        If ``should_send`` is false, the library's clock stays at the time of its last send, so it skips sending.
         """
         if should_send:
+            # PySyncObj sends only if its clock has advanced since the last send, so move the clock by at least one
+            # step.
             self._last_tick_s = max(now_s, self._last_tick_s + _TICK_STEP_S)
         self._now_s = self._last_tick_s
+        # The library cannot be given a clock, so its time function is replaced for the duration of the call.
         clock = library.monotonicTime
         library.monotonicTime = self._clock
         try:
@@ -268,8 +272,10 @@ class SyncObjAdapter:
         """
         self._pending_membership.append(payload)
         if add is not None:
+            # A node without peers uses a longer interval between sends. Switch to the normal interval, and advance
+            # PySyncObj's clock past the end of the long one, so that the new voter is sent entries immediately.
             self._syncobj.conf.appendEntriesPeriod = _SEND_PERIOD_S
-            self._last_tick_s += _SINGLE_NODE_SEND_PERIOD_S  # skip the rest of the longer single-node send period
+            self._last_tick_s += _SINGLE_NODE_SEND_PERIOD_S
             self._syncobj.addNodeToCluster(self._get_node(add))
         if remove is not None:
             self._syncobj.removeNodeFromCluster(self._get_node(remove))
@@ -371,8 +377,9 @@ class _Transport(Transport):  # type: ignore[misc]
     def __init__(
         self, outbox: list[tuple[str, dict[str, Any]]], on_append: Callable[[str, dict[str, Any]], bool] | None
     ) -> None:
-        super().__init__(None, None, [])
+        super().__init__(None, None, [])  # The base class needs no SyncObj, own node or other nodes.
         self._outbox = outbox
+        # Sends an append, and returns whether the peer can take more. If it is None, appends go to the outbox.
         self._on_append = on_append
 
     def addNode(self, node: SyncObjNode) -> None:
@@ -483,6 +490,7 @@ def count_batch_entries(journal: Journal, first: int, count: int) -> int:
     """
     size = 0
     for included in range(min(count, limits.PEER_BATCH_ENTRIES_MAX)):
+        # The entry at ``base_index`` precedes the stored log, and PySyncObj sees it as a one-byte no-op.
         size += journal.payload_bytes(first + included) if first + included > journal.base_index else 1
         if size > limits.PEER_BATCH_BYTES and included:
             return included

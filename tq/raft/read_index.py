@@ -38,9 +38,14 @@ class ReadIndexQueue:
         return self._last_ticket
 
     def confirm(self, confirmed_round: int) -> None:
-        """Complete the reads of all rounds up to ``confirmed_round``."""
-        while self._waiting and self._waiting[0][2] <= confirmed_round:
-            ticket, index, _ = self._waiting.popleft()
+        """Complete the reads that wait for a heartbeat round up to ``confirmed_round``, which a majority has responded
+        to.
+        """
+        while self._waiting:
+            ticket, index, round_ = self._waiting[0]
+            if round_ > confirmed_round:
+                break
+            self._waiting.popleft()
             self._results.append(ReadResult(ticket, index))
 
     def fail_all(self) -> None:

@@ -39,7 +39,9 @@ class SnapshotReceiver:
         """
         journal = self._journal
         if self.final_part is not None:
-            return None
+            return None  # A complete snapshot is already waiting to replace the log.
+        # ``index`` and ``snapshot_term`` identify the snapshot's last entry, whereas ``term`` is the leader's current
+        # term.
         if follower.has_entry(part.index, part.snapshot_term):
             self.abandon()
             is_durable = journal.durable_index >= part.index and journal.durable_term >= part.term
@@ -56,7 +58,8 @@ class SnapshotReceiver:
         if offset < part.size:
             return _build_ack(part, offset, wall_ms, done=False)
         if part.voters:
-            journal.membership.store(unpack(part.voters))  # the list is committed, so it can be stored early
+            # This is the cluster's membership as of the snapshot. It is committed, so it can be stored early.
+            journal.membership.store(unpack(part.voters))
         if not self._incoming.finish():
             return _build_ack(part, 0, wall_ms, done=False)
         self.final_part = part

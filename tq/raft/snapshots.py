@@ -156,13 +156,13 @@ class IncomingSnapshot:
 
     def __init__(self, disk: Disk, complete_id: SnapshotId | None = None) -> None:
         self._disk = disk
-        self._id: SnapshotId | None = None
+        self._id: SnapshotId | None = None  # The snapshot being received.
         self._file: File | None = None
         self._digest = new_digest()
-        self._size = 0
+        self._size = 0  # The number of bytes received so far.
         self._unsynced_bytes = 0
-        self.complete_id = complete_id
-        self.rejection: str | None = None
+        self.complete_id = complete_id  # A fully received snapshot that must still be installed.
+        self.rejection: str | None = None  # Why the last part was rejected, for display.
 
     @property
     def path(self) -> str:

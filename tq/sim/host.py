@@ -171,7 +171,7 @@ class Host:
         rebuild.resume(self.disk, self.random)
         self.identity = Identity(
             self.disk, self.random.fork(), node_id=self.name, peers=other_peers, has_journal=has_journal(self.disk),
-            may_bootstrap=self.config.cluster.bootstrap == "true", waits_for_contact=self.bootstrap_wait_ms > 0,
+            may_bootstrap=self.config.cluster.bootstrap == "true", delays_bootstrap=self.bootstrap_wait_ms > 0,
         )  # fmt: skip
         self._bootstrap_due_ms = self._true_ms() + self.bootstrap_wait_ms
         if self.identity.is_waiting_to_join:
@@ -326,7 +326,7 @@ class Host:
         for arrival in mailbox:
             self.peers.arrived(arrival)
         if self.broker is None and self.identity is not None and self._bootstrap_due_ms <= now_ms:
-            self.identity.end_contact_wait()
+            self.identity.end_bootstrap_delay()
         self._attach_if_formed()
         self._deliver_delayed(now_ms)
         for client in self.clients:
@@ -409,9 +409,8 @@ class Host:
         due = [item for item in self._delayed if item[0] <= now_ms]
         self._delayed = [item for item in self._delayed if item[0] > now_ms]
         for _due, ident, message in due:
-            if self.identity is not None and not self.identity.should_disconnect(
-                ident
-            ):  # A closed connection delivers no messages.
+            # A closed connection delivers no messages.
+            if self.identity is not None and not self.identity.should_disconnect(ident):
                 self._receive(ident, message)
 
     def _receive(self, ident: Ident, message: bytes) -> None:

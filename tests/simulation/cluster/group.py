@@ -199,7 +199,7 @@ class SimGroup(EventLoop):
             node_id=member.name, peers=[other for other in peers if other != member.name], is_joiner=joins, disk=member.disk,
             clock=member.clock, random=member.random.fork(), sync=sync, applied_index=member.checkpointed,
             election_ms=ELECTION_MS, heartbeat_ms=HEARTBEAT_MS, segment_bytes=self._segment_bytes,
-            tail_bytes_max=2_000, keep_bytes=self.keep_bytes, part_bytes=PART_BYTES, founders=member.told,
+            tail_bytes_max=2_000, keep_bytes=self.keep_bytes, part_bytes=PART_BYTES, initial_members=member.told,
             ready_ms=self._ready_ms,
         )  # fmt: skip
         self.logs.forget(member.label)

@@ -39,7 +39,7 @@ MUTANTS = (
     ),
     _broker(
         "empty nodes elect a leader before they have the restored state",
-        ("raft/membership/bootstrap.py", "for index in self._restored_indexes.values():", "for index in ():"),
+        ("raft/membership/bootstrap.py", "for index in self._restored_log_starts.values():", "for index in ():"),
         (
             "raft/membership/bootstrap.py",
             "record.is_restored and ident.admitted_index != record.admitted_index",
@@ -530,7 +530,7 @@ MUTANTS = (
         "a returning node is not reconnected until the backoff ends",
         (
             "raft/transport/peer_table.py",
-            "on_inbound_connection():\n            self._stop(peer)\n",
+            "on_inbound_connection():\n            self._interrupt_outbound(peer)\n",
             "on_inbound_connection():\n            pass\n",
         ),
         ("raft/transport/reconnect.py", "        self.due_ms = min(self.due_ms, now_ms)\n", ""),

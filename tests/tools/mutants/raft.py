@@ -78,17 +78,17 @@ MUTANTS = (
     mutant("prevotes from earlier rounds count", ("elections.py", "if self._prevotes is None or round_ != self.round:", "if self._prevotes is None:")),
     mutant(
         "a late prevote makes a leader campaign",
-        ("candidate.py", "if not message.granted or core.role is Role.LEADER:", "if not message.granted:"),
+        ("candidate.py", "if not message.granted or syncobj.role is Role.LEADER:", "if not message.granted:"),
         ("elections.py", "if self._prevotes is None or round_ != self.round:", "self._prevotes = self._prevotes or set('12')\n        if round_ != self.round:"),
     ),
     mutant("prevotes are granted to outdated logs", ("candidate.py", 'not self.has_live_leader(now_s) and self._is_up_to_date(message)', 'not self.has_live_leader(now_s)')),
     mutant("a vote is sent before it is synced", ("elections.py", 'if self.is_vote_synced(term, peer if isinstance(message, Vote) else self._own_id)', 'if isinstance(message, Vote) or self.is_vote_synced(term, self._own_id)')),
     mutant("vote requests are sent before the candidate's vote is synced", ("elections.py", 'if self.is_vote_synced(term, peer if isinstance(message, Vote) else self._own_id)', 'if not isinstance(message, Vote) or self.is_vote_synced(term, peer)')),
-    mutant("any node can trigger a campaign", ("candidate.py", "if core.role is Role.FOLLOWER and self._known_leader() == peer:", "if core.role is Role.FOLLOWER:")),
+    mutant("any node can trigger a campaign", ("candidate.py", "if syncobj.role is Role.FOLLOWER and self._known_leader() == peer:", "if syncobj.role is Role.FOLLOWER:")),
     mutant("leadership transfer is blocked by stickiness", ("candidate.py", '            case TimeoutNow():\n'
-'                if core.role is Role.FOLLOWER and self._known_leader() == peer:\n'
+'                if syncobj.role is Role.FOLLOWER and self._known_leader() == peer:\n'
 '                    self.start_election(now_s, transfer=True)', '            case TimeoutNow():\n'
-'                if core.role is Role.FOLLOWER and self._known_leader() == peer:\n'
+'                if syncobj.role is Role.FOLLOWER and self._known_leader() == peer:\n'
 '                    self.start_election(now_s, transfer=False)')),
     mutant("any peer's exit is treated as the leader's", ("node.py", 'if self._syncobj.role is Role.FOLLOWER and self._known_leader() == peer:\n'
 '            self._candidate', 'if self._syncobj.role is Role.FOLLOWER:\n'
@@ -101,10 +101,10 @@ MUTANTS = (
     mutant("entries are acknowledged before they are synced", ("follower.py", 'return min(self.match_index, journal.durable_index) if journal', 'return self.match_index if journal')),
     mutant("entries are acknowledged before the term is synced", ("follower.py", " if journal.durable_term >= self.term else 0", "")),
     mutant("every append truncates the log", ("follower.py", 'if index >= journal.base_index and journal.term_at(index) != term:', 'if index > max(journal.base_index, self.match_index) or journal.term_at(index) != term:')),
-    mutant("a heartbeat truncates the log", ("follower.py", 'first_new_index <= journal.last_index and first_new_index <= message.prev_index + len(message.entries):', 'first_new_index <= journal.last_index and first_new_index > self.match_index:')),
+    mutant("a heartbeat truncates the log", ("follower.py", 'has_conflict = first_new_index <= message_last_index and', 'has_conflict = first_new_index > self.match_index and')),
     mutant("the previous entry's term is not checked", ("follower.py", "or journal.term_at(prev_index) == message.prev_term:", "or prev_index <= journal.last_index:")),
     mutant("a follower adopts the leader's commit index unchecked", ("node.py", 'min(message.commit_index, self._follower.match_index)', 'min(message.commit_index, self.journal.last_index)')),
-    mutant("the match index starts at the end of the log", ("follower.py", 'self.match_index = commit_index\n', 'self.match_index = self._journal.last_index\n')),
+    mutant("the match index starts at the end of the log", ("follower.py", 'self.match_index = commit_index ', 'self.match_index = self._journal.last_index ')),
     mutant("a rejection reports the end of the log", ("follower.py", 'message.prev_index, self.match_index\n', 'message.prev_index, journal.last_index\n')),
     mutant("a conflict overwrites matched entries", ("follower.py", '                if index <= self.match_index:\n', '                if index <= 1:\n'), ("follower.py", '        if prev_index <= self.match_index:\n', '        if prev_index <= 1:\n')),
     mutant("entries of any type are accepted", ("messages.py", " or payload[0] != ENTRY_FIRST_BYTE:", ":")),
@@ -132,7 +132,7 @@ MUTANTS = (
     # ---- journal and recovery -----------------------------------------------------------------------------
     mutant("the stored commit index is too high", ("log/recovery.py", 'max(\n'
 '        scans[0].header.base_index,', 'max(scans[-1].header.base_index,')),
-    mutant("entries are written before their term", ("log/journal.py", "        if self.term_vote is not None:\n            self._terms.write(*self.term_vote)\n        segment = self.segment\n        if segment is None:\n            return\n", "        segment = self.segment\n        if segment is None:\n            if self.term_vote is not None:\n                self._terms.write(*self.term_vote)\n            return\n"), ("log/journal.py", "        segment.file.sync()\n\n\n@attrs.frozen\nclass JournalStatistics", "        segment.file.sync()\n        if self.term_vote is not None:\n            self._terms.write(*self.term_vote)\n\n\n@attrs.frozen\nclass JournalStatistics")),
+    mutant("entries are written before their term", ("log/journal.py", "        if self.term_vote is not None:\n            self._term_store.write(*self.term_vote)\n        segment = self.segment\n        if segment is None:\n            return\n", "        segment = self.segment\n        if segment is None:\n            if self.term_vote is not None:\n                self._term_store.write(*self.term_vote)\n            return\n"), ("log/journal.py", "        segment.file.sync()\n\n\n@attrs.frozen\nclass JournalStatistics", "        segment.file.sync()\n        if self.term_vote is not None:\n            self._term_store.write(*self.term_vote)\n\n\n@attrs.frozen\nclass JournalStatistics")),
     mutant("a sync covers writes made after it started", ("log/journal.py", 'self.durable_index = job.last_index', 'self.durable_index = self.last_index')),
     mutant("truncation keeps the durable index", ("log/journal.py", "        self.durable_index = min(self.durable_index, index - 1)\n", "")),
     mutant("the journal is never synced", ("log/journal.py", "        segment.file.append(self.data)\n        segment.file.sync()\n", "        segment.file.append(self.data)\n")),
@@ -142,9 +142,9 @@ MUTANTS = (
     mutant("an interrupted snapshot installation is not resumed", ("log/recovery.py", '        if snapshot is not None:\n'
 '            _reset_to_snapshot(', '        if snapshot == (0, 0):\n'
 '            _reset_to_snapshot(')),
-    mutant("the installation marker is removed before the store has the snapshot", ("commit_queue.py", '        if self.pending_snapshot is not None or FIRST_BASE_INDEX', '        if self.pending_snapshot is not None:\n'
+    mutant("the installation marker is removed before the store has the snapshot", ("commit_queue.py", '        if self.pending_snapshot is not None or is_next_entry_compacted', '        if self.pending_snapshot is not None:\n'
 '            self.on_installed()\n'
-'        if self.pending_snapshot is not None or FIRST_BASE_INDEX')),
+'        if self.pending_snapshot is not None or is_next_entry_compacted')),
     mutant("a snapshot replaces entries that the node already has", ("snapshot_receiver.py", 'if follower.has_entry(part.index, part.snapshot_term):', 'if part.index <= follower.match_index:')),
     mutant("a snapshot is matched by index only", ("follower.py", "if index > journal.last_index or journal.term_at(index) != term:", "if index > journal.last_index:")),
     mutant("an unsynced snapshot is acknowledged", ("snapshot_receiver.py", "is_durable = journal.durable_index >= part.index and journal.durable_term >= part.term", "is_durable = True")),

@@ -264,7 +264,7 @@ async def _read_requests(
     try:
         with trio.move_on_after(limits.HELLO_TIMEOUT_MS / 1000) as deadline:
             await trio.lowlevel.wait_readable(transport.socket)
-            await cpu_ticket.wait_for_turn()
+            await cpu_ticket.wait_for_budget()
             if connection.is_closed:
                 return  # The connection was evicted in the meantime.
             context = None if server.tls is None else server.tls.context

@@ -116,7 +116,7 @@ class PeerNetwork:
         if self._identity.is_waiting_to_join:
             self._log.info("waiting to be added to a cluster")
         elif not self._identity.is_formed:
-            self._log.info("waiting for the other nodes to form the cluster", waits_for=self._identity.missing_founders)
+            self._log.info("waiting for the other nodes to form the cluster", waits_for=self._identity.awaited_peers)
         while not self._identity.is_formed:
             await self._identity_event.wait()
 
@@ -194,7 +194,7 @@ class PeerNetwork:
         self._log.info(
             "joined the cluster" if identity.is_formed else waiting_event,
             cluster=(identity.cluster_id or b"").hex(),
-            waits_for=identity.missing_founders,
+            waits_for=identity.awaited_peers,
         )
         self.table.reconnect_outbound()
         self._identity_event.set()

@@ -33,6 +33,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
+from typing import Final
 
 import attrs
 
@@ -63,27 +64,39 @@ from tq.system import Disk, Random
 
 LOW_DISK_SEGMENT_BYTES = 4 * limits.MIB  # the segment size while the disk is nearly full
 FIRST_BASE_INDEX = 1  # the index that PySyncObj gives to the first entry of an empty log
+_PAYLOAD: Final = 0  # Positions in a RawEntry.
+_INDEX: Final = 1
 
 
 class SyncJob:
     """The changes that one sync makes durable. Only ``run`` may be called on another thread."""
 
-    __slots__ = ("_disk", "_terms", "data", "is_new_segment", "last_index", "record_lengths", "segment", "term_vote")
+    __slots__ = (
+        "_disk",
+        "_term_store",
+        "data",
+        "is_new_segment",
+        "last_index",
+        "record_lengths",
+        "segment",
+        "term_vote",
+    )
 
     def __init__(self, disk: Disk, terms: TermStore, last_index: int) -> None:
         self._disk = disk
-        self._terms = terms
-        self.last_index = last_index
+        self._term_store = terms
+        self.last_index = last_index  # The log is durable up to this entry once the job has run.
+        # The term and vote to write, or None if they are unchanged.
         self.term_vote: tuple[int, str | None] | None = None
-        self.segment: Segment | None = None
-        self.is_new_segment = False
-        self.data = b""
-        self.record_lengths: list[int] = []
+        self.segment: Segment | None = None  # The log file to append to, or None if there are no new entries.
+        self.is_new_segment = False  # Whether the job must create that file first.
+        self.data = b""  # The encoded records of the new entries.
+        self.record_lengths: list[int] = []  # The size of each record in ``data``.
 
     def run(self) -> None:
         """Write and sync the changes. Raises OSError, which must not be retried."""
         if self.term_vote is not None:
-            self._terms.write(*self.term_vote)
+            self._term_store.write(*self.term_vote)
         segment = self.segment
         if segment is None:
             return
@@ -121,20 +134,21 @@ class Journal:
     ) -> None:  # fmt: skip
         self._disk = disk
         self._random = random
-        self._terms = terms
-        self._segments = segments
-        self._term_runs = term_runs  # (first index, term) for each term, starting with the base entry
-        self._segment_bytes = segment_bytes
-        self._tail_bytes_max = tail_bytes_max
-        self._tail: dict[int, RawEntry] = {}
-        self._tail_first_index = segments[-1].last_index + 1
-        self._tail_bytes = 0
-        self._pending: list[RawEntry] = []
-        self._is_term_dirty = False
-        self._job: SyncJob | None = None
-        self.failure: str | None = None
+        self._term_store = terms
+        self._segments = segments  # The log's files, oldest first.
+        self._term_runs = term_runs  # (first index, term) for each term in the log.
+        self._segment_bytes = segment_bytes  # The size at which a new file is started.
+        self._cache_bytes_max = tail_bytes_max
+        self._cache: dict[int, RawEntry] = {}  # The most recent entries by index, including all unsynced ones.
+        self._cache_first_index = segments[-1].last_index + 1
+        self._cache_bytes = 0
+        self._unwritten: list[RawEntry] = []  # The entries that no sync job has taken yet.
+        self._has_unsynced_term = False  # The term or vote in memory differs from the stored one.
+        self._job: SyncJob | None = None  # The sync in progress.
+        self.failure: str | None = None  # Why all further operations are rejected, if they are.
         self.membership = MembershipHistory(disk, None, [])
-        self.is_disk_low = False
+        self.is_disk_low = False  # Use small files, so that compaction frees space sooner.
+        # The entry just before the first stored one. Only its index and term are known.
         self.base_index, self.base_term = term_runs[0]
         self.last_index = self.durable_index = segments[-1].last_index
         self.last_term = term_runs[-1][1]
@@ -165,13 +179,13 @@ class Journal:
 
     def get_cached(self, index: int) -> RawEntry | None:
         """Return the entry if it is in memory, or else None."""
-        return self._tail.get(index)
+        return self._cache.get(index)
 
     def read_payload(self, index: int) -> bytes:
         """Return an entry's payload, reading it from disk if necessary. Raises DataDamaged or StorageFailed."""
-        entry = self._tail.get(index)
+        entry = self._cache.get(index)
         if entry is not None:
-            return entry[0]
+            return entry[_PAYLOAD]
         if not self.base_index < index <= self.last_index:
             raise InternalError(f"entry {index} is not in the log (base {self.base_index}, last {self.last_index})")
         segment = self._find_segment(index)
@@ -192,8 +206,8 @@ class Journal:
         payloads: list[bytes] = []
         while len(payloads) < count:
             index = first + len(payloads)
-            if index in self._tail:
-                payloads.append(self._tail[index][0])
+            if index in self._cache:
+                payloads.append(self._cache[index][_PAYLOAD])
             else:
                 payloads += self._read_from_segment(index, first + count)
         return payloads
@@ -206,7 +220,7 @@ class Journal:
         """
         segment = self._find_segment(index)
         last = index
-        while last + 1 < end and last + 1 <= segment.last_index and last + 1 not in self._tail:
+        while last + 1 < end and last + 1 <= segment.last_index and last + 1 not in self._cache:
             last += 1
         start, stop = segment.span(index)[0], segment.span(last)[1]
         try:
@@ -232,9 +246,9 @@ class Journal:
 
     def payload_bytes(self, index: int) -> int:
         """Return the size of an entry's payload without reading it."""
-        entry = self._tail.get(index)
+        entry = self._cache.get(index)
         if entry is not None:
-            return len(entry[0])
+            return len(entry[_PAYLOAD])
         if not self.base_index < index <= self.last_index:
             raise InternalError(f"entry {index} is not in the log (base {self.base_index}, last {self.last_index})")
         segment = self._find_segment(index)
@@ -261,7 +275,7 @@ class Journal:
 
     def statistics(self) -> JournalStatistics:
         return JournalStatistics(
-            sum(segment.end for segment in self._segments), len(self._segments), self._tail_bytes
+            sum(segment.end for segment in self._segments), len(self._segments), self._cache_bytes
         )  # fmt: skip
 
     # ---- changes, which stay in memory until a sync ------------------------------------------------
@@ -279,9 +293,9 @@ class Journal:
         if is_membership_entry(payload):
             self.membership.on_append(index, payload)
         entry = (payload, index, term)
-        self._pending.append(entry)
-        self._tail[index] = entry
-        self._tail_bytes += len(payload)
+        self._unwritten.append(entry)
+        self._cache[index] = entry
+        self._cache_bytes += len(payload)
         if term != self.last_term:
             self._term_runs.append((index, term))
             self.last_term = term
@@ -292,7 +306,7 @@ class Journal:
         if term < self.term or (term == self.term and self.vote is not None and vote != self.vote):
             raise InternalError(f"cannot change term {self.term} with vote {self.vote} to term {term} with vote {vote}")
         self.term, self.vote = term, vote
-        self._is_term_dirty = (term, vote) != (self._terms.current.term, self._terms.current.vote)
+        self._has_unsynced_term = (term, vote) != (self._term_store.current.term, self._term_store.current.vote)
 
     def set_commit(self, index: int) -> None:
         """Raise the known commit index to ``index``. It reaches the disk with the next entries that are written."""
@@ -303,7 +317,7 @@ class Journal:
     @property
     def needs_sync(self) -> bool:
         """Whether there are new entries, or a new term or vote, to write to disk."""
-        return bool(self._pending) or self._is_term_dirty
+        return bool(self._unwritten) or self._has_unsynced_term
 
     @property
     def is_syncing(self) -> bool:
@@ -319,10 +333,10 @@ class Journal:
             raise StorageFailed(self.failure)
         if self._job is not None:
             raise InternalError("cannot start a sync while another is in progress")
-        job = SyncJob(self._disk, self._terms, self.last_index)
-        if self._is_term_dirty:
+        job = SyncJob(self._disk, self._term_store, self.last_index)
+        if self._has_unsynced_term:
             job.term_vote = (self.term, self.vote)
-        if self._pending:
+        if self._unwritten:
             segment = self._segments[-1]
             # Use smaller segments when the disk is nearly full. Compaction can free space only by deleting whole
             # segments.
@@ -330,10 +344,12 @@ class Journal:
                 segment = self._prepare_segment(segment)
                 job.is_new_segment = True
             job.segment = segment
+            # Each record stores the commit index. It is capped, so that after a crash it cannot exceed the surviving
+            # log.
             commit = min(self.commit_index, self.durable_index)
-            job.data = b"".join(encode_records(segment.header, self._pending, self.durable_index, commit))
-            job.record_lengths = [RECORD_HEADER_BYTES + len(entry[0]) for entry in self._pending]
-            self._pending = []
+            job.data = b"".join(encode_records(segment.header, self._unwritten, self.durable_index, commit))
+            job.record_lengths = [RECORD_HEADER_BYTES + len(entry[_PAYLOAD]) for entry in self._unwritten]
+            self._unwritten = []
         self._job = job
         return job
 
@@ -341,9 +357,8 @@ class Journal:
         """Describe the segment that follows ``last``. The sync job creates its file."""
         base_index = last.last_index
         header = SegmentHeader(base_index, self.term_at(base_index), self._random.bytes(SALT_BYTES))
-        return Segment(
-            segment_path(base_index), last.file, header, array("I"), HEADER_BYTES
-        )  # the job replaces last.file with the new file
+        # The job replaces last.file with the new file.
+        return Segment(segment_path(base_index), last.file, header, array("I"), HEADER_BYTES)
 
     def end_sync(self, job: SyncJob, error: OSError | None) -> None:
         """Record the outcome of ``job.run``. Raises StorageFailed if ``error`` is not None.
@@ -369,8 +384,12 @@ class Journal:
         self.durable_index = job.last_index
         if job.term_vote is not None:
             self.durable_term, self.durable_vote = job.term_vote
-        self._is_term_dirty = (self.term, self.vote) != (self._terms.current.term, self._terms.current.vote)
-        self._trim_tail()
+        # The term or vote may have changed again while the job was running.
+        self._has_unsynced_term = (self.term, self.vote) != (
+            self._term_store.current.term,
+            self._term_store.current.vote,
+        )
+        self._trim_cache()  # The newly synced entries may now be evicted from memory.
 
     def sync(self) -> None:
         """Sync all pending changes on the calling thread."""
@@ -383,13 +402,13 @@ class Journal:
                 failure = error
             self.end_sync(job, failure)
 
-    def _trim_tail(self) -> None:
+    def _trim_cache(self) -> None:
         """Evict the oldest synced entries from memory until the cache is within its limit."""
-        while self._tail_bytes > self._tail_bytes_max and self._tail_first_index <= self.durable_index:
-            entry = self._tail.pop(self._tail_first_index, None)
+        while self._cache_bytes > self._cache_bytes_max and self._cache_first_index <= self.durable_index:
+            entry = self._cache.pop(self._cache_first_index, None)
             if entry is not None:
-                self._tail_bytes -= len(entry[0])
-            self._tail_first_index += 1
+                self._cache_bytes -= len(entry[_PAYLOAD])
+            self._cache_first_index += 1
 
     def _fail(self, action: str, path: str, error: OSError) -> StorageFailed:
         """Mark the journal as permanently failed, and return the error to raise."""
@@ -416,18 +435,20 @@ class Journal:
                 f"cannot truncate the log at entry {index} (base {self.base_index}, committed {self.commit_index}, "
                 f"last {self.last_index})"
             )
-        self._pending = [entry for entry in self._pending if entry[1] < index]
-        for removed_index in range(max(index, self._tail_first_index), self.last_index + 1):
-            entry = self._tail.pop(removed_index, None)
+        # Remove the entries from memory first, and then from the files.
+        self._unwritten = [entry for entry in self._unwritten if entry[_INDEX] < index]
+        for removed_index in range(max(index, self._cache_first_index), self.last_index + 1):
+            entry = self._cache.pop(removed_index, None)
             if entry is not None:
-                self._tail_bytes -= len(entry[0])
-        self._tail_first_index = min(self._tail_first_index, index)
+                self._cache_bytes -= len(entry[_PAYLOAD])
+        self._cache_first_index = min(self._cache_first_index, index)
         try:
             self._truncate_files(index)
         except OSError as error:
             raise self._fail("truncate", self._segments[-1].path, error) from error
         self.membership.truncate_from(index)
         last_term = self.term_at(index - 1)
+        # ``_term_runs`` has a (first index, term) pair for each term. Drop the terms that have no entry left.
         while self._term_runs[-1][0] >= index:
             self._term_runs.pop()
         self.last_index, self.last_term = index - 1, last_term
@@ -487,11 +508,11 @@ class Journal:
         base = self.base_index
         runs = [run for run in self._term_runs if run[0] > base]
         self._term_runs = [(base, self.base_term), *runs]
-        while self._tail_first_index <= base:
-            entry = self._tail.pop(self._tail_first_index, None)
+        while self._cache_first_index <= base:
+            entry = self._cache.pop(self._cache_first_index, None)
             if entry is not None:
-                self._tail_bytes -= len(entry[0])
-            self._tail_first_index += 1
+                self._cache_bytes -= len(entry[_PAYLOAD])
+            self._cache_first_index += 1
 
     def reset(self, index: int, term: int) -> None:
         """Durably replace the log with an empty one that starts after entry ``index``, which a durable snapshot covers.
@@ -509,18 +530,18 @@ class Journal:
                 f"current term {self.term})"
             )
         try:
-            if self._is_term_dirty:  # the log must never contain a term above the stored term
-                self._terms.write(self.term, self.vote)
-                self.durable_term, self.durable_vote, self._is_term_dirty = self.term, self.vote, False
+            if self._has_unsynced_term:  # the log must never contain a term above the stored term
+                self._term_store.write(self.term, self.vote)
+                self.durable_term, self.durable_vote, self._has_unsynced_term = self.term, self.vote, False
             remove_segments(self._disk, self._segments)
             self._segments = [new_segment(self._disk, self._random, index, term)]
         except OSError as error:
             raise self._fail("reset the log in", DIRECTORY, error) from error
         self.membership.reset()
         self._term_runs = [(index, term)]
-        self._tail.clear()
-        self._tail_bytes, self._tail_first_index = 0, index + 1
-        self._pending = []
+        self._cache.clear()
+        self._cache_bytes, self._cache_first_index = 0, index + 1
+        self._unwritten = []
         self.base_index = self.last_index = self.durable_index = self.commit_index = index
         self.base_term = self.last_term = term
 
@@ -529,4 +550,4 @@ class Journal:
         self.failure = "the journal is closed"
         for segment in self._segments:
             segment.file.close()
-        self._terms.close()
+        self._term_store.close()

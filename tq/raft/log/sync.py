@@ -191,8 +191,8 @@ class AutoSync:
         self._durations = SyncDurations()
         self._inline = InlineSync(clock, self._durations)
         self._thread = ThreadSync(clock, self._durations)
-        self._current: InlineSync | ThreadSync = self._inline
-        self._last_check_count = 0
+        self._current: InlineSync | ThreadSync = self._inline  # The strategy in use.
+        self._last_check_count = 0  # How many syncs had finished when the strategy was last chosen.
 
     @property
     def wake(self) -> Callable[[], None] | None:

@@ -40,6 +40,8 @@ _FILE_BYTES_MAX = 4096
 
 @attrs.frozen
 class TermVote:
+    """One stored copy of the Raft term and vote. ``sequence`` increases with each write."""
+
     sequence: int
     term: int
     vote: str | None
@@ -105,9 +107,12 @@ class TermStore:
             for file in files:
                 file.close()
             return None
+        # ``trusted`` is the position of a file whose contents are known to be on the disk.
         if second is None or first == second:
             trusted, current = 0, first
         else:
+            # An update writes the first file and then the second. It was interrupted, so the first file may be corrupt
+            # or unsynced. Only the second file is trusted, even if the first one has the newer value.
             trusted = 1
             current = first if first is not None and first.sequence > second.sequence else second
         assert current is not None

@@ -6,8 +6,8 @@
 - If the log has no list, the configured nodes are the voters. A joining node has no configured voters, so it never
   campaigns.
 - A list records **which data directory is valid for each name** (``MemberRecord``). A node that returns with another
-  directory has forgotten its promises and counts as a different member. Without a list, the founders' directories are
-  valid.
+  directory has forgotten its promises and counts as a different member. Without a list, the initial members'
+  directories are valid.
 - A list also records each member's **target state** (``MemberState``). Non-voters receive the log but do not count
   toward a quorum.
 - A record can include the member's addresses. A voter's record without addresses uses the original short form, so that
@@ -59,7 +59,7 @@ class MemberRecord:
 
     Attributes:
         incarnation: identifies the member's valid data directory.
-        index: the entry that admitted the directory, or 0 for a founder.
+        index: the entry that admitted the directory, or 0 for an initial member.
         addresses: the member's peer and client addresses, or empty to use the configured ones.
     """
 
@@ -201,8 +201,9 @@ class MembershipHistory:
 
     def __init__(self, disk: Disk, stored: MembershipList | None, entries: list[MembershipList]) -> None:
         self._disk = disk
-        self._stored = stored
-        self._entries = entries
+        self._stored = stored  # The list in the members file, which outlives log compaction.
+        self._entries = entries  # The lists that are still in the log, oldest first.
+        # Every node that any list has named since this process started, including removed nodes.
         self.known_ids = {
             name for membership in [stored, *entries] if membership is not None for name in membership.member_ids
         }

@@ -19,11 +19,11 @@ stores that cluster's id and never forms another cluster, because a member's dis
 
 **An empty node never founds a second cluster knowingly.** When a peer introduces itself with a cluster id, the node
 stores that id (``other_clusters.py``) before it responds, and from then on promises no other id. A cluster id is a hash
-of the founders' incarnations, so only a real founder can still promise it. Founding needs every listed node, so one
-node that was contacted prevents it. A node that has promised, but is not formed, withdraws its promise when an unlisted
-node of another cluster contacts it. That is safe because it has never voted. To give existing members time to connect,
-a node promises nothing during its first ``BOOTSTRAP_WAIT_MS``. Members that stay unreachable cannot be detected, so
-``cluster.bootstrap`` can forbid founding altogether.
+of the initial members' incarnations, so only a real initial member can still promise it. Founding needs every listed
+node, so one node that was contacted prevents it. A node that has promised, but is not formed, withdraws its promise
+when an unlisted node of another cluster contacts it. That is safe because it has never voted. To give existing members
+time to connect, a node promises nothing during its first ``BOOTSTRAP_WAIT_MS``. Members that stay unreachable cannot be
+detected, so ``cluster.bootstrap`` can forbid founding altogether.
 
 **A node among foreign peers rejects clients.** A node that was once started alone has a cluster of its own. If at least
 as many of its configured peers belong to another cluster as to its own, it has a *conflict*
@@ -82,7 +82,7 @@ from tq.raft.log.segments import DIRECTORY as JOURNAL_DIRECTORY
 from tq.raft.log.voter_lists import PATH as MEMBERS_PATH
 from tq.raft.log.voter_lists import MemberRecord, MembershipHistory, MembershipList
 from tq.raft.membership import removal_marker
-from tq.raft.membership.other_clusters import Contact, OtherClusters
+from tq.raft.membership.other_clusters import ClusterMember, OtherClusters
 from tq.raft.membership.rollback_detection import RollbackDetector
 from tq.raft.transport.frames import OUTDATED, REMOVED
 from tq.raft.transport.peer_connection import Ident, Rejection
@@ -132,8 +132,9 @@ class IdentityRecord:
         """Return the checksummed contents of the identity file.
 
         The format number also records whether the directory was restored from a backup or joined an existing cluster.
-        Only those two formats include ``admitted_index``.
+        Only those two formats include ``admitted_index``, the log position at which the directory entered the cluster.
         """
+        # One field holds both flags: false, true, or a nonzero number that older releases read as true.
         formed = FORMED_WITH_LOG if self.has_log else self.is_formed
         fields = [self.node_id, self.incarnation, self.cluster_id, self.members, formed]
         format_ = FORMAT_RESTORED if self.is_restored else FORMAT_JOINED if self.is_joiner else FORMAT
@@ -168,7 +169,7 @@ class Identity:
         peers: the ids of all configured nodes, with or without this one.
         has_journal: whether the directory already holds a journal.
         may_bootstrap: whether an empty directory may found a cluster (``cluster.bootstrap``).
-        waits_for_contact: promise nothing until ``end_contact_wait`` is called. A node without peers ignores this.
+        delays_bootstrap: promise nothing until ``end_bootstrap_delay`` is called. A node without peers ignores this.
 
     Attributes:
         check_incarnation: takes a peer's name, incarnation and admission index, and returns why the log rules it out,
@@ -189,23 +190,53 @@ class Identity:
 
     def __init__(
         self, disk: Disk, random: Random, *, node_id: str, peers: list[str], has_journal: bool,
-        may_bootstrap: bool = True, waits_for_contact: bool = False,
+        may_bootstrap: bool = True, delays_bootstrap: bool = False,
     ) -> None:  # fmt: skip
         """Load the identity file, or create it in an empty data directory, and check it against the configuration.
 
-        A node without peers forms its cluster immediately. Other nodes first exchange identities, each store the
-        resulting cluster id (their "promise"), and form the cluster once all have promised the same id.
+        A node without peers forms its cluster immediately. Other nodes first exchange the random ids of their data
+        directories (incarnations). Each then computes the cluster id from them, and the cluster is formed once all have
+        reported the same id.
         """
         self._disk = disk
         self._configured_ids = sorted({node_id, *peers})
         self._may_bootstrap = may_bootstrap
-        self._waits_for_contact = waits_for_contact and len(self._configured_ids) > 1
+        # No new cluster is formed at first, so that the members of an existing one have time to connect.
+        self._is_bootstrap_delayed = delays_bootstrap and len(self._configured_ids) > 1
         self._other_clusters = OtherClusters(disk)
-        self._unlisted_member: str | None = None  # a member of another cluster that made contact since startup
-        self._incarnations: dict[str, bytes] = {}  # collected before the promise
-        self._peer_promises: dict[str, bytes] = {}  # the cluster ids that peers promised before this node did
-        self._restored_indexes: dict[str, int] = {}  # restored peers, and where their logs start
-        self._confirmed_peers: set[str] = set()  # the nodes that promised the same cluster id
+        # A member of an existing cluster that has connected since startup, and is not in ``cluster.peers``.
+        self._unlisted_member: str | None = None
+        self._directory_ids: dict[str, bytes] = {}  # The data directory id of each node that has introduced itself.
+        self._peer_cluster_ids: dict[str, bytes] = {}  # The cluster ids that peers computed before this node did.
+        # For a peer that was restored from a backup, where its log starts.
+        self._restored_log_starts: dict[str, int] = {}
+        self._confirmed_peers: set[str] = set()  # The nodes that have reported the same cluster id as this one.
+        record = self._load_or_create(disk, random, node_id, has_journal=has_journal)
+        self._check_can_start(record, node_id, has_journal=has_journal)
+        # The next three callbacks consult the Raft log's membership, and are set once the log is open. They return why
+        # a peer's data directory is rejected, whether a node is a member, and whether it was removed.
+        self.check_incarnation: Callable[[str, bytes, int], str | None] | None = None
+        self.is_member: Callable[[str], bool] | None = None
+        self.is_peer_removed: Callable[[str, int], bool] | None = None
+        self.on_change: Callable[[], None] | None = None  # Called when the identity that peers see has changed.
+        # Called when a configured peer is found to be in another cluster, or no longer is.
+        self.on_conflict_change: Callable[[], None] | None = None
+        # A rebuild has left this node's old files in a ``lost-N`` subdirectory.
+        self.has_set_aside_files = any(map(SET_ASIDE_PATTERN.fullmatch, disk.list()))
+        self.was_added = False  # This node was added to a cluster since the process started.
+        self._record = record
+        # Detects a peer that runs on an older copy of its data directory. A single node needs none.
+        self._rollback_detector = (
+            RollbackDetector(disk, random) if len({*self._configured_ids, *(record.members or ())}) > 1 else None
+        )
+        self._directory_ids[node_id] = record.incarnation
+        self._confirmed_peers.add(node_id)
+        self._advance_bootstrap()
+        if len(self._configured_ids) == 1 and not self.is_formed:
+            raise ConfigError(self.bootstrap_obstacle or damage_messages.describe_missing_peers(node_id))
+
+    def _load_or_create(self, disk: Disk, random: Random, node_id: str, *, has_journal: bool) -> IdentityRecord:
+        """Read the identity file. In an empty data directory, create it with a new random directory id."""
         try:
             record = _read(disk)
             if record is None:
@@ -214,9 +245,8 @@ class Identity:
                         f"the data directory has a Raft log, but its file {FILE_NAME} is missing. Restore that file, "
                         f"or run {REBUILD_COMMAND}"
                     )
-                if (
-                    len(self._configured_ids) == 1 and not may_bootstrap
-                ):  # leave the directory empty, as `tq restore` needs it
+                # Fail before writing the file, because `tq restore` needs an empty directory.
+                if len(self._configured_ids) == 1 and not self._may_bootstrap:
                     raise ConfigError(damage_messages.describe_bootstrap_disabled(node_id))
                 record = IdentityRecord(node_id, random.bytes(limits.ID_BYTES))
                 _write(disk, record)
@@ -224,6 +254,12 @@ class Identity:
             raise StorageFailed(
                 f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
             ) from error
+        return record
+
+    def _check_can_start(self, record: IdentityRecord, node_id: str, *, has_journal: bool) -> None:
+        """Raise if the stored identity contradicts the data directory or the configuration, or if a rebuild or restore
+        was interrupted. ``admitted_index`` stays 0 until a restore has finished.
+        """
         if record.has_log and not has_journal:
             raise DataDamaged(describe_missing_log(JOURNAL_DIRECTORY))
         if record.node_id != node_id:
@@ -245,22 +281,6 @@ class Identity:
                 f"cluster.peers lists {len(self._configured_ids)} nodes, but a restored cluster must start with 1, 3, 5 or 7. "
                 "Remove the extra nodes from cluster.peers on every node, and add them later with `tq cluster add`"
             )
-        self.check_incarnation: Callable[[str, bytes, int], str | None] | None = None
-        self.is_member: Callable[[str], bool] | None = None
-        self.is_peer_removed: Callable[[str, int], bool] | None = None
-        self.on_change: Callable[[], None] | None = None
-        self.on_conflict_change: Callable[[], None] | None = None
-        self.has_set_aside_files = any(map(SET_ASIDE_PATTERN.fullmatch, disk.list()))
-        self.was_added = False
-        self._record = record
-        self._rollback_detector = (
-            RollbackDetector(disk, random) if len({*self._configured_ids, *(record.members or ())}) > 1 else None
-        )
-        self._incarnations[node_id] = record.incarnation
-        self._confirmed_peers.add(node_id)
-        self._advance_bootstrap()
-        if len(self._configured_ids) == 1 and not self.is_formed:
-            raise ConfigError(self.bootstrap_obstacle or damage_messages.describe_missing_peers(node_id))
 
     @property
     def cluster_id(self) -> bytes | None:
@@ -303,19 +323,19 @@ class Identity:
         return dict(self._record.members or {})
 
     @property
-    def missing_founders(self) -> list[str]:
+    def awaited_peers(self) -> list[str]:
         """The configured nodes that this node is still waiting for before a new cluster can form.
 
-        This node first needs every node's identity, from which it computes and stores the cluster id. It then needs
-        every node to report the same id. A node that was restored from a backup stores the id last, after all other
-        nodes have reported theirs.
+        First, every node must send its data directory id, from which this node computes the cluster id. Then every node
+        must report the same cluster id. A node that was restored from a backup computes the id last, so it first waits
+        for the cluster ids of all other nodes.
         """
         if self.is_formed or self.is_waiting_to_join:
             return []
         if self._record.cluster_id is not None:
             return [id for id in self._configured_ids if id not in self._confirmed_peers]
-        responded = self._peer_promises if self._record.is_restored else self._incarnations
-        return [id for id in self._configured_ids if id not in responded and id != self._record.node_id]
+        responded_peers = self._peer_cluster_ids if self._record.is_restored else self._directory_ids
+        return [id for id in self._configured_ids if id not in responded_peers and id != self._record.node_id]
 
     @property
     def bootstrap_obstacle(self) -> str | None:
@@ -328,32 +348,34 @@ class Identity:
         A restore from a backup is meant to replace the old cluster. A restore therefore ignores that setting, and
         ignores connections that were made before this process started.
         """
-        record, contact = self._record, self._other_clusters.contact
+        record, known_member = self._record, self._other_clusters.known_member
         if record.cluster_id is not None:
             return None
         if self._is_restoring:
             conflicting_ids = (
                 id
-                for id, promised_id in self._peer_promises.items()
-                if promised_id != compute_cluster_id(self._incarnations) and not self.missing_founders
+                for id, peer_cluster_id in self._peer_cluster_ids.items()
+                if peer_cluster_id != compute_cluster_id(self._directory_ids) and not self.awaited_peers
             )
             member = self._unlisted_member or next(conflicting_ids, None)
             return None if member is None else damage_messages.describe_blocked_restore(record.node_id, member)
-        if contact is not None:
-            is_decided = contact.node_id not in self._configured_ids or not self.missing_founders
+        if known_member is not None:
+            can_compare_ids = known_member.node_id not in self._configured_ids or not self.awaited_peers
             # A configured peer may have reported the id of the very cluster that is being formed. That can be ruled out
             # only once all configured nodes have introduced themselves, because the id is computed from their data
             # directory ids.
-            if is_decided and contact.cluster_id != compute_cluster_id(self._incarnations):
-                return damage_messages.describe_existing_cluster(record.node_id, contact.node_id, contact.cluster_id)
+            if can_compare_ids and known_member.cluster_id != compute_cluster_id(self._directory_ids):
+                return damage_messages.describe_existing_cluster(
+                    record.node_id, known_member.node_id, known_member.cluster_id
+                )
         return None if self._may_bootstrap else damage_messages.describe_bootstrap_disabled(record.node_id)
 
-    def end_contact_wait(self) -> None:
+    def end_bootstrap_delay(self) -> None:
         """Allow a new cluster to form, now that the members of any existing cluster have had time to connect.
 
         Raises StorageFailed.
         """
-        self._waits_for_contact = False
+        self._is_bootstrap_delayed = False
         self._advance_bootstrap()
 
     def find_peers_to_check(self, members: Collection[str]) -> list[str]:
@@ -376,9 +398,10 @@ class Identity:
         The result is empty if there are fewer of them than configured nodes of this cluster. ``members`` are this
         cluster's members according to the log.
         """
-        outside = self.find_peers_to_check(members)
-        foreign = [id for id in outside if id in self._other_clusters.foreign_peers]
-        return foreign if len(foreign) >= len(self._configured_ids) - len(outside) else []
+        non_members = self.find_peers_to_check(members)
+        foreign = [id for id in non_members if id in self._other_clusters.foreign_peers]
+        own_cluster_count = len(self._configured_ids) - len(non_members)
+        return foreign if len(foreign) >= own_cluster_count else []
 
     def on_rejected_by(self, peer: str, reason: str) -> None:
         """Record that ``peer`` rejected this node. A peer of another cluster does so before it introduces itself."""
@@ -386,16 +409,19 @@ class Identity:
             self._record_peer(peer, is_foreign=True)
 
     def build_ident(self) -> Ident:
-        """Return the identity that this node presents to its peers."""
+        """Return the identity that this node presents to its peers.
+
+        A node that is waiting to be added has stored the cluster's id, but does not present it until it is a member.
+        """
         record = self._record
         tokens = None if self._rollback_detector is None else self._rollback_detector.own_tokens
         return Ident(
-            None if record.is_waiting else record.cluster_id,
-            record.node_id,
-            record.incarnation,
-            "",
-            record.admitted_index,
-            tokens,
+            cluster_id=None if record.is_waiting else record.cluster_id,
+            node_id=record.node_id,
+            incarnation=record.incarnation,
+            to_id="",  # Each connection fills in its recipient.
+            admitted_index=record.admitted_index,
+            rollback_tokens=tokens,
         )
 
     def generate_token(self) -> None:
@@ -407,39 +433,39 @@ class Identity:
             self._rollback_detector.generate_token()
 
     def validate_peer(self, ident: Ident) -> Rejection | None:
-        """Return why the peer is rejected, or None if it is accepted.
+        """Return why the peer that presented ``ident`` is rejected, or None if it is accepted.
 
-        A new cluster forms in two phases. Once all configured nodes have introduced themselves, each computes and
-        stores the cluster id (its "promise"). The cluster is formed when all have reported the same id. Members are
-        checked for the right cluster id and data directory (``incarnation``), and for running on an older copy of that
-        directory.
+        A member must have the right cluster id and data directory id (``incarnation``), and must not run on an older
+        copy of that directory.
 
-        During bootstrap, this also records the peer's identity, which can make this node promise or form.
+        While a new cluster is forming, this method also advances that process. It first collects each configured peer's
+        directory id, from which the cluster id is computed. It then records which peers report the same cluster id.
         """
         if ident.node_id == self._record.node_id:
             return Rejection(
                 f"two nodes are configured with the same node.id, {ident.node_id}. Give each node a unique id"
             )
         self._record_cluster(ident)
-        if not self._is_known(ident) or self._record.is_waiting:
+        if not self._is_member_or_initial_peer(ident) or self._record.is_waiting:
             return self._validate_non_member(ident)
         if ident.incarnation is None:
             return Rejection(f"{ident.node_id} sent no incarnation, so its data directory cannot be identified")
         if self._record.cluster_id is None:
-            for peer_facts in (self._incarnations, self._peer_promises, self._restored_indexes):
+            # The peer may have restarted with another data directory, so forget what it reported earlier.
+            for peer_facts in (self._directory_ids, self._peer_cluster_ids, self._restored_log_starts):
                 peer_facts.pop(ident.node_id, None)
-            rejection = self._validate_founder(ident)
+            rejection = self._validate_restore(ident)
             if rejection is not None:
                 return rejection
-            self._incarnations[ident.node_id] = ident.incarnation
+            self._directory_ids[ident.node_id] = ident.incarnation
             if ident.cluster_id is not None:
-                self._peer_promises[ident.node_id] = ident.cluster_id
+                self._peer_cluster_ids[ident.node_id] = ident.cluster_id
             self._advance_bootstrap()
         if self._record.cluster_id is None:
-            return None
+            return None  # The cluster id is still unknown, so there is nothing to check the peer against.
         rejection = self._validate_member(ident)
         if rejection is None and ident.cluster_id is not None and not self.is_formed:
-            self._confirmed_peers.add(ident.node_id)
+            self._confirmed_peers.add(ident.node_id)  # The peer has reported the same cluster id.
             self._advance_bootstrap()
         if rejection is None and ident.rollback_tokens is not None and self._rollback_detector is not None:
             reason = self._rollback_detector.validate_peer(ident.node_id, ident.incarnation, ident.rollback_tokens)
@@ -453,7 +479,7 @@ class Identity:
         """Whether this node or a configured peer was restored from a backup. Only meaningful until a cluster id is
         stored.
         """
-        return self._record.is_restored or bool(self._restored_indexes)
+        return self._record.is_restored or bool(self._restored_log_starts)
 
     def _record_cluster(self, ident: Ident) -> None:
         """Store any evidence in a peer's identity that another cluster exists.
@@ -466,17 +492,19 @@ class Identity:
         if self.is_formed:
             self._record_peer(ident.node_id, is_foreign=ident.cluster_id not in (None, record.cluster_id))
             return
+        # The peer shows no other cluster, or this node is joining a cluster and will not create one anyway.
         if ident.cluster_id is None or ident.cluster_id == record.cluster_id or record.is_joiner:
             return
         if not is_listed:
             self._unlisted_member = ident.node_id
         # A peer from cluster.peers may just have computed the new cluster's id before this node did. A peer that is not
         # listed there proves that another cluster exists, so its record replaces the record of a listed peer.
-        contact = self._other_clusters.contact
-        should_store = contact is None or (contact.node_id in self._configured_ids and not is_listed)
+        known_member = self._other_clusters.known_member
+        should_store = known_member is None or (known_member.node_id in self._configured_ids and not is_listed)
+        # A node that was restored from a backup is meant to replace the existing cluster, so it stores nothing.
         if should_store and not record.is_restored:
-            self._other_clusters.set_contact(Contact(ident.node_id, ident.cluster_id))
-            self._withdraw_promise()
+            self._other_clusters.set_known_member(ClusterMember(ident.node_id, ident.cluster_id))
+            self._cancel_forming_if_cluster_exists()
 
     def _record_peer(self, peer: str, *, is_foreign: bool) -> None:
         """Durably record whether ``peer`` belongs to another cluster (``is_foreign``), and report any change.
@@ -489,24 +517,25 @@ class Identity:
             if self.on_conflict_change is not None:
                 self.on_conflict_change()
 
-    def _withdraw_promise(self) -> None:
-        """Cancel this node's agreement to form a new cluster, if it has learned that a cluster already exists.
+    def _cancel_forming_if_cluster_exists(self) -> None:
+        """Stop forming a new cluster if this node has learned that a cluster already exists.
 
-        The evidence is a connection from a cluster member that is not listed in ``cluster.peers``. The stored cluster
-        id and members are then erased. That is safe because a node does not vote until its cluster is formed.
+        The evidence is a connection from a node that has a cluster id but is not in ``cluster.peers``. Such a node
+        cannot be one of those that are forming the new cluster. The stored cluster id and members are then erased,
+        which is safe because a node does not vote until its cluster is formed.
         """
-        record, contact = self._record, self._other_clusters.contact
-        is_founding = record.members is not None and not (record.is_formed or record.is_joiner or record.is_restored)
-        if is_founding and contact is not None and contact.node_id not in self._configured_ids:
+        record, known_member = self._record, self._other_clusters.known_member
+        is_forming = record.members is not None and not (record.is_formed or record.is_joiner or record.is_restored)
+        if is_forming and known_member is not None and known_member.node_id not in self._configured_ids:
             self._confirmed_peers = {record.node_id}
             self._store(IdentityRecord(record.node_id, record.incarnation))
 
-    def _is_known(self, ident: Ident) -> bool:
-        """Return whether the peer is a member of this node's cluster, or one of the nodes configured to form it.
+    def _is_member_or_initial_peer(self, ident: Ident) -> bool:
+        """Return whether the peer is a member of this node's cluster or, until that is formed, is configured to form
+        it.
 
-        A peer of the same cluster may report the index of the log entry that admitted it. The peer then counts as a
-        member even if this node has not received that entry yet. A removed peer counts as a member until its removal is
-        committed.
+        A peer that joined later reports the index of the log entry that added it (``admitted_index``). It counts as a
+        member even if this node has not received that entry yet.
         """
         if not self.is_formed:
             return ident.node_id in self._configured_ids
@@ -516,6 +545,8 @@ class Identity:
         # The is_member callback is not set until the Raft log is open, so use the members from the identity file.
         if self.is_member is None:
             return ident.node_id in self.initial_members
+        # A peer that the log no longer lists is still accepted until its removal is committed, because an uncommitted
+        # removal can be reverted.
         return self.is_member(ident.node_id) or (is_same_cluster and not self._was_removed(ident))
 
     def _was_removed(self, ident: Ident) -> bool:
@@ -525,9 +556,8 @@ class Identity:
     def _validate_non_member(self, ident: Ident) -> Rejection | None:
         """Return why a peer that is not a member is rejected, or None if it may connect.
 
-        While this node is itself waiting to be added to a cluster, every peer is validated here. A node without a
-        cluster and a member of a formed cluster may connect to each other, so that the new node can be added. All other
-        messages between them are ignored.
+        A node without a cluster and a member of a formed cluster may connect to each other, but only to exchange the
+        messages that add the new node. While this node is itself waiting to be added, every peer is validated here.
         """
         record, is_new = self._record, ident.cluster_id is None
         if record.is_waiting:
@@ -542,6 +572,8 @@ class Identity:
             if is_new:
                 return None
             if ident.cluster_id == record.cluster_id:
+                # REMOVED makes the peer give up its data, so that code is sent only if the removal is known to be
+                # committed. OUTDATED only reports that the cluster has continued without the peer.
                 if self._was_removed(ident):
                     return Rejection(describe_removed_node(ident.node_id), REMOVED)
                 return Rejection(
@@ -558,23 +590,23 @@ class Identity:
             "cluster"
         )
 
-    def _validate_founder(self, ident: Ident) -> Rejection | None:
-        """Return why a configured peer cannot form a new cluster with this node, or None if it can.
+    def _validate_restore(self, ident: Ident) -> Rejection | None:
+        """Return why a configured peer cannot form a cluster with this node after a restore from a backup, or None if
+        it can.
 
-        This check runs while this node has no cluster id yet, and concerns only restores from a backup. At most one
-        node of a new cluster may be restored, and all other nodes must join the restored node. A restored peer reports
-        a log position (``admitted_index``) but no cluster id. That position is recorded, because the new cluster's log
-        starts there.
+        At most one node of a new cluster may be restored, and all other nodes must join that node. A restored peer is
+        recognized because it has no cluster id, but reports the position at which its log starts (``admitted_index``).
+        That position is recorded, and the nodes that join it report the same one.
         """
         record = self._record
         if ident.cluster_id is None and ident.admitted_index:
-            restored = sorted([record.node_id] if record.is_restored else self._restored_indexes)
+            restored = sorted([record.node_id] if record.is_restored else self._restored_log_starts)
             if restored:
                 return Rejection(
                     f"{restored[0]} and {ident.node_id} were both restored from a backup, but only one node of a "
                     "cluster may be. Choose one, move the data directory of the other aside, and restart its broker"
                 )
-            self._restored_indexes[ident.node_id] = ident.admitted_index
+            self._restored_log_starts[ident.node_id] = ident.admitted_index
         elif ident.cluster_id is not None and record.is_restored and ident.admitted_index != record.admitted_index:
             return Rejection(
                 f"{ident.node_id} cannot join the cluster restored on {record.node_id}: it belongs to another "
@@ -587,7 +619,8 @@ class Identity:
         """Return a rejection if a member has another cluster id or the wrong data directory, or else None.
 
         ``incarnation`` is the random id of a data directory. It is checked against the Raft log's membership list once
-        the log is open, and before that against the identity file.
+        the log is open, and before that against the identity file. ``admitted_index`` is the log position at which the
+        peer's directory was added or restored, and is 0 for an initial or empty directory.
         """
         record = self._record
         assert record.members is not None
@@ -605,36 +638,43 @@ class Identity:
                     if is_restored
                     else describe_empty_directory(ident.node_id)
                 )
+        # The identity file does not list directories that a log entry admitted later, so such a peer is accepted.
         elif ident.incarnation != record.members.get(ident.node_id) and ident.admitted_index == 0:
             rejection = describe_replaced_directory(ident.node_id)
         return None if rejection is None else Rejection(f"{rejection}. {KEEP_DIRECTORY_ADVICE}", OUTDATED)
 
     def should_disconnect(self, ident: Ident) -> bool:
-        """Return whether a peer that was accepted earlier would now be rejected."""
+        """Return whether a connected peer would now be rejected, because it was removed or its identity is no longer
+        valid.
+        """
         if self._record.cluster_id is None:
-            return False
-        return (ident.cluster_id is not None and self._was_removed(ident)) or self._validate_member(ident) is not None
+            return False  # Without a cluster, there is no membership to check the peer against.
+        # A peer without a cluster id has an empty data directory and may be added again under a removed node's name.
+        is_removed_member = ident.cluster_id is not None and self._was_removed(ident)
+        return is_removed_member or self._validate_member(ident) is not None
 
     def _advance_bootstrap(self) -> None:
         """Take the next steps toward forming a new cluster, as far as the peers' responses allow.
 
-        Once every configured node has introduced itself, this node computes the cluster id from their data directory
-        ids (incarnations) and stores it. That is its promise to form no other cluster. Once every node has reported the
-        same id, the cluster is marked as formed and Raft may start.
+        Once every configured node has sent its data directory id, this node computes the cluster id from them and
+        stores it. Once every node has reported the same cluster id, the cluster is marked as formed and Raft may start.
         """
         if self.is_waiting_to_join:
             return
-        self._withdraw_promise()  # the process may have stopped right after it recorded that another cluster exists
-        may_promise = not self._waits_for_contact and self.bootstrap_obstacle is None
-        if self._record.cluster_id is None and not self.missing_founders and may_promise:
-            cluster_id = compute_cluster_id(self._incarnations)
-            # A peer that promised another id computed it from different data directories.
-            if all(promised_id == cluster_id for promised_id in self._peer_promises.values()):
-                promise = attrs.evolve(self._record, cluster_id=cluster_id, members=dict(self._incarnations))
-                for index in self._restored_indexes.values():
-                    promise = attrs.evolve(promise, is_joiner=True, admitted_index=index)
-                self._store(promise)
-        if self._record.cluster_id is not None and not self.is_formed and not self.missing_founders:
+        # The process may have stopped right after it recorded that another cluster exists.
+        self._cancel_forming_if_cluster_exists()
+        may_form = not self._is_bootstrap_delayed and self.bootstrap_obstacle is None
+        if self._record.cluster_id is None and not self.awaited_peers and may_form:
+            cluster_id = compute_cluster_id(self._directory_ids)
+            # A peer with another cluster id computed it from different data directories.
+            if all(peer_cluster_id == cluster_id for peer_cluster_id in self._peer_cluster_ids.values()):
+                new_record = attrs.evolve(self._record, cluster_id=cluster_id, members=dict(self._directory_ids))
+                # At most one peer was restored from a backup. This node joins that peer's log instead of starting an
+                # empty one.
+                for index in self._restored_log_starts.values():
+                    new_record = attrs.evolve(new_record, is_joiner=True, admitted_index=index)
+                self._store(new_record)
+        if self._record.cluster_id is not None and not self.is_formed and not self.awaited_peers:
             if self._record.is_restored:
                 self._store_restored_membership()
             self._store(attrs.evolve(self._record, is_formed=True))
@@ -645,17 +685,19 @@ class Identity:
             self._store(attrs.evolve(self._record, cluster_id=cluster_id, is_joiner=True))
 
     def join_cluster(self, cluster_id: bytes, membership: MembershipList, index: int) -> None:
-        """Join a cluster whose log entry ``index`` admits this directory. Raises StorageFailed.
+        """Become a member of an existing cluster, whose log entry ``index`` has added this node. Raises StorageFailed.
 
-        ``membership`` is the cluster's last committed list. It is stored so that the node can find its peers before it
-        has the log.
+        ``membership`` is the cluster's last committed list of members, with the id (incarnation) of each one's data
+        directory. It is stored so that this node can find its peers before it has the log.
         """
         identity = self._record
         members = {id: member.incarnation for id, member in membership.records.items()}
+        # A node that already has members has formed or joined a cluster. Otherwise it may wait for a particular one.
         can_join = identity.members is None and identity.cluster_id in (None, cluster_id)
         if not can_join or members.get(identity.node_id) != identity.incarnation:
-            return  # the message is stale or is meant for another directory
+            return  # The message is stale, or the cluster added another data directory under this node's name.
         self._store_membership(membership)
+        # Connections that were opened before now have not been validated as members' connections.
         self.was_added = True
         identity = attrs.evolve(identity, cluster_id=cluster_id, members=members, is_joiner=True, admitted_index=index)
         self._store(attrs.evolve(identity, is_formed=True))
@@ -705,7 +747,7 @@ class Identity:
             ) from error
         self._record = record
         if record.is_formed:
-            self._other_clusters.set_contact(None)
+            self._other_clusters.set_known_member(None)
 
 
 def read_identity(disk: Disk) -> IdentityRecord | None:
@@ -726,6 +768,7 @@ def begin_joining(disk: Disk, random: Random, node_id: str, cluster_id: bytes | 
     """
     record = read_identity(disk)
     new_record = IdentityRecord(node_id, random.bytes(limits.ID_BYTES), cluster_id, is_joiner=True)
+    # Keep a record that differs only in the random id, because an earlier identical call wrote it.
     if record is None or attrs.evolve(record, incarnation=new_record.incarnation) != new_record:
         record = new_record
         _write(disk, record)

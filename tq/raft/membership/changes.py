@@ -49,6 +49,7 @@ from tq.raft.membership.reconciler import (
 )
 
 MemberRecords = dict[str, MemberRecord]
+_PLACEHOLDER_DIRECTORY_ID = bytes(limits.ID_BYTES)  # A simulated addition needs no real data directory.
 _NO_INDEX = 1 << 63  # higher than any log index
 
 
@@ -65,7 +66,7 @@ class Membership:
 
     Args:
         configured: the voters until the log has a list. It is empty for a joining node.
-        founders: the incarnations of those voters. If they are unknown, responses from any directory count.
+        initial_members: the incarnations of those voters. If they are unknown, responses from any directory count.
 
     Attributes:
         voters: the current voters, even if their list is uncommitted.
@@ -84,22 +85,30 @@ class Membership:
     """
 
     def __init__(
-        self, node_id: str, configured: tuple[str, ...], journal: Journal, founders: Mapping[str, bytes] | None = None
+        self,
+        node_id: str,
+        configured: tuple[str, ...],
+        journal: Journal,
+        initial_members: Mapping[str, bytes] | None = None,
     ) -> None:
         if len(configured) > limits.RAFT_VOTERS_MAX:
             raise Unsupported(
                 f"the cluster has {len(configured)} voters, but at most {limits.RAFT_VOTERS_MAX} are supported"
             )
         self._node_id = node_id
-        self._configured = configured
+        self._configured_voters = configured  # The voters until the log has a membership list.
         self._journal = journal
-        self._founders = {id: MemberRecord(incarnation, 0) for id, incarnation in (founders or {}).items()}
-        self._current_list = journal.membership.current
-        self.is_removed = False
+        # The data directory ids of the nodes that formed the cluster. No log entry admitted them, so their index is 0.
+        self._initial_records = {
+            id: MemberRecord(incarnation, index=0) for id, incarnation in (initial_members or {}).items()
+        }
+        self._current_list = journal.membership.current  # The latest list in the log, even if it is uncommitted.
+        self.is_removed = False  # The leader has notified this node of its removal.
         self.on_removed: Callable[[], None] = _do_nothing
         self.on_change: Callable[[], None] = _do_nothing
         self._derive_state()
-        self._uncommitted_index = self.list_index  # the current list's index, until on_committed reaches it
+        # The log index of the current list, until it is reported as committed.
+        self._uncommitted_index = self.list_index
 
     def reload(self) -> bool:
         """Reload the current list from the journal, and return whether it changed."""
@@ -125,12 +134,15 @@ class Membership:
     def _derive_state(self) -> None:
         """Recompute the voters, non-voters and related attributes from the latest membership list in the Raft log.
 
-        If the log has no list yet, the configured nodes are the voters. ``is_stable`` becomes true if every member is a
-        voter and none is leaving.
+        If the log has no list yet, the configured nodes are the voters. ``rejoining`` are the members that briefly have
+        no vote because their data directory was replaced. ``is_stable`` means that every member is a voter and none is
+        leaving.
         """
         current_list = self._current_list
-        self.voters = self._configured if current_list is None else current_list.voters
-        self.records = self._founders if current_list is None or not current_list.records else current_list.records
+        self.voters = self._configured_voters if current_list is None else current_list.voters
+        self.records = (
+            self._initial_records if current_list is None or not current_list.records else current_list.records
+        )
         self.rejoining = [] if current_list is None else current_list.rejoining
         self.non_voters = [] if current_list is None else [id for id in current_list.non_voters if id != self._node_id]
         self.peers = [voter for voter in self.voters if voter != self._node_id]
@@ -139,7 +151,7 @@ class Membership:
             id in self.voters and record.state is MemberState.VOTER for id, record in self.records.items()
         )
         if self._node_id in self.voters:
-            self.set_removed(is_removed=False)
+            self.set_removed(is_removed=False)  # An earlier notice of this node's removal is outdated.
 
     @property
     def list_index(self) -> int:
@@ -154,7 +166,7 @@ class Membership:
     @property
     def former_members(self) -> set[str]:
         """The removed nodes that this node still has a record of. A restart forgets those in compacted entries only."""
-        return {*self._founders, *self._journal.membership.known_ids} - set(self.members)
+        return {*self._initial_records, *self._journal.membership.known_ids} - set(self.members)
 
     def get_statuses(self) -> dict[str, MembershipStatus]:
         """Return each member's status for display. The result is empty until a joining node has a list."""
@@ -185,9 +197,10 @@ class Membership:
         current_record = self.records.get(peer)
         if current_record is not None and current_record.incarnation == incarnation:
             return None
-        if committed_record.index > min(
-            record.index for record in committed.values()
-        ):  # in a restored cluster, no index is 0
+        # The cluster's initial directories share the lowest admission index: 0, or a higher one after a restore from a
+        # backup. A directory that was admitted later than those gets a more specific message.
+        initial_index = min(record.index for record in committed.values())
+        if committed_record.index > initial_index:
             return (
                 f"{peer} was rebuilt on another data directory (log entry {committed_record.index}), so its previous directory "
                 f"cannot rejoin the cluster. Start {peer} with the rebuilt directory"
@@ -195,11 +208,12 @@ class Membership:
         return describe_replaced_directory(peer)
 
     def _get_committed_records(self, committed_index: int) -> Mapping[str, MemberRecord]:
-        """Return the member records of the last committed membership list, or else those of the cluster's original
-        nodes.
+        """Return the member records of the last committed membership list.
+
+        If there is no such list, or it has no records, return those of the nodes that formed the cluster.
         """
         current_list = self._journal.membership.at(committed_index)
-        return self._founders if current_list is None or not current_list.records else current_list.records
+        return self._initial_records if current_list is None or not current_list.records else current_list.records
 
     def is_peer_removed(self, peer: str, index: int, committed_index: int) -> bool:
         """Return whether the removal of ``peer``, which entry ``index`` admitted, is committed."""
@@ -244,12 +258,13 @@ class Membership:
         self._check_no_pending_change(committed_index, has_queued_change)
         records = {id: record for id, record in self.records.items() if id in new_voters}
         added = min(set(new_voters) - set(self.voters), default=None)
+        # If the cluster records its members' data directories, the new voter needs a record too.
         if added is not None and self.records:
             if incarnation is None:
                 raise InvalidRequest.of(
                     "voters", new_voters, f"the incarnation of the data directory of {added} is required"
                 )
-            records[added] = MemberRecord(incarnation, 0)
+            records[added] = MemberRecord(incarnation, index=0)  # The index becomes that of the new log entry.
         return voter_lists.encode(new_voters, records, added)
 
     def encode_replacement(
@@ -322,13 +337,14 @@ class Membership:
         """
         records = self._copy_records()
         for name in add:
-            records = (
-                self._with_removal_cancelled(records, name)
-                if name in records
-                else self._with_added(records, name, bytes(16))
-            )
-        for name in (removed := list(remove)):
+            if name in records:  # Adding an existing member only cancels its pending removal, if any.
+                records = self._with_removal_cancelled(records, name)
+            else:
+                records = self._with_added(records, name, _PLACEHOLDER_DIRECTORY_ID)
+        removed = list(remove)
+        for name in removed:
             records = self._with_leaving(records, name)
+        # A working voter leaves only after a non-voter has taken its place, so that non-voter must be reachable.
         if removed and (unavailable := find_missing_successors(self.voters, records, is_unavailable=is_unavailable)):
             raise InvalidRequest(
                 f"cannot remove {join_names(removed)} now: {join_names(unavailable)} would have to vote instead, but cannot be reached. "
@@ -387,7 +403,11 @@ class Membership:
         is_ready: Callable[[str], bool],
         is_unavailable: Callable[[str], bool],
     ) -> MembershipChange | None:
-        """Return the reconciler's next change, or None if there is none or an earlier change is uncommitted."""
+        """Return the next step of any unfinished addition or removal of members, or None if no step can be taken now.
+
+        Raft allows one change at a time. The result is therefore None while another change is queued, or while the log
+        entry with the current membership (``list_index``) is uncommitted.
+        """
         if has_queued_change or self.list_index > committed_index or not self.records:
             return None
         return plan_next_change(

@@ -21,7 +21,7 @@ MAGIC: Final = b"tqOC"
 
 
 @attrs.frozen
-class Contact:
+class ClusterMember:
     """A node that introduced itself with a cluster id while this node belonged to no cluster."""
 
     node_id: str
@@ -32,7 +32,7 @@ class OtherClusters:
     """The durable record of other clusters that have contacted this node. Every change is synced before it returns.
 
     Attributes:
-        contact: the node that proved that a cluster already exists, if any.
+        known_member: the node that proved that a cluster already exists, if any.
         foreign_peers: configured peers that belonged to another cluster when they were last seen.
 
     Raises:
@@ -42,13 +42,15 @@ class OtherClusters:
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self.contact: Contact | None = None
+        # A member of an existing cluster that connected while this node belonged to no cluster.
+        self.known_member: ClusterMember | None = None
+        # The nodes in ``cluster.peers`` that belong to another cluster.
         self.foreign_peers: frozenset[str] = frozenset()
         try:
             data = checksummed_file.read(disk, FILE_NAME)
             if data is not None:
-                contact, foreign_peers, *_ = cbor.loads(checksummed_file.verify_checksum(MAGIC, data))
-                self.contact = None if contact is None else Contact(*contact)
+                known_member, foreign_peers, *_ = cbor.loads(checksummed_file.verify_checksum(MAGIC, data))
+                self.known_member = None if known_member is None else ClusterMember(*known_member)
                 self.foreign_peers = frozenset(foreign_peers)
         except OSError as error:
             raise StorageFailed(
@@ -60,29 +62,32 @@ class OtherClusters:
                 "that another cluster exists. Make sure that the nodes of that cluster are running, then delete the file"
             ) from error
 
-    def set_contact(self, contact: Contact | None) -> None:
-        """Store the node that showed that a cluster already exists, or forget it if ``contact`` is None."""
-        self._store(contact, self.foreign_peers)
+    def set_known_member(self, known_member: ClusterMember | None) -> None:
+        """Store the node that showed that a cluster already exists, or forget it if ``known_member`` is None."""
+        self._store(known_member, self.foreign_peers)
 
     def set_foreign(self, peer: str, *, is_foreign: bool) -> None:
         """Store whether the configured ``peer`` belongs to a different cluster."""
-        self._store(self.contact, self.foreign_peers | {peer} if is_foreign else self.foreign_peers - {peer})
+        self._store(self.known_member, self.foreign_peers | {peer} if is_foreign else self.foreign_peers - {peer})
 
-    def _store(self, contact: Contact | None, foreign_peers: frozenset[str]) -> None:
+    def _store(self, known_member: ClusterMember | None, foreign_peers: frozenset[str]) -> None:
         """Durably store what this node has learned about other clusters, if it has changed. Raises StorageFailed.
 
-        ``contact`` is a member of an existing cluster that connected while this node had no cluster. ``foreign_peers``
-        are the peers that belong to a different cluster than this node. The file is deleted if there is nothing to
-        store.
+        ``known_member`` is a member of an existing cluster that connected while this node had no cluster.
+        ``foreign_peers`` are the peers that belong to a different cluster than this node. The file is deleted if there
+        is nothing to store.
         """
-        if (contact, foreign_peers) == (self.contact, self.foreign_peers):
+        if (known_member, foreign_peers) == (self.known_member, self.foreign_peers):
             return
         try:
-            if contact is None and not foreign_peers:
+            if known_member is None and not foreign_peers:
                 self._disk.remove(FILE_NAME)
                 self._disk.sync_directory()
             else:
-                fields = [None if contact is None else [contact.node_id, contact.cluster_id], sorted(foreign_peers)]
+                fields = [
+                    None if known_member is None else [known_member.node_id, known_member.cluster_id],
+                    sorted(foreign_peers),
+                ]
                 checksummed_file.replace(
                     self._disk, FILE_NAME, checksummed_file.add_checksum(MAGIC, cbor.dumps(fields))
                 )
@@ -90,4 +95,4 @@ class OtherClusters:
             raise StorageFailed(
                 f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
             ) from error
-        self.contact, self.foreign_peers = contact, foreign_peers
+        self.known_member, self.foreign_peers = known_member, foreign_peers

@@ -72,14 +72,18 @@ def plan_next_change(
     leaving_non_voters = [id for id in sorted(leaving_ids) if id not in voters]
     if leaving_non_voters:
         return MembershipChange(voters, _without(records, leaving_non_voters[0]))
+    # Neither of two voters may leave, because a single voter would commit entries that exist on only one disk.
     leaving = [id for id in voters if id in leaving_ids] if len(voters) != 2 else []
     staying = [id for id in voters if id not in leaving_ids]
     for id in leaving:
         if id != leader_id and is_unavailable(id):
             return MembershipChange(_sorted(*(voter for voter in voters if voter != id)), _without(records, id))
+    # No voter is added while one of the remaining voters is unavailable.
     if not any(is_unavailable(id) for id in staying if id != leader_id):
         ready = _select_promotions(staying, [id for id in candidates if is_ready(id)])
         if ready:
+            # Raft adds one voter at a time. The exception is a single voter, which grows to three in one step, because
+            # with two voters the failure of either would stop the cluster.
             added = ready[:2] if len(voters) == 1 else ready[:1]
             promoted = {id: attrs.evolve(records[id], state=MemberState.VOTER) for id in added}
             return MembershipChange(_sorted(*voters, *added), {**records, **promoted}, tuple(added))
@@ -101,7 +105,8 @@ def _can_remove_voter(voters: tuple[str, ...], staying: list[str], candidates: l
     """
     if len(voters) % 2 == 0:
         return True  # removing one of an even number does not reduce fault tolerance
-    # Without this, a single voter would commit entries until its successors are promoted.
+    # If at most one voter stays and two non-voters can be promoted, wait for the promotions. Shrinking first would
+    # leave a single voter, which commits entries that exist on only one disk.
     is_safe_to_shrink = len(staying) > 1 or len(candidates) < 2
     return is_safe_to_shrink and len(voters) > len(staying) + len(_select_promotions(staying, candidates))
 
@@ -126,20 +131,19 @@ def find_missing_successors(
 def compute_statuses(voters: tuple[str, ...], records: Mapping[str, MemberRecord]) -> dict[str, MembershipStatus]:
     """Return each member's status for display. A non-voter is joining if it will be promoted once it is up to date."""
     leaving_ids = {id for id, record in records.items() if record.state is MemberState.LEAVING}
-    rejoining = {id for id, record in records.items() if id not in voters and record.state is MemberState.VOTER}
-    staying = [id for id in {*voters, *rejoining} if id not in leaving_ids]
-    candidates = [id for id in sorted(records) if id not in staying and id not in leaving_ids]
-    joining = rejoining.union(_select_promotions(staying, candidates))
+    # A voter whose data directory was replaced loses its vote briefly, and regains it unconditionally.
+    regaining_vote = {id for id, record in records.items() if id not in voters and record.state is MemberState.VOTER}
+    remaining_voters = [id for id in {*voters, *regaining_vote} if id not in leaving_ids]
+    non_voters = [id for id in sorted(records) if id not in remaining_voters and id not in leaving_ids]
+    joining = regaining_vote.union(_select_promotions(remaining_voters, non_voters))
     statuses = {}
     for id in sorted({*voters, *records}):
-        non_voter_status = MembershipStatus.JOINS if id in joining else MembershipStatus.SPARE
-        statuses[id] = (
-            MembershipStatus.LEAVES
-            if id in leaving_ids
-            else MembershipStatus.VOTES
-            if id in voters
-            else non_voter_status
-        )
+        if id in leaving_ids:
+            statuses[id] = MembershipStatus.LEAVES
+        elif id in voters:
+            statuses[id] = MembershipStatus.VOTES
+        else:
+            statuses[id] = MembershipStatus.JOINS if id in joining else MembershipStatus.SPARE
     return statuses
 
 
@@ -162,6 +166,7 @@ def plan_voter_sets(
         leader_id, voters, records, is_ready=lambda _id: True, is_unavailable=is_unavailable
     ):
         if change.needs_transfer:
+            # The leader is leaving and must transfer leadership. Any remaining voter will do for this simulation.
             leader_id = min(id for id in voters if records[id].state is not MemberState.LEAVING)
             continue
         if change.voters != voters:

@@ -108,8 +108,11 @@ class RollbackDetector:
             self._write()
 
     def _write(self) -> None:
-        """Durably write this node's tokens and those of its peers to the token file. Raises StorageFailed."""
-        peers = {node_id: list(attrs.astuple(peers)) for node_id, peers in self._peers.items()}
+        """Durably store this node's random tokens, and the latest ones seen from each peer. Raises StorageFailed.
+
+        A peer that later lacks its recorded token is running on an older copy of its data directory.
+        """
+        peers = {node_id: list(attrs.astuple(peer)) for node_id, peer in self._peers.items()}
         body = cbor.dumps([FORMAT, self.own_tokens.number, list(self.own_tokens.recent), peers])
         try:
             checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.add_checksum(MAGIC, body))
@@ -120,7 +123,10 @@ class RollbackDetector:
 
 
 def _read(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | None:
-    """Return this node's tokens and those of its peers, or None if the file does not exist."""
+    """Return this node's rollback tokens and those recorded for its peers, or None if the file does not exist.
+
+    Each node generates a numbered series of random tokens, by which its peers can recognize an older copy of its data.
+    """
     try:
         data = checksummed_file.read(disk, FILE_NAME)
     except OSError as error:
@@ -140,8 +146,9 @@ def _read(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | None:
             f"the file {FILE_NAME} in the data directory has format {fields[0]}, but this version supports only "
             f"format {FORMAT}. Upgrade tq on this node"
         )
-    _format, number, recent, peers = fields
-    return RollbackTokens(number, tuple(recent)), {
-        node_id: PeerTokens(incarnation, RollbackTokens(peer_number, tuple(tokens)), *rejected)
-        for node_id, (incarnation, (peer_number, tokens), *rejected) in peers.items()
+    _format, own_newest_number, own_tokens, peers = fields
+    # ``rejected`` is the number and the value of the newest token from a rejected copy of the peer's directory.
+    return RollbackTokens(own_newest_number, tuple(own_tokens)), {
+        node_id: PeerTokens(incarnation, RollbackTokens(newest_number, tuple(tokens)), *rejected)
+        for node_id, (incarnation, (newest_number, tokens), *rejected) in peers.items()
     }

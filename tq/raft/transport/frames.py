@@ -48,11 +48,12 @@ class MessageReader:
     """Parses one peer's bytes into frames, and reassembles chunked messages up to a size limit."""
 
     def __init__(self, message_bytes_max: int = limits.PEER_MESSAGE_BYTES_MAX) -> None:
+        # Only small frames are accepted until the peer has identified itself.
         self._reader = FrameReader(IDENT_BYTES_MAX)
         self._message_bytes_max = message_bytes_max
-        self._chunks: list[bytes] = []
+        self._chunks: list[bytes] = []  # The chunks of the message that is being reassembled.
         self._chunk_bytes = 0
-        self._chunk_channel = 0
+        self._chunk_channel = 0  # The channel (Raft, forwarding or status) of that message.
 
     def allow_large_frames(self) -> None:
         """Raise the frame size limit, now that the peer is identified."""

@@ -38,7 +38,7 @@ class Ident:
         cluster_id: 16 bytes, or None if the node belongs to no cluster yet.
         incarnation: the 16 bytes that identify its data directory, or None if it has none yet.
         to_id: the node that the sender expects to reach.
-        admitted_index: the log entry that admitted the directory, or 0 for a founder.
+        admitted_index: the log entry that admitted the directory, or 0 for an initial member.
         rollback_tokens: the directory's recent tokens. The initiator sends them in a separate message.
     """
 
@@ -243,7 +243,12 @@ class PeerConnection:
         return handshake.trailing_data
 
     def _read(self, data: bytes) -> list[tuple[int, bytes]]:
-        """Process the frames in ``data``, and return the (channel, message) pairs for the node."""
+        """Process the frames in ``data``, and return the (channel, message) pairs for the node.
+
+        The peer's first frame must be its identity (IDENT), and BYE closes the connection. A WHOLE frame holds a
+        complete message. One kind of message is handled here instead of being returned: the peer's rollback tokens,
+        which reveal whether it runs on an older copy of its data directory.
+        """
         messages: list[tuple[int, bytes]] = []
         self._reader.receive(data)
         while (frame := self._reader.next()) is not None:

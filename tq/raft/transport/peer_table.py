@@ -100,21 +100,25 @@ class PeerTable:
         self, *, get_ident: Callable[[], Ident], peers: Iterable[str], secret: bytes, validate_peer: PeerValidator, on_message: OnMessage,
         on_change: OnChange, on_peer_exit: OnPeerExit, stop: Callable[[str], None], clock: Clock, random: Random,
     ) -> None:  # fmt: skip
+        # Called with a code and a reason when a peer reports that this node was removed or is outdated.
         self.on_bye: Callable[[bytes, str], None] = lambda _code, _reason: None
+        # Called with a peer that has rejected this node, and its reason.
         self.on_rejected: Callable[[str, str], None] = lambda _peer, _reason: None
-        self.rejections = RejectedPeers(clock)
+        self.rejections = RejectedPeers(clock)  # The nodes that this node currently rejects.
         self._get_ident = get_ident
         self._secret = secret
         self._validate_peer = validate_peer
         self._on_message = on_message
-        self._on_change = on_change
+        self._on_change = on_change  # Called when a peer becomes reachable or unreachable.
         self._on_peer_exit = on_peer_exit
-        self._stop = stop
+        # Makes the driver cancel its backoff, connection attempt or connection to a peer.
+        self._interrupt_outbound = stop
         self._clock = clock
         self._random = random
         self._outbound = {peer: OutboundPeer(ReconnectBackoff(clock, random)) for peer in peers}
         self._inbound: dict[str, ConnectionHandle] = {}  # the identified inbound connection of each node
-        self._unidentified: dict[ConnectionHandle, None] = {}  # an ordered set, oldest first
+        # The inbound connections without an identity yet, oldest first.
+        self._unidentified: dict[ConnectionHandle, None] = {}
 
     @property
     def peers(self) -> list[str]:
@@ -130,7 +134,7 @@ class PeerTable:
             if outbound.is_leaving and not outbound.is_active:
                 del self._outbound[peer]
             elif outbound.is_leaving:
-                self._stop(peer)
+                self._interrupt_outbound(peer)
 
     # ---- methods for the node ---------------------------------------------------------------------
 
@@ -221,7 +225,9 @@ class PeerTable:
     def on_connected(self, peer: str) -> ConnectionHandle:
         """Create the state for a new outbound connection. ``on_outbound_closed`` must follow."""
         ident = attrs.evolve(self._get_ident(), to_id=peer)
-        connection = ConnectionHandle(self._new_protocol(Side.INITIATOR, ident), lambda: self._stop(peer), peer)
+        connection = ConnectionHandle(
+            self._new_protocol(Side.INITIATOR, ident), lambda: self._interrupt_outbound(peer), peer
+        )
         self._outbound[peer].connection = connection
         return connection
 
@@ -236,6 +242,8 @@ class PeerTable:
             is_refused: the peer's address refused the connection.
         """
         outbound = self._outbound[peer]
+        # A peer that rejects this node sends a final BYE frame with a reason. The frame also has a code if this node
+        # was removed from the cluster or its data directory is outdated.
         code = b"" if outbound.connection is None else outbound.connection.protocol.bye_code
         if outbound.connection is not None:
             outbound.bye_code = code
@@ -244,6 +252,7 @@ class PeerTable:
         was_usable, outbound.connection = self._get_usable(peer) is not None, None
         outbound.backoff.on_closed()
         outbound.is_refused, outbound.is_active = is_refused, False
+        # Log the loss of a working connection, but a repeated failure only if its reason has changed.
         should_log = reason is not None and (was_usable or reason != outbound.reason)
         outbound.reason = reason or outbound.reason
         if was_usable:
@@ -349,8 +358,9 @@ class PeerTable:
         if len(unlisted) > UNLISTED_PEERS_MAX:
             self._inbound[unlisted[0]].close()
         outbound = self._outbound.get(peer)
+        # Interrupt the backoff or a stalled connection attempt, so that the driver connects to the node now.
         if outbound is not None and outbound.backoff.on_inbound_connection():
-            self._stop(peer)
+            self._interrupt_outbound(peer)
 
     def _reconnect(self, outbound: OutboundPeer) -> None:
         """Close an outbound connection and reset its backoff, so that it is reopened soon."""

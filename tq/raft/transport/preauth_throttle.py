@@ -3,14 +3,14 @@
 The client port and the peer port each have their own budget. Here, "client" means any connection that authenticates.
 
 A connection that sends nothing costs little, and is limited by count (``broker/server/connection_limits.py`` and
-``peer_table.py``). Any other connection waits for a turn before its first bytes are read. Its handshake, greeting and
-rejection are then metered. Turns are granted while the budget is positive, and a connection that authenticates gets a
+``peer_table.py``). Any other connection waits for budget before its first bytes are read. Its handshake, greeting and
+rejection are then metered. Connections proceed while the budget is positive, and a connection that authenticates gets a
 refund. A thousand workers that reconnect together therefore wait only for each other, while a flood of handshakes or
 guessed keys takes at most ``CPU_SHARE`` of a busy event loop, on any hardware.
 
 Under overload, the newest connection is served first, because the client of the oldest has probably given up. Each
-authentication earns its address one *pass*, which lets a later connection skip the wait, so that clients can reconnect
-during a flood. A peer's address earns a pass when this node reaches the peer there.
+authentication earns its address one *exemption*, which lets a later connection skip the wait, so that clients can
+reconnect during a flood. A peer's address earns an exemption when this node reaches the peer there.
 
 A limit on the number of handshakes alone was rejected, because the sender can make each one cost from 0.4 ms to 4 ms.
 """
@@ -36,7 +36,7 @@ ESTIMATED_COST_S: Final = 0.001
 POLL_S: Final = 0.02
 """How often an exhausted budget is checked again. Refunds can replenish it in the meantime."""
 WAIT_TIMEOUT_S: Final = 5.0
-"""The longest wait for a turn. No client waits longer than this for the response to HELLO."""
+"""The longest wait for CPU budget. No client waits longer than this for the response to HELLO."""
 
 REJECT_PAUSE_S: Final = 0.02
 """How long a listener pauses after it has closed connections above the rate limit."""
@@ -50,14 +50,15 @@ class PreauthBudget:
     def __init__(self, cpu_time_s: Callable[[], float] = thread_cpu_s) -> None:
         """Create a full budget. ``cpu_time_s`` returns the CPU time of the event loop's thread."""
         self.cpu_time_s = cpu_time_s
-        self._balance_s = BURST_S
+        self._balance_s = BURST_S  # The CPU seconds that are still available. The balance can be negative.
         self._refilled_s = 0.0
         self._refill_cpu_s = 0.0  # the thread's CPU time at the last refill
         self._waiting: dict[trio.Event, float] = {}  # each waiter's arrival time, newest last
-        self._is_dispatching = False
-        self._passes: Counter[str] = Counter()  # the unused passes of each address
+        self._is_admitting_waiters = False  # The background task that wakes the waiting connections is running.
+        # By address, how many connections may skip the wait. Each authentication earns one.
+        self._exemptions: Counter[str] = Counter()
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_budget(self) -> None:
         """Wait until there is enough CPU budget to handle another unauthenticated connection, and charge its estimated
         cost.
 
@@ -65,27 +66,28 @@ class PreauthBudget:
         wait lasts ``WAIT_TIMEOUT_S``.
         """
         arrived_s = trio.current_time()
-        if not self._waiting and self._refill(arrived_s):
+        if not self._waiting and self._refill(arrived_s):  # ``_refill`` returns whether any budget is available.
             self.charge(ESTIMATED_COST_S)
             return
-        turn = trio.Event()
-        self._waiting[turn] = arrived_s
-        if not self._is_dispatching:
-            self._is_dispatching = True
-            trio.lowlevel.spawn_system_task(self._dispatch_turns)
+        wakeup = trio.Event()
+        self._waiting[wakeup] = arrived_s
+        if not self._is_admitting_waiters:
+            self._is_admitting_waiters = True
+            trio.lowlevel.spawn_system_task(self._admit_waiters)
         try:
-            await turn.wait()
+            await wakeup.wait()
         finally:
-            self._waiting.pop(turn, None)
+            self._waiting.pop(wakeup, None)
+        # The background task also wakes a connection that has waited too long, so check which case applies.
         if trio.current_time() - arrived_s >= WAIT_TIMEOUT_S:
             raise Backpressure("too many connections are arriving that do not authenticate", retry_after=1)
 
-    async def _dispatch_turns(self) -> None:
+    async def _admit_waiters(self) -> None:
         """Let the waiting connections proceed, newest first, as the CPU budget allows.
 
         The newest goes first because the client of the oldest has probably given up.
 
-        Waiters that have timed out are woken without a turn.
+        Waiters that have timed out are woken without being charged.
         """
         while self._waiting:
             now_s = trio.current_time()
@@ -98,7 +100,7 @@ class PreauthBudget:
             else:
                 self.charge(ESTIMATED_COST_S)
                 self._waiting.popitem()[0].set()
-        self._is_dispatching = False
+        self._is_admitting_waiters = False
 
     def charge(self, seconds: float) -> None:
         """Charge CPU time to the budget. A negative amount is a refund."""
@@ -118,53 +120,54 @@ class PreauthBudget:
         self.charge(-elapsed_s * CPU_SHARE - max(0.0, idle_s) * IDLE_SHARE)
         return self._balance_s >= 0
 
-    # ---- passes ------------------------------------------------------------------------------------------
+    # ---- exemptions ------------------------------------------------------------------------------------------
 
-    def add_pass(self, address: str) -> None:
+    def add_exemption(self, address: str) -> None:
         """Let one later connection from ``address`` proceed without waiting for CPU budget.
 
         The number of addresses is limited, and the oldest is forgotten first.
         """
-        self._passes[address] += 1
-        if len(self._passes) > limits.CONNECTIONS_MAX:
-            del self._passes[next(iter(self._passes))]
+        self._exemptions[address] += 1
+        if len(self._exemptions) > limits.CONNECTIONS_MAX:
+            del self._exemptions[next(iter(self._exemptions))]
 
-    def use_pass(self, address: str) -> bool:
+    def use_exemption(self, address: str) -> bool:
         """Return whether a connection from ``address`` may skip the wait for CPU budget, and use up that permission if
         so.
 
-        An address earns one such pass each time that it authenticates.
+        An address earns one such exemption each time that it authenticates.
         """
-        passes = self._passes.pop(address, 0)
-        if passes > 1:
-            self._passes[address] = passes - 1
-        return passes > 0
+        exemptions = self._exemptions.pop(address, 0)
+        if exemptions > 1:
+            self._exemptions[address] = exemptions - 1
+        return exemptions > 0
 
 
 class PreauthTicket:
     """The CPU account of one connection, until it authenticates or closes."""
 
-    def __init__(self, budget: PreauthBudget, address: str, *, has_pass: bool = False) -> None:
-        """Open the account. ``has_pass`` means that this connection is already exempt from waiting for CPU budget."""
+    def __init__(self, budget: PreauthBudget, address: str, *, is_exempt: bool = False) -> None:
+        """Open the account. ``is_exempt`` means that this connection is already exempt from waiting for CPU budget."""
         self._budget = budget
         self._address = address
-        self._has_pass = has_pass
-        self._is_metered = False
-        self._charged_s = 0.0
-        self._spent_s = 0.0
-        self._step_start_cpu_s = 0.0  # the thread's CPU time when the current step started
+        self._is_exempt = is_exempt
+        self._is_metered = False  # The connection's CPU time is currently charged to the shared budget.
+        self._charged_s = 0.0  # The CPU time charged so far, including an estimate that is charged in advance.
+        self._spent_s = 0.0  # The CPU time that the connection has actually used.
+        self._measuring_since_cpu_s = 0.0  # The thread's CPU time when the connection's task last resumed.
 
-    async def wait_for_turn(self) -> None:
-        """Wait until the shared CPU budget allows reading the connection's first bytes, and start metering the
-        connection.
+    async def wait_for_budget(self) -> None:
+        """Wait until the shared CPU budget allows reading the connection's first bytes, and start charging its CPU
+        time.
 
-        A connection whose address has a pass from an earlier authentication neither waits nor is metered. Raises
-        Backpressure on a timeout.
+        A connection neither waits nor is charged if its address has earned an exemption by authenticating earlier.
+        Raises Backpressure on a timeout.
         """
-        if not self._has_pass and not self._budget.use_pass(self._address):
-            self._step_start_cpu_s = self._budget.cpu_time_s()  # waiting ends the current step, which measure charges
+        if not self._is_exempt and not self._budget.use_exemption(self._address):
+            # CPU time that the connection's task used before this point is not charged.
+            self._measuring_since_cpu_s = self._budget.cpu_time_s()
             self._is_metered = True
-            await self._budget.wait_for_turn()
+            await self._budget.wait_for_budget()
             self._charged_s += ESTIMATED_COST_S
 
     def spend(self, seconds: float) -> None:
@@ -182,8 +185,8 @@ class PreauthTicket:
         """Refund the CPU time of a connection that has authenticated, and let one later connection from its address
         skip the wait.
         """
-        self._budget.add_pass(self._address)
-        self._spent_s = 0.0
+        self._budget.add_exemption(self._address)
+        self._spent_s = 0.0  # Closing refunds the difference between the charged and the spent time.
         self.close()
 
     def close(self) -> None:
@@ -197,12 +200,12 @@ class PreauthTicket:
     def measure(self, step: Callable[..., T], *arguments: Any) -> T:
         """Call ``step``, and charge its CPU time to this connection."""
         if self._is_metered:
-            self._step_start_cpu_s = self._budget.cpu_time_s()
+            self._measuring_since_cpu_s = self._budget.cpu_time_s()
         try:
             return step(*arguments)
         finally:
             if self._is_metered:
-                self.spend(self._budget.cpu_time_s() - self._step_start_cpu_s)
+                self.spend(self._budget.cpu_time_s() - self._measuring_since_cpu_s)
 
 
 class Metered(Generator[Any, Any, T]):
@@ -246,7 +249,7 @@ class AcceptLimiter:
 
         The limit is a token bucket, and each connection costs one token. The last ``HANDSHAKES_PER_S`` tokens are
         reserved for addresses that have not connected in the current second, so that one address cannot lock out all
-        others. If no token is available, an address is still admitted if it holds a pass, which it earned by
+        others. If no token is available, an address is still admitted if it holds an exemption, which it earned by
         authenticating earlier.
         """
         self._tokens = min(limits.HANDSHAKES_MAX, self._tokens + (now_s - self._refilled_s) * limits.HANDSHAKES_PER_S)
@@ -258,7 +261,7 @@ class AcceptLimiter:
         if self._tokens >= (1 if is_first else limits.HANDSHAKES_PER_S + 1):
             self._tokens -= 1
             return PreauthTicket(self._budget, address)
-        return PreauthTicket(self._budget, address, has_pass=True) if self._budget.use_pass(address) else None
+        return PreauthTicket(self._budget, address, is_exempt=True) if self._budget.use_exemption(address) else None
 
     def on_authenticated(self) -> None:
         """Refund the token of a connection that has authenticated."""

@@ -74,6 +74,7 @@ class ReconnectBackoff:
         now_ms = self._clock.monotonic_ms()
         self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
         self.due_ms = min(self.due_ms, now_ms)
-        return self._attempt_started_ms is None or (
-            self._established_ms is None and now_ms - self._attempt_started_ms >= STALLED_ATTEMPT_MS
-        )
+        if self._attempt_started_ms is None:
+            return True  # The driver is waiting for the backoff to end.
+        is_still_connecting = self._established_ms is None
+        return is_still_connecting and now_ms - self._attempt_started_ms >= STALLED_ATTEMPT_MS

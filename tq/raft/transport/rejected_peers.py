@@ -43,8 +43,10 @@ class RejectedPeer:
 
     @property
     def kind(self) -> RejectionKind:
-        """The category of the rejection: an empty data directory, an empty second broker under a member's name, or
-        other.
+        """The category of the rejection.
+
+        EMPTY means that the peer's data directory has no data. DUPLICATE means that, in addition, the real member with
+        the same node id is still running. OTHER covers every peer that has data.
         """
         if not self.is_empty:
             return RejectionKind.OTHER
@@ -67,6 +69,8 @@ class RejectedPeer:
 
 
 class RejectedPeers:
+    """The peers whose recent connections this node has rejected, with the reasons."""
+
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._by_node: dict[str, RejectedPeer] = {}

@@ -1,7 +1,8 @@
-"""The message with a node's rollback tokens, which follows its IDENT. See ``membership/rollback_detection.py``.
+"""The message with a node's rollback tokens: a numbered series of random values that it stores in its data directory.
 
-The message has the form of a response to status request 0, which is never sent. Nodes of the first release reject
-unknown messages, but ignore such a response.
+Peers record the tokens to recognize an older copy of that directory (``membership/rollback_detection.py``). The message
+follows the node's IDENT frame. It has the form of a response to status request 0, which is never sent. Nodes of the
+first release reject unknown messages, but ignore such a response.
 """
 
 from __future__ import annotations
@@ -20,25 +21,37 @@ MESSAGE_PREFIX: Final = cbor.dumps([1, 0, None])[:3]
 
 @attrs.frozen
 class RollbackTokens:
-    """A directory's recent tokens, newest first. ``number`` is the newest token's sequence number, starting at 1."""
+    """The latest of the random tokens that a node has stored in its data directory, newest first (``recent``).
+
+    Tokens are numbered from 1, and ``number`` is the number of the newest.
+    """
 
     number: int
     recent: tuple[bytes, ...]
 
-    def at(self, number: int) -> bytes | None:
-        """Return the token with a sequence number, or None if it was discarded or has not been generated."""
-        position = self.number - number
+    def at(self, token_number: int) -> bytes | None:
+        """Return the token with the given number, or None if it was discarded or has not been generated yet.
+
+        ``self.number`` is the number of the newest token, which comes first in ``recent``.
+        """
+        position = self.number - token_number
         return self.recent[position] if 0 <= position < len(self.recent) else None
 
     def encode(self) -> bytes:
-        """Encode the tokens as a response to status request 0, which nodes of the first release ignore instead of
-        rejecting.
+        """Encode the tokens as a message for a peer. The wire format calls them "marks".
+
+        Nodes of the first release reject unknown messages. The message therefore poses as a status response (kind 1) to
+        the request with ID 0. No such request is ever sent, so those nodes ignore it.
         """
         return cbor.dumps([1, 0, {"number": self.number, "marks": list(self.recent)}])
 
     @staticmethod
     def decode(message: bytes) -> RollbackTokens:
-        """Parse the message, ignoring fields from later versions. Raises ProtocolError."""
+        """Parse a peer's tokens, ignoring fields from later versions. Raises ProtocolError.
+
+        For compatibility with the first release, the message poses as a status response (kind 1) to request ID 0. The
+        wire format calls the tokens "marks".
+        """
         try:
             fields: Any = cbor.loads(message)
         except ValueError as error:

@@ -1,4 +1,4 @@
-"""The bounded queue of outgoing messages for one peer, with an urgent lane and a bulk lane.
+"""The bounded queue of outgoing messages for one peer, in which urgent messages overtake bulk messages.
 
 Large messages are split into chunks, and urgent frames are sent between chunks, so that a keepalive never waits for a
 large entry. Only one large message is in progress at a time, so chunks need no identifier. A message that has been
@@ -52,8 +52,11 @@ class SendQueue:
         return True
 
     def push_frame(self, type_: int, body: bytes) -> None:
-        """Queue a control frame in the urgent lane. It is dropped if that lane is full."""
+        """Queue a control frame, such as a ping, ahead of all bulk messages. It is dropped if too many urgent frames
+        are queued.
+        """
         if len(self._urgent) < URGENT_FRAMES_MAX:
+            # The size is recorded as 0, because control frames do not count toward the queue's byte limit.
             self._urgent.append((0, encode_frame(type_, body)))
 
     @property

@@ -36,9 +36,9 @@ class Writer:
     def __init__(self, protocol: PeerConnection, stream: PeerStream) -> None:
         self._protocol = protocol
         self._stream = stream
-        self._unsent = b""
-        self._blocked = trio.Event()
-        self._send_lock = trio.Lock()
+        self._unsent = b""  # The bytes that the socket has not accepted yet.
+        self._has_backlog = trio.Event()  # Set to wake the background task that sends those bytes.
+        self._send_lock = trio.Lock()  # Keeps that task and ``send_bye`` from writing at the same time.
 
     def flush(self) -> None:
         """Send as much of the connection's queued data as the socket accepts without blocking.
@@ -53,13 +53,13 @@ class Writer:
                 sent = 0
             self._unsent = data[sent:]
         if self._unsent:
-            self._blocked.set()
+            self._has_backlog.set()
 
     async def run(self) -> None:
         """Send the output that ``flush`` could not, until cancelled."""
         while True:
-            await self._blocked.wait()
-            self._blocked = trio.Event()
+            await self._has_backlog.wait()
+            self._has_backlog = trio.Event()
             async with self._send_lock:
                 while self._unsent:
                     await self._stream.send_all(self._unsent)
@@ -97,17 +97,18 @@ class PeerTransport:
             get_ident=get_ident, peers=peers, secret=secret, validate_peer=validate_peer, on_message=on_message, on_change=on_change, on_peer_exit=on_peer_exit,
             stop=lambda peer: self._connect_scopes[peer].cancel(), clock=clock, random=random,
         )  # fmt: skip
-        self._peers = dict(peers)
-        self._initial_addresses = dict(peers)
-        self._failed_attempts = dict.fromkeys(peers, 0)  # after an odd number, the initial address is tried
+        self._peers = dict(peers)  # The current address of each peer.
+        self._initial_addresses = dict(peers)  # The addresses at startup, which serve as a fallback.
+        # Failed connection attempts alternate between a peer's current and initial address, so they are counted.
+        self._failed_attempts = dict.fromkeys(peers, 0)
         self._on_read = on_read
         self._clock = clock
         self._server_tls = server_tls
         self._client_tls = client_tls
-        # covers the backoff, attempt or connection
+        # Cancelling a peer's scope interrupts its current backoff, connection attempt or connection.
         self._connect_scopes = {peer: trio.CancelScope() for peer in peers}
         self._nursery: trio.Nursery | None = None
-        self._budget = PreauthBudget()
+        self._budget = PreauthBudget()  # Limits the CPU time of unauthenticated connections.
         self._next_log_ms = 0
         self._suppressed_logs = 0  # closed connections since the last log line
         self._log = structlog.get_logger("tq.peers")
@@ -172,9 +173,9 @@ class PeerTransport:
 
         The attempt counts as failed until the peer has identified itself.
 
-        A refused connection is taken as a sign that the peer's process has exited. An attempt may also use an older
-        address of the peer, where a refusal proves nothing. A refusal is therefore reported only for the current
-        address.
+        A refused connection is taken as a sign that the peer's process has exited. After a failure, an attempt may
+        instead use the address that the peer had when this node started. A refusal there proves nothing, so it is
+        reported only for the current address.
         """
         reason, is_refused = None, False
         address, host = self._choose_address(peer), ""
@@ -183,7 +184,7 @@ class PeerTransport:
         def on_identified() -> None:
             """Stop counting the attempt as failed, and exempt the peer's next inbound connection from throttling."""
             self._failed_attempts[peer] -= 1
-            self._budget.add_pass(host)  # the peer will connect from this host too
+            self._budget.add_exemption(host)  # the peer will connect from this host too
 
         self.table.on_connecting(peer)
         try:
@@ -220,7 +221,9 @@ class PeerTransport:
             connection = self.table.on_accepted(scope.cancel)
             connection.on_identified = on_identified
             try:
-                self._log_close(address, await Metered(ticket, self._admit(connection, sock, ticket)))
+                # ``Metered`` awaits the coroutine and charges its CPU time to the ticket.
+                close_reason = await Metered(ticket, self._handshake_and_run(connection, sock, ticket))
+                self._log_close(address, close_reason)
             except trio.TooSlowError:
                 self._log_close(address, f"handshake timed out after {limits.PEER_HANDSHAKE_MS} ms")
             except Backpressure as error:
@@ -231,14 +234,14 @@ class PeerTransport:
                 ticket.close()
                 self.table.on_inbound_closed(connection)
 
-    async def _admit(self, connection: ConnectionHandle, sock: socket.socket, ticket: PreauthTicket) -> str:
+    async def _handshake_and_run(self, connection: ConnectionHandle, sock: socket.socket, ticket: PreauthTicket) -> str:
         """Complete the TLS handshake of an inbound connection, run the connection, and return why it ended.
 
         No work is done until the first bytes have arrived and the CPU budget for unauthenticated connections allows it.
         """
         with trio.fail_after(limits.PEER_HANDSHAKE_MS / 1000):
             await trio.lowlevel.wait_readable(sock)
-            await ticket.wait_for_turn()
+            await ticket.wait_for_budget()
             stream = await open_stream(sock, self._server_tls, spend=ticket.spend)
         return await self._run_connection(connection, stream)
 

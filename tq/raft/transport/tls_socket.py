@@ -54,12 +54,15 @@ class TlsSocket:
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self.has_received = False
         self._unsent = b""  # ciphertext that the kernel has not accepted yet
-        self._step_cpu_s = 0.0
-        self._unreported_bytes = 0  # plaintext that is encrypted, but that send has not counted yet
+        self._handshake_step_cpu_s = 0.0  # The CPU time that the latest handshake step used.
+        # Plaintext bytes that are already encrypted, but that ``send`` has not reported as sent. The caller will pass
+        # them again, and they must not be encrypted twice.
+        self._unreported_bytes = 0
 
     async def handshake(self, spend: Callable[[float], object] = lambda _seconds: None) -> bytes:
-        """Perform the handshake, and return any data that arrived with its end. ``spend`` receives each step's CPU
-        seconds.
+        """Perform the TLS handshake, and return any application data that arrived with its end.
+
+        Each computation step runs on a thread, and ``spend`` is called with the CPU seconds that the step used.
 
         Raises:
             ssl.SSLError: the handshake failed, and an alert was sent to the peer.
@@ -70,7 +73,7 @@ class TlsSocket:
             try:
                 is_done = await trio.to_thread.run_sync(self._handshake_step, limiter=HANDSHAKE_LIMITER)
             finally:
-                spend(self._step_cpu_s)
+                spend(self._handshake_step_cpu_s)
             if self._socket.fileno() < 0:
                 raise trio.ClosedResourceError("the socket was closed during the TLS handshake")
             self._unsent += self._outgoing.read()
@@ -80,9 +83,10 @@ class TlsSocket:
                 except BlockingIOError:
                     await trio.lowlevel.wait_writable(self._socket)
             if is_done:
-                return self._decrypt()[0]
+                early_data, _is_eof = self._decrypt()
+                return early_data
             await trio.lowlevel.wait_readable(self._socket)
-            self._fill(RECORD_BYTES)
+            self._read_ciphertext(RECORD_BYTES)
 
     def _handshake_step(self) -> bool:
         """Advance the handshake on a worker thread, and return whether it is complete."""
@@ -95,7 +99,7 @@ class TlsSocket:
             self._send_alert()
             raise
         finally:
-            self._step_cpu_s = thread_cpu_s() - started_s
+            self._handshake_step_cpu_s = thread_cpu_s() - started_s
         return True
 
     def _send_alert(self) -> None:
@@ -114,7 +118,7 @@ class TlsSocket:
         """Read up to ``size`` bytes from the socket, and return the plaintext. Raises BlockingIOError if no record is
         complete.
         """
-        self._fill(size)
+        self._read_ciphertext(size)
         data, is_eof = self._decrypt()
         if self._outgoing.pending:  # a response to a key update, which goes out with the next send
             self._unsent += self._outgoing.read()
@@ -184,7 +188,7 @@ class TlsSocket:
 
     # ---- internals -----------------------------------------------------------------------------------
 
-    def _fill(self, size: int) -> None:
+    def _read_ciphertext(self, size: int) -> None:
         """Move bytes from the socket into OpenSSL's input buffer."""
         data = self._socket.recv(min(size, CHUNK_BYTES))
         if data:

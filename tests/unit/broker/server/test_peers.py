@@ -140,7 +140,7 @@ async def test_three_nodes_form_a_cluster_and_exchange_messages(three: list[Here
 async def test_two_nodes_wait_for_the_third(three: list[Here], nursery: trio.Nursery) -> None:
     for here in three[:2]:
         nursery.start_soon(here.peers.run, here.listener)
-    await until(lambda: three[0].identity.missing_founders == ["n3"])
+    await until(lambda: three[0].identity.awaited_peers == ["n3"])
     with trio.move_on_after(0.2) as waiting:
         await three[0].peers.wait_until_formed()
     assert waiting.cancelled_caught

@@ -65,14 +65,14 @@ def test_bootstrap_needs_two_rounds_with_all_nodes() -> None:
     group = Group()
     n1 = group.nodes["n1"]
     group.meet("n1", "n2")
-    assert n1.missing_founders == ["n3"]
+    assert n1.awaited_peers == ["n3"]
     assert n1.cluster_id is None
     group.meet("n1", "n3")  # n1 has promised, but n2 and n3 have not connected.
     assert n1.cluster_id is not None
     assert not n1.is_formed
-    assert n1.missing_founders == ["n2", "n3"]
+    assert n1.awaited_peers == ["n2", "n3"]
     group.meet("n2", "n3")
-    assert n1.missing_founders == ["n2", "n3"]
+    assert n1.awaited_peers == ["n2", "n3"]
     group.meet("n1", "n2")
     group.meet("n1", "n3")
     assert n1.is_formed
@@ -140,7 +140,7 @@ def test_unlisted_or_duplicate_name_is_rejected() -> None:
     assert "not in cluster.peers" in str(n1.validate_peer(attrs.evolve(ident, node_id="n9")))
     assert "same node.id" in str(n1.validate_peer(attrs.evolve(ident, node_id="n1")))
     assert "no incarnation" in str(n1.validate_peer(attrs.evolve(ident, incarnation=None)))
-    assert n1.missing_founders == ["n2", "n3"]
+    assert n1.awaited_peers == ["n2", "n3"]
 
 
 def test_directory_of_another_node_is_rejected() -> None:
@@ -298,7 +298,7 @@ def test_restored_node_does_not_wait_for_old_cluster() -> None:
     with pytest.raises(ConfigError, match=r"lists 4 nodes.*1, 3, 5 or 7.*`tq cluster add`"):
         group.open("n1", has_journal=True)
     group.ids = IDS
-    assert group.open("n1", has_journal=True).missing_founders == ["n2", "n3"]
+    assert group.open("n1", has_journal=True).awaited_peers == ["n2", "n3"]
 
 
 def test_old_version_cannot_bootstrap_restored_cluster() -> None:

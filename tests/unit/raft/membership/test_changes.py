@@ -159,7 +159,7 @@ def test_restored_cluster_distinguishes_lost_from_rebuilt_directory(journal):
 
 
 def test_replies_from_other_incarnation_are_dropped():
-    harness = ScriptedPeers(founders=OLD)
+    harness = ScriptedPeers(initial_members=OLD)
     notifications: list[int] = []
     harness.node.membership.on_change = lambda: notifications.append(harness.node.commit_queue.commit_index)
     for answer in (Vote(1), Ack(1, 1, 1, 0, 1), PreVoteReply(1, 1, True)):

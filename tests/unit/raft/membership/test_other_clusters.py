@@ -76,9 +76,9 @@ def test_founder_that_receives_the_cluster_id_early_still_forms() -> None:
 
 def test_nothing_is_promised_until_members_have_had_time_to_connect() -> None:
     group = Group()
-    node = reopen(group, "n1", waits_for_contact=True)
+    node = reopen(group, "n1", delays_bootstrap=True)
     assert formed(group) == []
-    node.end_contact_wait()
+    node.end_bootstrap_delay()
     assert formed(group) == IDS
 
 

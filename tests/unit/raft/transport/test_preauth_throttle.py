@@ -32,7 +32,7 @@ def busy() -> PreauthBudget:
 
 async def visit(budget: PreauthBudget, come: Come, address: str = "192.0.2.1") -> None:
     one = PreauthTicket(budget, address)
-    await one.wait_for_turn()
+    await one.wait_for_budget()
     one.spend(HANDSHAKE_S)
     come(one)
     one.close()
@@ -49,7 +49,7 @@ async def test_thousand_clients_are_not_throttled(autojump_clock: object) -> Non
 
 async def test_unthrottled_connection_does_not_yield(autojump_clock: object) -> None:
     with trio.testing.assert_no_checkpoints():
-        await PreauthBudget().wait_for_turn()
+        await PreauthBudget().wait_for_budget()
 
 
 async def test_idle_loop_raises_budget(autojump_clock: object) -> None:
@@ -57,10 +57,10 @@ async def test_idle_loop_raises_budget(autojump_clock: object) -> None:
         (busy(), 0.04 / CPU_SHARE),
         (PreauthBudget(lambda: 0.0), 0.04 / (CPU_SHARE + IDLE_SHARE)),
     ):
-        await budget.wait_for_turn()
+        await budget.wait_for_budget()
         budget.charge(BURST_S + 0.04)
         began_s = trio.current_time()
-        await budget.wait_for_turn()
+        await budget.wait_for_budget()
         assert trio.current_time() - began_s == pytest.approx(waits_s, abs=0.1)
 
 
@@ -120,7 +120,7 @@ async def test_work_per_connection_is_measured(autojump_clock: object) -> None:
 
     async def work() -> str:
         used_s[0] += 50  # not yet known to be silent
-        await one.wait_for_turn()
+        await one.wait_for_budget()
         used_s[0] += 1
         await trio.sleep(1)
         used_s[0] += 1
@@ -132,9 +132,9 @@ async def test_work_per_connection_is_measured(autojump_clock: object) -> None:
     assert await Metered(one, work()) == "done"
     one.close()
     with pytest.raises(Backpressure):
-        await budget.wait_for_turn()
+        await budget.wait_for_budget()
     await trio.sleep((2 - BURST_S) / CPU_SHARE - 2 * WAIT_TIMEOUT_S)
-    await budget.wait_for_turn()
+    await budget.wait_for_budget()
     assert trio.current_time() - began_s == pytest.approx((2 - BURST_S) / CPU_SHARE, abs=1)
 
 
@@ -145,7 +145,7 @@ async def test_earlier_work_does_not_delay_waiters(autojump_clock: object) -> No
     for _ in range(2):
         one = PreauthTicket(budget, "192.0.2.1")
         with trio.fail_after(1):
-            await Metered(one, one.wait_for_turn())
+            await Metered(one, one.wait_for_budget())
         one.close()
 
 
@@ -160,10 +160,10 @@ async def test_cancelled_waiter_leaves_no_task(autojump_clock: object) -> None:
     budget.charge(100)
     for _ in range(100):
         with trio.move_on_after(0.001):
-            await budget.wait_for_turn()
+            await budget.wait_for_budget()
     polls[0] = 0
     with trio.move_on_after(1):
-        await budget.wait_for_turn()
+        await budget.wait_for_budget()
     assert polls[0] <= 1 / POLL_S + 1
 
 
@@ -176,7 +176,7 @@ def test_burst_rejects_unknown_addresses_only():
     flood = limits.HANDSHAKES_MAX - limits.HANDSHAKES_PER_S
     assert [limiter.admit("192.0.2.1", 0) is None for _ in range(flood + 1)][-2:] == [False, True]
     assert [limiter.admit("192.0.2.1", 1) is None for _ in range(limits.HANDSHAKES_PER_S + 1)][-2:] == [False, True]
-    budget.add_pass("192.0.2.1")
+    budget.add_exemption("192.0.2.1")
     assert [limiter.admit("192.0.2.1", 1) is None for _ in range(2)] == [False, True], "as often as there were clients"
 
 
@@ -194,8 +194,8 @@ async def test_expected_connection_is_not_throttled(autojump_clock: object) -> N
     while limiter.admit("192.0.2.1", 0):
         pass
     budget.charge(100)
-    budget.add_pass("192.0.2.2")
+    budget.add_exemption("192.0.2.2")
     expected = limiter.admit("192.0.2.2", 0)
     assert expected
     with trio.fail_after(0.1):
-        await expected.wait_for_turn()
+        await expected.wait_for_budget()

@@ -319,7 +319,7 @@ async def test_peers_reconnect_while_unauthenticated_work_is_throttled(
             connection.stop()
         await one.until(lambda: one.changes == [("n2", True), ("n2", False), ("n2", True)])
         assert trio.current_time() - began_s < 1
-        two.transport._budget._passes.clear()
+        two.transport._budget._exemptions.clear()
         with socket.create_connection(("127.0.0.1", two.port)) as unauthenticated_socket:
             unauthenticated_socket.sendall(Handshake(Side.INITIATOR, SECRET, RealRandom()).data_to_send())
             unauthenticated_socket.setblocking(False)
