@@ -24,10 +24,10 @@ class SimSocket:
     """The broker's end of a socket. ``room`` is the number of unread bytes that the kernel buffers for the client."""
 
     def __init__(self, room: int = KERNEL_BYTES, on_send: Callable[[], None] = lambda: None) -> None:
-        self.room = room
+        self.room = room  # The most unread bytes that the kernel buffers for the client.
         self.to_broker = bytearray()
-        self.to_peer = bytearray()
-        self.at_end = False  # The client has shut down its side.
+        self.to_client = bytearray()
+        self.is_client_closed = False  # The client has shut down its side.
         self.is_broken = False  # The connection was reset, so reads and writes fail.
         self.is_closed = False
         self.on_send = on_send
@@ -40,10 +40,10 @@ class SimSocket:
         self.on_send()
         if self.is_broken:
             raise BrokenPipeError
-        accepted_bytes = min(len(data), self.room - len(self.to_peer))
+        accepted_bytes = min(len(data), self.room - len(self.to_client))
         if accepted_bytes <= 0:
             raise BlockingIOError
-        self.to_peer += data[:accepted_bytes]
+        self.to_client += data[:accepted_bytes]
         return accepted_bytes
 
     def recv(self, count: int) -> bytes:
@@ -53,7 +53,7 @@ class SimSocket:
         assert not self.is_closed, "the broker read from a closed socket"
         if self.is_broken:
             raise ConnectionResetError
-        if not self.to_broker and not self.at_end:
+        if not self.to_broker and not self.is_client_closed:
             raise BlockingIOError
         data = bytes(self.to_broker[:count])
         del self.to_broker[:count]
@@ -74,25 +74,29 @@ class SimClient:
         answers: The responses by request ID.
         pushes: The push messages in the order received.
         fatal: The error with which the broker closed the connection, if any.
-        reads: Whether the client reads. If false, data accumulates in the socket.
+        is_reading: Whether the client reads. If false, data accumulates in the socket.
         pending_requests: The requests that have no response yet, by request ID.
     """
 
     def __init__(
         self, broker: Broker, node: str, on_send: Callable[[], None] = lambda: None, room: int = KERNEL_BYTES
     ) -> None:
+        """Connect to ``broker``. ``room`` is the size of the client's receive buffer in bytes."""
         self.node = node
         self.broker = broker
         self.socket = SimSocket(room, on_send)
         self.protocol = ClientConnection()
-        self.answers: dict[int, m.Message] = {}
-        self.pushes: list[m.Message] = []
-        self.fatal: TqError | None = None
-        self.reads = True
-        self.rid = 0
+        self.answers: dict[int, m.Message] = {}  # The received responses by request ID.
+        self.pushes: list[m.Message] = []  # The messages that the broker sent without a request.
+        self.fatal: TqError | None = None  # The error with which the broker closed the connection, if any.
+        self.is_reading = True  # A test clears this to make responses pile up in the socket.
+        self.rid = 0  # The ID of the latest request.
         self.pending_requests: dict[int, m.Message] = {}
         self.pending_since_ms: dict[int, int] = {}  # When the checker first saw each request
-        self._was_paused = False  # Requests are buffered until the client reads its responses.
+        # The broker has stopped handling this client's requests because too many responses are unread. It may still
+        # have requests in its buffer.
+        self._is_broker_paused = False
+        # The broker's end of the connection.
         self.connection = Connection(self.socket, "client", broker.unflushed, broker.release_undelivered)
         broker.connections[self.connection] = None
 
@@ -112,10 +116,10 @@ class SimClient:
         Responses are stored in ``answers`` by request ID. Messages without an ID go to ``pushes``, except for an error,
         which ends the connection and is stored in ``fatal``.
         """
-        if not self.socket.to_peer and not self.socket.is_closed:
+        if not self.socket.to_client and not self.socket.is_closed:
             return False
-        data = bytes(self.socket.to_peer)
-        self.socket.to_peer.clear()
+        data = bytes(self.socket.to_client)
+        self.socket.to_client.clear()
         if data:
             self.protocol.receive_data(data)
         if self.socket.is_closed:
@@ -137,13 +141,13 @@ class SimClient:
 
     def close(self) -> None:
         """Close the connection gracefully, so that the broker reads the end of the stream."""
-        self.socket.at_end = True
+        self.socket.is_client_closed = True
 
     def vanish(self) -> None:
         """Reset the connection, discarding buffered data and anything that the broker writes later."""
         self.socket.is_broken = True
-        self.socket.to_peer.clear()
-        self.reads = False
+        self.socket.to_client.clear()
+        self.is_reading = False
 
     @property
     def is_closed(self) -> bool:
@@ -159,7 +163,7 @@ class SimClient:
             return False
         if self.connection.unsent_bytes > framing.READ_PAUSE_BYTES and not socket.is_broken:
             return False
-        return bool(socket.to_broker or socket.at_end or socket.is_broken or self._was_paused)
+        return bool(socket.to_broker or socket.is_client_closed or socket.is_broken or self._is_broker_paused)
 
     def serve(self) -> None:
         """Make the broker read and handle this client's requests, as its real listener does, but without blocking.
@@ -169,13 +173,13 @@ class SimClient:
         """
         connection = self.connection
         try:
-            if self._was_paused:
+            if self._is_broker_paused:
                 is_open = framing.handle_buffered_requests(self.broker, connection)
             else:
                 is_open = framing.receive_data(self.broker, connection, self.socket.recv(limits.SOCKET_READ_BYTES))
             if not is_open:
                 connection.close()
-            self._was_paused = connection.unsent_bytes > framing.READ_PAUSE_BYTES
+            self._is_broker_paused = connection.unsent_bytes > framing.READ_PAUSE_BYTES
         except ProtocolError as error:
             connection.send(m.ErrorReply(None, to_wire(error)))
             connection.flush()

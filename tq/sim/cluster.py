@@ -49,21 +49,21 @@ class SimCluster(EventLoop):
         super().__init__()
         self.seed = seed
         self.random = SeededRandom(seed)
-        self.streams = SimNetwork(self.random.fork())
+        self.network = SimNetwork(self.random.fork())
         self._leases = leases
         names = [f"n{number}" for number in range(1, size + 1)]
-        self._founders = tuple(names)
+        self._initial_members = tuple(names)
         self.hosts = {
-            name: Host(name, names, leases, self.random.fork(), self.streams, lambda: self.now_ms) for name in names
+            name: Host(name, names, leases, self.random.fork(), self.network, lambda: self.now_ms) for name in names
         }
         self.leaders = ElectionChecker()
         self.logs = LogMatchingChecker()
         self.committed = CommitChecker()
-        self.effects = DeterminismChecker()
-        self.on_broker: Callable[[Host, Broker], None] = lambda host, broker: None
-        self.installations = 0
-        self._installed: dict[str, int] = {}  # By process name
-        self._expected = expected
+        self.effects = DeterminismChecker()  # Checks that all nodes derive the same results from each log entry.
+        self.on_broker: Callable[[Host, Broker], None] = lambda host, broker: None  # Called for each new broker.
+        self.installations = 0  # How many snapshots the nodes have installed.
+        self._installed_counts: dict[str, int] = {}  # The snapshots seen so far, by process name.
+        self._expected = expected  # The error types that may stop a node without failing the run.
         self._cluster_id: bytes | None = None
         for host in self.hosts.values():
             host.on_broker = self._watch_broker
@@ -87,7 +87,7 @@ class SimCluster(EventLoop):
         one. If ``listed`` omits the new host, the host is configured to join the cluster automatically.
         """
         names = list(listed) or [*self.hosts, name]
-        host = Host(name, names, self._leases, self.random.fork(), self.streams, lambda: self.now_ms)
+        host = Host(name, names, self._leases, self.random.fork(), self.network, lambda: self.now_ms)
         host.clock.set_wall_ms(self.true_wall_ms)
         host.on_broker, host.on_entries = self._watch_broker, self._watch_entries
         self.hosts[name] = host
@@ -126,11 +126,12 @@ class SimCluster(EventLoop):
         checks that the host still runs the same broker.
         """
         host, broker = self.hosts[name], self.broker(name)
-        if broker.leadership.transfer.try_start("it stops"):
-            self._run_while(lambda: host.broker is broker and broker.node.leader_id in (None, name), ELECTION_MS[1])
+        _min_election_ms, max_election_ms = ELECTION_MS
+        if broker.leadership.transfer.try_start("it stops"):  # The argument is the reason, for the log.
+            self._run_while(lambda: host.broker is broker and broker.node.leader_id in (None, name), max_election_ms)
         if host.broker is broker:
             broker.stop()
-            host.clients_read()
+            host.let_clients_read()
             self._run_while(lambda: host.broker is broker and not broker.is_idle, STOP_MS)
         if host.broker is broker:
             broker.replica.checkpoint()
@@ -190,7 +191,7 @@ class SimCluster(EventLoop):
         neither.
         """
         due = [host.next_ms() for host in self.hosts.values() if host.is_up and not host.is_paused]
-        arrival = self.streams.next_due_ms()
+        arrival = self.network.next_due_ms()
         if arrival is not None:
             due.append(arrival)
         return min(due, default=None)
@@ -201,7 +202,7 @@ class SimCluster(EventLoop):
 
     def step(self) -> None:
         """Deliver the network data that is due, and run each host that has work."""
-        for arrival in self.streams.take_due(self.now_ms):
+        for arrival in self.network.take_due(self.now_ms):
             if arrival.to in self.hosts:  # The host may have been removed.
                 self.hosts[arrival.to].arrived(arrival)
         for host in self.hosts.values():
@@ -228,8 +229,8 @@ class SimCluster(EventLoop):
             return
         # The host has installed a snapshot since the last call. That replaced its log, so the whole log must be checked
         # again.
-        if host.installed != self._installed.get(host.process_name, 0):
-            self._installed[host.process_name] = host.installed
+        if host.installed != self._installed_counts.get(host.process_name, 0):
+            self._installed_counts[host.process_name] = host.installed
             self.installations += 1
             self.logs.forget(host.name)
         self.logs.check_log(host.name, node.journal)
@@ -268,24 +269,28 @@ class SimCluster(EventLoop):
         """Return the voters that have synced ``entry`` to disk, and the total number of voters, for the quorum check.
 
         During a membership change, two sets of voters could have committed the entry: the current set, and the set at
-        the entry's index. The result is for the set in which the larger fraction has the entry. If the log records no
-        membership, the cluster's initial nodes (``_founders``) are the voters.
+        the entry's index. The result is for the set in which the larger fraction has the entry.
         """
         assert host.node is not None
         listed = host.node.journal.membership.at(entry.index)
-        voter_sets = [host.node.membership.voters, self._founders if listed is None else listed.voters]
+        voter_sets = [host.node.membership.voters, self._initial_members if listed is None else listed.voters]
         candidates = [
             ([id for id in ids if id in self.hosts and self.hosts[id].synced_entries.has(entry)], len(ids))
             for ids in voter_sets
         ]
-        return max(candidates, key=lambda holders: len(holders[0]) / holders[1])
+
+        def synced_fraction(candidate: tuple[list[str], int]) -> float:
+            holders, voter_count = candidate
+            return len(holders) / voter_count
+
+        return max(candidates, key=synced_fraction)
 
     # ---- recovery ----
 
     def heal(self) -> None:
         """Clear all network, disk and process faults, and start every node that is down."""
-        self.streams.heal()
-        self.streams.delay_ms = (1, 3)
+        self.network.heal()
+        self.network.delay_ms = (1, 3)
         for host in self.hosts.values():
             host.is_paused = False
             host.disk.clear_faults()

@@ -15,10 +15,10 @@ class DelayedSync:
     """
 
     def __init__(self) -> None:
-        self.wake: Callable[[], None] | None = None
-        self._job: Job | None = None
-        self._done: SyncResult | None = None
-        self._syncs = 0
+        self.wake: Callable[[], None] | None = None  # Called when a job has run.
+        self._job: Job | None = None  # The write-and-sync job that was started but has not run yet.
+        self._result: SyncResult | None = None  # The outcome of the last job, until ``take`` collects it.
+        self._sync_count = 0
 
     def start(self, job: Job) -> None:
         if self.in_flight:
@@ -34,21 +34,21 @@ class DelayedSync:
             self._job()
         except OSError as error:
             failure = error
-        self._job, self._done = None, SyncResult(failure, 0.0)
-        self._syncs += 1
+        self._job, self._result = None, SyncResult(failure, 0.0)
+        self._sync_count += 1
         if self.wake is not None:
             self.wake()
 
     def take(self) -> SyncResult | None:
-        done, self._done = self._done, None
+        done, self._result = self._result, None
         return done
 
     @property
     def in_flight(self) -> bool:
-        return self._job is not None or self._done is not None
+        return self._job is not None or self._result is not None
 
     def statistics(self) -> SyncStatistics:
-        return SyncStatistics("late", self._syncs, 0.0, 0.0, 0.0)
+        return SyncStatistics("late", self._sync_count, 0.0, 0.0, 0.0)
 
     def close(self) -> None:
         self.run()

@@ -40,40 +40,41 @@ class PowerLoss(BaseException):
 
 
 class _Inode:
-    """A file's content. ``queue`` holds (offset, data) for each unsynced write and (size, None) for each truncation."""
+    """A file's content. ``unsynced`` holds (offset, data) for each write and (size, None) for each truncation."""
 
     def __init__(self) -> None:
-        self.live = bytearray()
-        self.durable = bytearray()
-        self.queue: list[tuple[int, bytes | None]] = []
+        self.live = bytearray()  # The content that reads return.
+        self.durable = bytearray()  # The content that survives a power loss.
+        # The writes (offset, data) and resizes (size, None) since the last sync.
+        self.unsynced: list[tuple[int, bytes | None]] = []
 
     def write(self, offset: int, data: bytes) -> None:
         if data:  # An empty write does not extend the file.
-            self.queue.append((offset, data))
+            self.unsynced.append((offset, data))
             _apply_write(self.live, offset, data)
 
     def truncate(self, size: int) -> None:
-        self.queue.append((size, None))
+        self.unsynced.append((size, None))
         _resize(self.live, size)
 
     def sync(self) -> None:
         """Apply the unsynced writes and truncations to the content that survives a power loss."""
-        for offset, data in self.queue:
+        for offset, data in self.unsynced:
             _apply_write(self.durable, offset, data)
-        self.queue.clear()
+        self.unsynced.clear()
 
     def drop_dirty_pages(self) -> None:
         """Discard the file's unsynced writes after a failed sync, as Linux does when it marks the affected pages clean.
 
         The previous durable content remains. Changes to the file's size stay queued, so a file that grew is padded with
-        zeros. In the queue, ``(offset, data)`` is a write and ``(size, None)`` is a resize.
+        zeros. In ``unsynced``, ``(offset, data)`` is a write and ``(size, None)`` is a resize.
         """
         size = len(self.durable)
-        queue, self.queue = self.queue, []
-        for offset, data in queue:
+        changes, self.unsynced = self.unsynced, []
+        for offset, data in changes:
             end = offset if data is None else max(size, offset + len(data))
             if end != size:
-                self.queue.append((end, None))
+                self.unsynced.append((end, None))
                 size = end
 
     def apply_power_loss(self, random: Random) -> None:
@@ -82,7 +83,7 @@ class _Inode:
         A prefix of the changes survives, and its last write may be cut short. One time in four, random blocks of the
         surviving data are lost too.
         """
-        surviving = self.queue[: random.below(len(self.queue) + 1)]
+        surviving = self.unsynced[: random.below(len(self.unsynced) + 1)]
         before = bytes(self.durable)
         if surviving and surviving[-1][1] is not None and random.below(2):
             offset, data = surviving[-1]
@@ -92,7 +93,7 @@ class _Inode:
             _apply_write(self.durable, offset, data)
         if surviving and random.below(4) == 0:
             self._lose_blocks(before, min(offset for offset, _ in surviving), random)
-        self.queue.clear()
+        self.unsynced.clear()
         self.live = bytearray(self.durable)
 
     def _lose_blocks(self, before: bytes, start: int, random: Random) -> None:
@@ -124,35 +125,41 @@ def _apply_write(content: bytearray, offset: int, data: bytes | None) -> None:
 class _Directory:
     """A directory's entries.
 
-    ``queue`` holds the unsynced changes. Each is an atomic list of (name, node) pairs, where None removes the name.
+    ``unsynced`` holds the unsynced changes. Each is an atomic list of (name, node) pairs, where None removes the name.
     """
 
     def __init__(self) -> None:
-        self.live: dict[str, _Node] = {}
-        self.durable: dict[str, _Node] = {}
-        self.queue: list[list[tuple[str, _Node | None]]] = []
+        self.live: dict[str, _Node] = {}  # The entries that are visible now.
+        self.durable: dict[str, _Node] = {}  # The entries that survive a power loss.
+        # The changes since the last sync, oldest first. Each is an atomic list of (name, node) pairs.
+        self.unsynced: list[list[tuple[str, _Node | None]]] = []
 
-    def change(self, *step: tuple[str, _Node | None]) -> None:
+    def change(self, *change: tuple[str, _Node | None]) -> None:
         """Atomically apply (name, node) changes to the visible entries, and queue them for a sync. None removes a
         name.
         """
-        self.queue.append(list(step))
-        _apply_name_changes(self.live, self.queue[-1])
+        self.unsynced.append(list(change))
+        _apply_name_changes(self.live, self.unsynced[-1])
 
     def sync(self) -> None:
-        for step in self.queue:
-            _apply_name_changes(self.durable, step)
-        self.queue.clear()
+        """Apply the unsynced changes to the entries that survive a power loss."""
+        for change in self.unsynced:
+            _apply_name_changes(self.durable, change)
+        self.unsynced.clear()
 
     def apply_power_loss(self, random: Random) -> None:
-        """Keep a random part of the unsynced changes in this directory and everything below it."""
+        """Keep a random part of the unsynced changes in this directory and everything below it.
+
+        Half of the time, the changes survive up to a random point.
+        """
         if random.below(2):
-            surviving = self.queue[: random.below(len(self.queue) + 1)]
+            surviving = self.unsynced[: random.below(len(self.unsynced) + 1)]
         else:
-            surviving = [step for step in self.queue if random.below(2)]
-        for step in surviving:
-            _apply_name_changes(self.durable, step)
-        self.queue.clear()
+            # A file system may also persist directory changes out of order, so any subset can survive.
+            surviving = [change for change in self.unsynced if random.below(2)]
+        for change in surviving:
+            _apply_name_changes(self.durable, change)
+        self.unsynced.clear()
         self.live = dict(self.durable)
         for name in sorted(self.live):
             self.live[name].apply_power_loss(random)
@@ -161,9 +168,9 @@ class _Directory:
 _Node = _Inode | _Directory
 
 
-def _apply_name_changes(names: dict[str, _Node], step: list[tuple[str, _Node | None]]) -> None:
+def _apply_name_changes(names: dict[str, _Node], changes: list[tuple[str, _Node | None]]) -> None:
     """Apply (name, node) pairs to a directory's entries. A node of None removes the name."""
-    for name, node in step:
+    for name, node in changes:
         if node is None:
             names.pop(name, None)
         else:
@@ -245,13 +252,13 @@ class SimDisk:
     """
 
     def __init__(self) -> None:
-        self.steps = 0
+        self.steps = 0  # The number of changes and syncs so far.
         self.syncs = 0
-        self.generation = 0
+        self.generation = 0  # Incremented when the simulated process ends, which invalidates its open files.
         self._root = _Directory()
         self._locked = False
-        self._off = False
-        self._stop_at: int | None = None
+        self._is_powered_off = False  # Every operation raises ``PowerLoss`` until the simulated reboot.
+        self._power_loss_step: int | None = None  # The value of ``steps`` at which the power will fail, if any.
         self._free_bytes = FREE_BYTES
         self._syncs_until_failure: int | None = None
         self._should_skip_sync: Callable[[], bool] | None = None
@@ -392,8 +399,8 @@ class SimDisk:
         """Simulate a power loss and reboot. ``random`` decides which unsynced changes are kept, torn or lost."""
         self.crash()
         self._root.apply_power_loss(random)
-        self._off = False
-        self._stop_at = None
+        self._is_powered_off = False
+        self._power_loss_step = None
         self._syncs_until_failure = None
 
     def stop_at(self, step: int | None) -> None:
@@ -401,7 +408,7 @@ class SimDisk:
 
         If that operation is a change, it is made without being synced. If it is a sync, it has no effect.
         """
-        self._stop_at = step
+        self._power_loss_step = step
 
     def fill_after(self, count: int) -> None:
         """Leave ``count`` bytes free. A write that needs more is cut short and fails with ENOSPC."""
@@ -413,7 +420,7 @@ class SimDisk:
 
     def clear_faults(self) -> None:
         """Cancel any scheduled power loss or sync failure, and restore the free space."""
-        self._stop_at = self._syncs_until_failure = None
+        self._power_loss_step = self._syncs_until_failure = None
         self._free_bytes = FREE_BYTES
 
     def skip_syncs_when(self, predicate: Callable[[], bool] | None) -> None:
@@ -448,15 +455,15 @@ class SimDisk:
 
     def check_power(self) -> None:
         """Raise ``PowerLoss`` if the simulated power has failed and has not been restored."""
-        if self._off:
+        if self._is_powered_off:
             raise PowerLoss
 
     def step(self) -> None:
         """Count a change or sync, and raise ``PowerLoss`` if one is scheduled for it."""
         self.check_power()
         self.steps += 1
-        if self._stop_at is not None and self.steps >= self._stop_at:
-            self._off = True
+        if self._power_loss_step is not None and self.steps >= self._power_loss_step:
+            self._is_powered_off = True
             raise PowerLoss
 
     def should_fail_sync(self) -> bool:

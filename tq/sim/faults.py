@@ -16,8 +16,8 @@ T = TypeVar("T")
 
 SYNC_MS = (None, None, (1, 5), (5, 40), (20, 100))
 DELAY_MS = ((1, 3), (1, 3), (1, 15), (5, 60))
-PERMILLE = (0, 0, 10, 80)
-RATES_PERMILLE = (1000, 1000, 1000, 950, 1050)
+MESSAGE_FAULTS_PERMILLE = (0, 0, 10, 80)
+CLOCK_RATES_PERMILLE = (1000, 1000, 1000, 950, 1050)
 CLOCK_JUMPS_MS = (-3_600_000, -20_000, -1_000, 1_000, 20_000, 3_600_000)
 FAULT_LABELS = {
     "power fails soon": "delayed power loss",
@@ -56,15 +56,16 @@ class FaultInjector:
         self.random = random
         self.counts: Counter[str] = Counter()
         self.log: list[str] = []
-        cluster.streams.delay_ms = self._choose(DELAY_MS)
+        cluster.network.delay_ms = self._choose(DELAY_MS)
         for host in cluster.hosts.values():
             host.sync_ms = self._choose(SYNC_MS)
-            host.rate_permille = self._choose(RATES_PERMILLE)
+            host.rate_permille = self._choose(CLOCK_RATES_PERMILLE)
             host.segment_bytes = self._choose((2 << 10, 4 << 10, 1 << 20))
+            # Retaining little log after compaction forces lagging nodes to fetch snapshots.
             host.keep_bytes = self._choose((0, 0, 10_000, 1 << 30))
-            host.message_faults.loss = self._choose(PERMILLE)
-            host.message_faults.duplicate = self._choose(PERMILLE)
-            host.message_faults.late = self._choose(PERMILLE)
+            host.message_faults.loss = self._choose(MESSAGE_FAULTS_PERMILLE)
+            host.message_faults.duplicate = self._choose(MESSAGE_FAULTS_PERMILLE)
+            host.message_faults.late = self._choose(MESSAGE_FAULTS_PERMILLE)
         self._faults: tuple[tuple[int, str, Callable[[Host], object]], ...] = (
             (6, "kill", self._kill), (5, "power loss", self._lose_power), (4, "power fails soon", self._schedule_power_loss),
             (3, "stop", self._stop), (1, "power loss of all", self._lose_power_everywhere), (30, "start", self._start), (4, "pause", self._pause),
@@ -73,7 +74,7 @@ class FaultInjector:
             (2, "transfer", self._transfer), (2, "wall clock jumps", self._jump_clock), (2, "map is full", self._fill_store),
             (1, "sync fails", self._fail_sync), (1, "disk is full", self._fill_disk), (2, "disk has room", self._repair_disk),
         )  # fmt: skip
-        self._total = sum(weight for weight, _name, _fault in self._faults)
+        self._total_weight = sum(weight for weight, _name, _fault in self._faults)
 
     @property
     def kinds(self) -> list[str]:
@@ -81,7 +82,7 @@ class FaultInjector:
 
     def inject(self) -> None:
         """Inject one weighted random fault or repair. A fault method returns False if it did not apply."""
-        draw = self.random.below(self._total)
+        draw = self.random.below(self._total_weight)
         for weight, name, fault in self._faults:
             draw -= weight
             if draw < 0:
@@ -154,23 +155,23 @@ class FaultInjector:
     # ---- the network ------------------------------------------------------------------------------------
 
     def _isolate(self, host: Host) -> None:
-        self.cluster.streams.isolate(host.name, self.cluster.hosts)
+        self.cluster.network.isolate(host.name, self.cluster.hosts)
 
     def _cut_one_way(self, host: Host) -> None:
-        self.cluster.streams.cut(host.name, self._choose(list(self.cluster.hosts)))
+        self.cluster.network.cut(host.name, self._choose(list(self.cluster.hosts)))
 
     def _cut_pair(self, host: Host) -> None:
         """Block traffic in both directions between the host and one random host."""
-        self.cluster.streams.isolate(host.name, [self._choose(list(self.cluster.hosts))])
+        self.cluster.network.isolate(host.name, [self._choose(list(self.cluster.hosts))])
 
     def _heal(self, _host: Host) -> None:
-        self.cluster.streams.heal()
+        self.cluster.network.heal()
 
     def _reset(self, _host: Host) -> bool:
         """Reset a random connection between nodes. Return False if there is none."""
-        connections = self.cluster.streams.wires()
+        connections = self.cluster.network.connections()
         if connections:
-            self.cluster.streams.reset(self.cluster.now_ms, self._choose(connections))
+            self.cluster.network.reset(self.cluster.now_ms, self._choose(connections))
         return bool(connections)
 
     # ---- leadership, clocks and storage ----

@@ -42,7 +42,7 @@ from tq.store.memory import MemoryStore
 ELECTION_MS = (200, 400)
 HEARTBEAT_MS = 50
 PART_BYTES = 4 << 10  # The size of a snapshot chunk
-PASSES_PER_SERVE_MAX = 50  # Without a limit, a node that always has work would stop virtual time.
+ITERATIONS_PER_SERVE_MAX = 50  # Without a limit, a node that always has work would stop virtual time.
 PEER_PORT = 8000
 CLIENT_PORT = 9000
 
@@ -82,29 +82,29 @@ class Host:
     """
 
     def __init__(self, name: str, names: list[str], leases: config.LeasesSection, random: SeededRandom,
-                 streams: SimNetwork, true_ms: Callable[[], int]) -> None:  # fmt: skip
+                 network: SimNetwork, true_ms: Callable[[], int]) -> None:  # fmt: skip
         self.name = name
         self.random = random
         self.disk = SimDisk()
         self.clock = VirtualClock()
         self.store = MemoryStore(self.disk.step, self.clock)
         self.config = _config(name, names, leases)
-        self.rate_permille = 1000
-        self.sync_ms: tuple[int, int] | None = None
+        self.rate_permille = 1000  # The speed of this host's clock, where 1000 is exact.
+        self.sync_ms: tuple[int, int] | None = None  # The range of disk sync durations, or None for instant syncs.
         self.segment_bytes = 16 << 10
-        self.keep_bytes = 1 << 30
-        self.part_bytes = PART_BYTES
+        self.keep_bytes = 1 << 30  # How much compacted log is retained for lagging peers.
+        self.part_bytes = PART_BYTES  # The size of a snapshot part.
         self.election_ms = ELECTION_MS
         self.heartbeat_ms = HEARTBEAT_MS
-        self.ready_ms = limits.FOLLOWER_READY_MS
-        self.bootstrap_wait_ms = 0
+        self.ready_ms = limits.FOLLOWER_READY_MS  # How long a new member must be caught up before it votes.
+        self.bootstrap_wait_ms = 0  # How long an empty node waits for an existing cluster before it forms a new one.
         self.message_faults = MessageFaults()
         self.is_paused = False
-        self.running_ms = 0
+        self.running_ms = 0  # How long processes have run on this host, excluding pauses.
         self.start_count = 0
-        self.synced_entries = SyncedEntries()
+        self.synced_entries = SyncedEntries()  # Which log entries are on disk, for the quorum check.
         self.admin_keys: tuple[ApiKey, ...] = ()
-        self.failures: list[TqError] = []
+        self.failures: list[TqError] = []  # The expected errors that have ended this host's processes.
         self.identity: Identity | None = None
         self.peers: SimPeers | None = None
         self.node: Node | None = None
@@ -113,18 +113,20 @@ class Host:
         self.clients: list[SimClient] = []
         self.on_broker: Callable[[Host, Broker], None] = lambda host, broker: None
         self.on_entries: Callable[[Host, list[Entry]], None] = lambda host, entries: None
-        self.wake_ms = self.tick_ms = self.sync_due_ms = 0  # true time
+        self.wake_ms = 0  # The simulation time at which the Raft node must run next.
+        self.tick_ms = 0  # The simulation time of the next periodic work.
+        self.sync_due_ms = 0  # The simulation time at which the disk sync in progress ends, or 0.
         self._peer_addresses: dict[str, set[str]] = {}  # The addresses to try for each peer
-        self._network = streams
-        self._true_ms = true_ms
-        self._passed = 0
-        self._mailbox: list[Arrival] = []
-        self._delayed: list[tuple[int, Ident, bytes]] = []  # (due time, sender, message)
+        self._network = network
+        self._simulation_ms = true_ms  # Returns the simulation's time, from which this host's clock may drift.
+        self._clock_us = 0  # The microseconds that this host's clock has advanced.
+        self._arrivals: list[Arrival] = []  # The network segments that the process has not handled yet.
+        self._delayed: list[tuple[int, Ident, bytes]] = []  # (due time, sender, message) for each delayed Raft message.
         self._sync: SyncStrategy | None = None
-        self._passes: PassRunner | None = None
-        self._is_woken = False
-        self._bootstrap_due_ms = 0  # true time
-        self._peers_due_ms = 0  # The true time of the next peer connection timer
+        self._main_loop: PassRunner | None = None
+        self._is_woken = False  # The Raft node has asked to run immediately.
+        self._bootstrap_due_ms = 0  # The simulation time from which a new cluster may form.
+        self._peers_due_ms = 0  # The simulation time of the next peer connection timer.
 
     @property
     def is_up(self) -> bool:
@@ -144,15 +146,15 @@ class Host:
         """A name that is unique for each start of this host, such as ``n1/3``."""
         return f"{self.name}/{self.start_count}"
 
-    def pass_time(self, true_ms: int) -> None:
-        """Advance the host's clock by ``true_ms`` of simulation time, scaled by the clock's drift.
+    def pass_time(self, elapsed_ms: int) -> None:
+        """Advance the host's clock by ``elapsed_ms`` of simulation time, scaled by the clock's speed.
 
-        ``_passed`` accumulates thousandths of a millisecond, so that rounding loses no time.
+        Microseconds are accumulated, so that rounding loses no time.
         """
-        before_ms, self._passed = self._passed // 1000, self._passed + true_ms * self.rate_permille
-        self.clock.advance_ms(self._passed // 1000 - before_ms)
+        before_ms, self._clock_us = self._clock_us // 1000, self._clock_us + elapsed_ms * self.rate_permille
+        self.clock.advance_ms(self._clock_us // 1000 - before_ms)
         if self.is_up and not self.is_paused:
-            self.running_ms += true_ms
+            self.running_ms += elapsed_ms
 
     # ---- process lifecycle ----
 
@@ -173,18 +175,18 @@ class Host:
             self.disk, self.random.fork(), node_id=self.name, peers=other_peers, has_journal=has_journal(self.disk),
             may_bootstrap=self.config.cluster.bootstrap == "true", delays_bootstrap=self.bootstrap_wait_ms > 0,
         )  # fmt: skip
-        self._bootstrap_due_ms = self._true_ms() + self.bootstrap_wait_ms
+        self._bootstrap_due_ms = self._simulation_ms() + self.bootstrap_wait_ms
         if self.identity.is_waiting_to_join:
             self.store = MemoryStore(self.disk.step, self.clock)  # A rebuild discards the old state.
         self.peers = SimPeers(
-            other_peers, self.identity, self.clock, self.random.fork(), self._network, self._true_ms,
-            self._on_message, self._on_change, self._on_gone, self._has_address_of,
+            other_peers, self.identity, self.clock, self.random.fork(), self._network, self._simulation_ms,
+            self._on_message, self._on_change, self._on_peer_exit, self._has_address_of,
         )  # fmt: skip
         self._join_client = JoinClient(self.config, self.identity, self.peers.table, self._connect)
         self._network.listening.add(self.name)
         self._peer_addresses = {entry.id: {entry.peer} for entry in self.config.cluster.peers}
         self._network.addresses[self.name] = self.config.peer_entry.peer
-        self.wake_ms = self.tick_ms = self._peers_due_ms = self._true_ms()
+        self.wake_ms = self.tick_ms = self._peers_due_ms = self._simulation_ms()
         self._attach_if_formed()
 
     def _attach_if_formed(self) -> None:
@@ -207,10 +209,10 @@ class Host:
         )  # fmt: skip
         node.wake = self._wake
         self.node, self.broker = node, broker
-        self.tick_ms = self._true_ms()
+        self.tick_ms = self._simulation_ms()
         self.on_broker(self, broker)
         self._member = Member(self.identity, node, broker, self.peers.table, self._connect)
-        self._passes = PassRunner(node, broker.before_turn, self._on_committed, broker.on_role, broker.on_reads)
+        self._main_loop = PassRunner(node, broker.before_turn, self._on_committed, broker.on_role, broker.on_reads)
 
     def _connect(self, other_peers: list[PeerEntry]) -> None:
         """Set the peers that this node connects to, and the addresses to try for each."""
@@ -236,7 +238,7 @@ class Host:
     def kill(self) -> None:
         """Kill the process as ``kill -9`` does. Unsynced writes survive in the page cache."""
         self._end_process()
-        self._network.died(self._true_ms(), self.name)
+        self._network.died(self._simulation_ms(), self.name)
         self.disk.crash()
 
     def lose_power(self) -> None:
@@ -258,15 +260,16 @@ class Host:
     def _end_process(self) -> None:
         """Break the client connections and discard all state that only the process held."""
         for client in self.clients:
-            client.reads = False
+            client.is_reading = False
             client.socket.is_broken = True
         self.clients = []
         if self.node is not None:
-            self.synced_entries.update(self.node.journal)
+            self.synced_entries.update(self.node.journal)  # The checkers still need to know what is on this disk.
         self._network.listening.discard(self.name)
-        self.node = self.broker = self._member = self.peers = self.identity = self._passes = self._sync = None
-        self._mailbox, self._delayed = [], []
+        self.node = self.broker = self._member = self.peers = self.identity = self._main_loop = self._sync = None
+        self._arrivals, self._delayed = [], []
         self.is_paused = self._is_woken = False
+        # The store loses everything after its last checkpoint, however the process ends.
         self.store.power_loss()
 
     # ---- clients --------------------------------------------------------------------------------------
@@ -289,17 +292,17 @@ class Host:
 
     def arrived(self, arrival: Arrival) -> None:
         """Buffer a network segment until the next ``serve``."""
-        self._mailbox.append(arrival)
+        self._arrivals.append(arrival)
 
     def next_ms(self) -> int:
         """Return the simulation time at which this host next has work: input to process, a timer, or a disk sync to
         finish.
         """
-        if self._mailbox or self._is_woken:
-            return self._true_ms()
+        if self._arrivals or self._is_woken:
+            return self._simulation_ms()
         for client in self.clients:
             if client.has_broker_input:
-                return self._true_ms()
+                return self._simulation_ms()
         due_ms = min(self._peers_due_ms, self.tick_ms)
         if self.node is not None:
             due_ms = min(due_ms, self.wake_ms)
@@ -317,14 +320,15 @@ class Host:
         ``PowerLoss`` or ``TqError``, the caller must end the process.
         """
         assert self.peers is not None
-        now_ms = self._true_ms()
+        now_ms = self._simulation_ms()
         if self.sync_due_ms and self.sync_due_ms <= now_ms:
             self.sync_due_ms = 0
             assert isinstance(self._sync, DelayedSync)
             self._sync.run()
-        mailbox, self._mailbox = self._mailbox, []
-        for arrival in mailbox:
+        arrivals, self._arrivals = self._arrivals, []
+        for arrival in arrivals:
             self.peers.arrived(arrival)
+        # An empty node may form a new cluster once the members of any existing one have had time to connect.
         if self.broker is None and self.identity is not None and self._bootstrap_due_ms <= now_ms:
             self.identity.end_bootstrap_delay()
         self._attach_if_formed()
@@ -333,40 +337,41 @@ class Host:
             if client.has_broker_input:
                 client.serve()
         if self.broker is not None and (self._is_woken or self.wake_ms <= now_ms):
-            self._run_passes(now_ms)
+            self._run_main_loop(now_ms)
         if self.broker is not None and self.tick_ms <= now_ms:
             self.broker.tick()
             self.tick_ms = now_ms + periodic.TICK_MS
         if self.broker is None and self.tick_ms <= now_ms:
             self._join_client.send_join_request()
             self.tick_ms = now_ms + JOIN_INTERVAL_MS
+        # The Raft node has just started a disk sync, so choose when it ends.
         if isinstance(self._sync, DelayedSync) and self._sync.in_flight and not self.sync_due_ms:
             assert self.sync_ms is not None
             low, high = self.sync_ms
             self.sync_due_ms = now_ms + max(1, low + self.random.below(high - low + 1))
         self.peers.tick()
-        # Converted from the host's clock to true time, and rounded up.
+        # Convert the wait from this host's drifting clock to simulation time, rounding up.
         self._peers_due_ms = now_ms - (-self.peers.wait_ms() * 1000 // self.rate_permille)
-        self.clients_read()
+        self.let_clients_read()
         self.clients = [client for client in self.clients if not client.is_closed]
 
-    def clients_read(self) -> None:
+    def let_clients_read(self) -> None:
         """Let the clients read everything that the broker has sent."""
         for client in self.clients:
-            while client.reads and client.take() and not client.is_closed:
+            while client.is_reading and client.take() and not client.is_closed:
                 client.connection.flush()
 
-    def _run_passes(self, now_ms: int) -> None:
+    def _run_main_loop(self, now_ms: int) -> None:
         """Run iterations of the Raft node's main loop until it is idle, and schedule the next one.
 
         The number of iterations is limited, because a node that always has work would otherwise stop simulated time.
         """
-        assert self._passes is not None
+        assert self._main_loop is not None
         assert self.node is not None
-        for _ in range(PASSES_PER_SERVE_MAX):
+        for _ in range(ITERATIONS_PER_SERVE_MAX):
             self._is_woken = False
-            self._passes.run_once()
-            self.synced_entries.update(self.node.journal)
+            self._main_loop.run_once()
+            self.synced_entries.update(self.node.journal)  # Show the checkers which entries are now on disk.
             if not self._is_woken and self.node.wait_ms() > 0:
                 break
         self.wake_ms = now_ms + max(1, self.node.wait_ms())
@@ -397,7 +402,7 @@ class Host:
         copies = 1 + self._chance(faults.duplicate) - self._chance(faults.loss)
         for _ in range(copies):
             if self._chance(faults.late):
-                due_ms = self._true_ms() + 1 + self.random.below(faults.late_ms)
+                due_ms = self._simulation_ms() + 1 + self.random.below(faults.late_ms)
                 self._delayed.append((due_ms, ident, message))
             else:
                 self._receive(ident, message)
@@ -429,7 +434,7 @@ class Host:
         elif is_reachable:
             self._join_client.send_join_request()
 
-    def _on_gone(self, peer: str) -> None:
+    def _on_peer_exit(self, peer: str) -> None:
         """Notify the Raft node, if there is one, that a peer's process has exited."""
         if self._member is not None:
             self._member.on_peer_gone(peer)

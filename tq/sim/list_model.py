@@ -27,13 +27,13 @@ class ListModel:
     """The state history of every task, used to validate list responses."""
 
     def __init__(self) -> None:
-        self._kinds: dict[bytes, tuple[str, str]] = {}  # queue and type
+        self._queue_and_type: dict[bytes, tuple[str, str]] = {}
         self._states: dict[bytes, list[tuple[int, State | None]]] = {}  # (index, state) in log order
 
     def record_event(self, index: int, kind: int, id: bytes, queue: str, type_: str) -> None:
         """Record the next event in the log."""
         if kind in STATE_AFTER_EVENT:
-            self._kinds[id] = (queue, type_)
+            self._queue_and_type[id] = (queue, type_)
             self._states.setdefault(id, []).append((index, STATE_AFTER_EVENT[kind]))
 
     def check(
@@ -75,7 +75,7 @@ class ListModel:
         filters.
         """
         state = self._state_at(id, index)
-        queue, type_ = self._kinds[id]
+        queue, type_ = self._queue_and_type[id]
         return (
             state is not None
             and (states is None or state in states)

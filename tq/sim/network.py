@@ -10,20 +10,24 @@ from __future__ import annotations
 import enum
 from collections import deque
 from collections.abc import Iterable
+from typing import Final
 
 import attrs
 
 from tq.system import Random
 
 KERNEL_BYTES = 256 << 10  # The limit on unread bytes in each direction
+_DUE_MS: Final = 0  # The position of the arrival time in a segment that is in transit
 
 
 class SegmentKind(enum.Enum):
-    CALL = "call"  # SYN
-    ACCEPT = "accept"  # SYN-ACK
+    """The kind of a TCP segment."""
+
+    SYN = "call"  # A connection attempt
+    SYN_ACK = "accept"
     DATA = "data"
-    END = "end"  # FIN
-    REFUSE = "refuse"  # RST
+    FIN = "end"  # A graceful close
+    RST = "refuse"  # A reset, or a refused connection attempt
 
 
 @attrs.define(eq=False)
@@ -46,8 +50,8 @@ class Arrival:
     """A segment delivered to the node ``to``."""
 
     to: str
-    wire: SimConnection
-    sign: SegmentKind
+    connection: SimConnection
+    kind: SegmentKind
     data: bytes
 
 
@@ -62,36 +66,40 @@ class SimNetwork:
     """
 
     def __init__(self, random: Random) -> None:
-        self.delay_ms = (1, 3)
-        self.powered: set[str] = set()
-        self.listening: set[str] = set()
+        self.delay_ms = (1, 3)  # The minimum and maximum one-way latency.
+        self.powered: set[str] = set()  # The hosts that have power.
+        self.listening: set[str] = set()  # The hosts on which a process accepts connections.
         self.addresses: dict[str, str] = {}
         self._random = random
-        self._cuts: set[tuple[str, str]] = set()
-        self._wires: dict[SimConnection, None] = {}
-        self._count = 0
-        self._due_ms: int | None = None  # The cached time of the next arrival
-        self._is_due_known = True
+        self._blocked_directions: set[tuple[str, str]] = set()  # The (sender, receiver) pairs that are partitioned.
+        self._connections: dict[SimConnection, None] = {}  # An ordered set of the open connections.
+        self._connection_count = 0
+        self._next_arrival_ms: int | None = None  # The cached time of the next arrival.
+        self._is_next_arrival_cached = True  # False if that time must be computed again.
 
     # ---- socket operations ----
 
     def connect(self, now_ms: int, caller: str, listener: str) -> SimConnection:
         """Start a connection from host ``caller`` to host ``listener`` by sending the equivalent of a SYN."""
-        self._count += 1
+        self._connection_count += 1
         connection = SimConnection(
-            caller, listener, self._count, {caller: deque(), listener: deque()}, {caller: 0, listener: 0}
+            caller,
+            listener,
+            number=self._connection_count,
+            in_transit={caller: deque(), listener: deque()},
+            unread={caller: 0, listener: 0},
         )
-        self._wires[connection] = None
-        self._enqueue(now_ms, connection, listener, SegmentKind.CALL, b"")
+        self._connections[connection] = None
+        self._enqueue(now_ms, connection, listener, SegmentKind.SYN, b"")
         return connection
 
     def send(self, now_ms: int, connection: SimConnection, sender: str, data: bytes) -> None:
-        """Send ``data`` to the other end. The caller must check ``room`` first."""
+        """Send ``data`` to the other end. The caller must first check that ``send_capacity`` allows it."""
         receiver = connection.other(sender)
         connection.unread[receiver] += len(data)
         self._enqueue(now_ms, connection, receiver, SegmentKind.DATA, data)
 
-    def room(self, connection: SimConnection, sender: str) -> int:
+    def send_capacity(self, connection: SimConnection, sender: str) -> int:
         """Return how many more bytes ``sender`` can send before the buffer is full."""
         return KERNEL_BYTES - connection.unread[connection.other(sender)]
 
@@ -99,7 +107,7 @@ class SimNetwork:
         """Close one end. The other end receives the data in transit and then the end of the stream."""
         if name not in connection.closed:
             connection.closed.add(name)
-            self._enqueue(now_ms, connection, connection.other(name), SegmentKind.END, b"")
+            self._enqueue(now_ms, connection, connection.other(name), SegmentKind.FIN, b"")
 
     # ---- delivery ----
 
@@ -109,15 +117,15 @@ class SimNetwork:
         due_ms = self.next_due_ms()
         if due_ms is None or due_ms > now_ms:
             return arrived
-        self._is_due_known = False
-        for connection in list(self._wires):
+        self._is_next_arrival_cached = False
+        for connection in list(self._connections):
             for receiver, queue in connection.in_transit.items():
                 sender = connection.other(receiver)
-                while queue and queue[0][0] <= now_ms and (sender, receiver) not in self._cuts:
+                while queue and queue[0][_DUE_MS] <= now_ms and (sender, receiver) not in self._blocked_directions:
                     _due, kind, data = queue.popleft()
                     arrived += self._arrive(now_ms, connection, receiver, kind, data)
             if len(connection.closed) == 2 and not any(connection.in_transit.values()):
-                del self._wires[connection]
+                del self._connections[connection]
         return arrived
 
     def _arrive(
@@ -130,87 +138,90 @@ class SimNetwork:
         """
         if receiver not in self.powered:
             return []
-        # CALL is a connection attempt (a SYN). It is refused unless a process is listening.
-        if kind is SegmentKind.CALL:
+        # A connection attempt is refused unless a process is listening.
+        if kind is SegmentKind.SYN:
             if receiver not in self.listening:
                 connection.closed.add(receiver)
-                self._enqueue(now_ms, connection, connection.caller, SegmentKind.REFUSE, b"")
+                self._enqueue(now_ms, connection, connection.caller, SegmentKind.RST, b"")
                 return []
-            self._enqueue(now_ms, connection, connection.caller, SegmentKind.ACCEPT, b"")
+            self._enqueue(now_ms, connection, connection.caller, SegmentKind.SYN_ACK, b"")
         elif receiver in connection.closed:
             # Reply with a reset, unless the segment is itself a reset or a close.
-            if kind is not SegmentKind.REFUSE and kind is not SegmentKind.END:
-                self._enqueue(now_ms, connection, connection.other(receiver), SegmentKind.REFUSE, b"")
+            if kind is not SegmentKind.RST and kind is not SegmentKind.FIN:
+                self._enqueue(now_ms, connection, connection.other(receiver), SegmentKind.RST, b"")
             return []
         return [Arrival(receiver, connection, kind, data)]
 
     def next_due_ms(self) -> int | None:
         """Return the time of the next deliverable segment, or None if there is none."""
-        if not self._is_due_known:
-            self._is_due_known = True
+        if not self._is_next_arrival_cached:
+            self._is_next_arrival_cached = True
             due = [
-                queue[0][0]
-                for connection in self._wires
+                queue[0][_DUE_MS]
+                for connection in self._connections
                 for receiver, queue in connection.in_transit.items()
-                if queue and (connection.other(receiver), receiver) not in self._cuts
+                if queue and (connection.other(receiver), receiver) not in self._blocked_directions
             ]
-            self._due_ms = min(due, default=None)
-        return self._due_ms
+            self._next_arrival_ms = min(due, default=None)
+        return self._next_arrival_ms
 
     def _enqueue(self, now_ms: int, connection: SimConnection, receiver: str, kind: SegmentKind, data: bytes) -> None:
         """Queue a segment with a random latency, but never ahead of earlier segments.
 
-        The cached time of the network's next delivery, ``_due_ms``, is updated if this segment comes first.
+        The cached time of the network's next delivery, ``_next_arrival_ms``, is updated if this segment comes first.
         """
         low, high = self.delay_ms
         due_ms = now_ms + low + self._random.below(high - low + 1)
         queue = connection.in_transit[receiver]
         if queue:
-            due_ms = max(due_ms, queue[-1][0])
-        elif (connection.other(receiver), receiver) not in self._cuts and (
-            self._due_ms is None or due_ms < self._due_ms
+            due_ms = max(due_ms, queue[-1][_DUE_MS])
+        elif (connection.other(receiver), receiver) not in self._blocked_directions and (
+            self._next_arrival_ms is None or due_ms < self._next_arrival_ms
         ):
-            self._due_ms = due_ms
+            self._next_arrival_ms = due_ms
         queue.append((due_ms, kind, data))
 
     # ---- fault injection ----
 
     def died(self, now_ms: int, name: str) -> None:
-        """Simulate a process exit on host ``name``. Its kernel closes or resets each connection."""
-        self._is_due_known = False
+        """Simulate a process exit on host ``name``. Its kernel either resets each connection or closes it gracefully.
+
+        A reset also loses some of the data in transit.
+        """
+        self._is_next_arrival_cached = False
         for connection in self._connections_of(name):
             if name not in connection.closed:
                 connection.closed.add(name)
                 if self._random.below(2):
-                    self._lose_tail(connection, connection.other(name))
-                    self._enqueue(now_ms, connection, connection.other(name), SegmentKind.REFUSE, b"")
+                    self._drop_latest_segments(connection, connection.other(name))
+                    self._enqueue(now_ms, connection, connection.other(name), SegmentKind.RST, b"")
                 else:
-                    self._enqueue(now_ms, connection, connection.other(name), SegmentKind.END, b"")
+                    self._enqueue(now_ms, connection, connection.other(name), SegmentKind.FIN, b"")
             connection.in_transit[name].clear()
 
     def lost_power(self, name: str) -> None:
         """Simulate a power loss on host ``name``. Some of its data in transit still arrives, but no FIN or RST does."""
         self.powered.discard(name)
-        self._is_due_known = False
+        self._is_next_arrival_cached = False
         for connection in self._connections_of(name):
             connection.closed.add(name)
             connection.in_transit[name].clear()
-            self._lose_tail(connection, connection.other(name))
+            self._drop_latest_segments(connection, connection.other(name))
 
     def reset(self, now_ms: int, connection: SimConnection) -> None:
         """Reset a connection at both ends, as a router might, and lose part of the data in transit."""
         for name in (connection.caller, connection.listener):
-            self._lose_tail(connection, name)
-            self._enqueue(now_ms, connection, name, SegmentKind.REFUSE, b"")
+            self._drop_latest_segments(connection, name)
+            self._enqueue(now_ms, connection, name, SegmentKind.RST, b"")
 
-    def wires(self) -> list[SimConnection]:
+    def connections(self) -> list[SimConnection]:
         """Return all connections that are open or still have segments in transit."""
-        return list(self._wires)
+        return list(self._connections)
 
     def cut(self, sender: str, receiver: str) -> None:
         """Block traffic from ``sender`` to ``receiver``. The opposite direction still works."""
-        self._cuts.add((sender, receiver))
-        self._is_due_known = False
+        self._blocked_directions.add((sender, receiver))
+        self._is_next_arrival_cached = False
 
     def isolate(self, name: str, others: Iterable[str]) -> None:
         """Block traffic in both directions between ``name`` and each of ``others``."""
@@ -221,22 +232,22 @@ class SimNetwork:
 
     def heal(self) -> None:
         """Remove all network partitions. The data that they held back is then delivered."""
-        self._cuts.clear()
-        self._is_due_known = False
+        self._blocked_directions.clear()
+        self._is_next_arrival_cached = False
 
     def _connections_of(self, name: str) -> list[SimConnection]:
-        return [connection for connection in self._wires if name in (connection.caller, connection.listener)]
+        return [connection for connection in self._connections if name in (connection.caller, connection.listener)]
 
     def lose(self, connection: SimConnection) -> None:
         """Drop all data in transit. The caller must then end the connection."""
         for name in (connection.caller, connection.listener):
-            self._lose_tail(connection, name, 0)
+            self._drop_latest_segments(connection, name, 0)
 
-    def _lose_tail(self, connection: SimConnection, receiver: str, keep: int | None = None) -> None:
+    def _drop_latest_segments(self, connection: SimConnection, receiver: str, keep: int | None = None) -> None:
         """Drop the segments in transit to ``receiver`` after the first ``keep``, which defaults to a random number."""
-        self._is_due_known = False
+        self._is_next_arrival_cached = False
         queue = connection.in_transit[receiver]
         keep = self._random.below(len(queue) + 1) if keep is None else keep
         while len(queue) > keep:
-            _due, _sign, data = queue.pop()
+            _due, _kind, data = queue.pop()
             connection.unread[receiver] -= len(data)

@@ -36,7 +36,7 @@ from tq.sim.workload.promises import PromiseCompleter
 from tq.sim.workload.queue_settings import QueueOperator
 from tq.sim.workload.run_again import Rerunner
 from tq.sim.workload.schedules import PERIOD_MS, TASK, ScheduleAdmin
-from tq.sim.workload.shared import LIVE, WAIT_MS_MAX, AnyNode, Workload
+from tq.sim.workload.shared import UNFINISHED_STATES, WAIT_MS_MAX, AnyNode, Workload, submission_row
 from tq.sim.workload.submitter import Submitter
 from tq.sim.workload.worker import Worker
 from tq.statemachine.commands import Timer
@@ -48,6 +48,10 @@ from tq.store.tables import Table
 SCENARIO_MS = 8_000
 DRAIN_MS = 120_000
 UNDO_SOON_MS = 60_000  # The drain waits for compensations due within this time. Others are due in a day.
+SCHEDULE_ACTOR = "beat"  # The name under which the history records the periodic tasks
+ROUNDS_PER_PHASE = 40  # The average length of a busy or calm phase, in rounds of the main loop
+ROUNDS_PER_FAULT = 6  # The average interval between cluster faults
+ROUNDS_PER_DISRUPTION = 15  # The average interval between faults on client connections
 VIOLATIONS_SHOWN_MAX = 20
 LOG_SHOWN_MAX = 30
 
@@ -79,9 +83,9 @@ class Scenario:
         ]
         # Even seeds also use API keys, dependencies, groups and a schedule.
         if seed % 2 == 0:
-            self.workload.has_dependencies = True
+            self.workload.uses_advanced_features = True
             self.actors += [
-                ScheduleAdmin(self.workload, "beat"),
+                ScheduleAdmin(self.workload, SCHEDULE_ACTOR),
                 PromiseCompleter(self.workload, "a1"),
                 KeyAdmin(self.workload, "k1"),
                 RestrictedClient(self.workload, REVOKED_CLIENT),
@@ -105,9 +109,8 @@ class Scenario:
         """Record a task that the schedule created as a submission. The checker would otherwise report that nobody
         submitted it.
         """
-        self.workload.recorder.call(
-            "beat", "submit", tasks=[[id.hex(), "", TASK.type, TASK.queue, TASK.priority, True]]
-        )
+        row = submission_row(TASK._replace(id=id), "", is_order_exempt=True)
+        self.workload.recorder.call(SCHEDULE_ACTOR, "submit", tasks=[row])
         self.workload.ids.append(id)
 
     # ---- the run ----
@@ -120,14 +123,14 @@ class Scenario:
         cluster, random = self.cluster, self.random
         cluster.start_all()
         while cluster.now_ms < self.duration_ms:
-            if random.below(40) == 0:
-                self.workload.is_calm = not self.workload.is_calm
+            if random.below(ROUNDS_PER_PHASE) == 0:
+                self.workload.is_calm = not self.workload.is_calm  # Few tasks are submitted in a calm phase.
             for actor in self.actors:
                 actor.step()
             cluster.run(1 + random.below(50))
-            if random.below(6) == 0:
+            if random.below(ROUNDS_PER_FAULT) == 0:
                 self.faults.inject()
-            if random.below(15) == 0:
+            if random.below(ROUNDS_PER_DISRUPTION) == 0:
                 self.actors[random.below(len(self.actors))].disrupt_connection()
         self._drain()
 
@@ -144,9 +147,11 @@ class Scenario:
             self._finish_membership_changes(self.membership_changer)
         cluster.elect()
         end_ms = cluster.now_ms + DRAIN_MS
+        # End only in the first 100 ms of a simulated second, so the actors usually keep running briefly after the work
+        # is done.
         while self._count_unfinished() or cluster.now_ms % 1_000 > 100:
             if self.random.below(20) == 0:
-                self._check_waits()
+                self._check_missed_wakeups()
             if cluster.now_ms > end_ms:
                 raise InvariantViolation(
                     f"{self._count_unfinished()} tasks or requests did not finish after all faults were cleared"
@@ -172,7 +177,7 @@ class Scenario:
             changer.step()
             self.cluster.run(20)
 
-    def _check_waits(self) -> None:
+    def _check_missed_wakeups(self) -> None:
         """Raise InvariantViolation if, on any node, a task is still suspended although the task that it awaits has
         finished.
         """
@@ -184,8 +189,8 @@ class Scenario:
     def _count_unfinished(self) -> int:
         """Count the work that must finish before the simulation may end.
 
-        The count includes unfinished tasks, and one more if a compensation is due soon. It also includes the clients'
-        requests that await a response (``_sent``) or must be resent because their outcome is unknown (``_unsure``).
+        The count includes unfinished tasks, the clients' unconfirmed requests, and one more if a compensation is due
+        soon.
         """
         leader = self.cluster.leader()
         # The tasks cannot be counted without a leader. A nonzero result keeps the simulation running.
@@ -193,17 +198,15 @@ class Scenario:
             return 1
         txn = self.cluster.broker(leader).txn
         counts = queries.count_tasks(txn)
-        unconfirmed = sum(
-            len(getattr(actor, "_unsure", ())) + len(getattr(actor, "_sent", ())) for actor in self.actors
-        )
+        unconfirmed = sum(actor.unconfirmed_count for actor in self.actors)
         due_compensation = txn.first(
             Table.TIMERS, *keys.timers_until(Timer.UNDO, queries.log_time_ms(txn) + UNDO_SOON_MS)
         )
-        return sum(counts[state] for state in LIVE) + unconfirmed + (due_compensation is not None)
+        return sum(counts[state] for state in UNFINISHED_STATES) + unconfirmed + (due_compensation is not None)
 
     def _pending_requests(self) -> list[m.Message]:
         """Return the requests that have no response yet, ignoring clients that have stopped reading."""
-        clients = [client for host in self.cluster.hosts.values() for client in host.clients if client.reads]
+        clients = [client for host in self.cluster.hosts.values() for client in host.clients if client.is_reading]
         return [message for client in clients for message in client.pending_requests.values()]
 
     def _compare_nodes(self) -> None:

@@ -70,7 +70,7 @@ class Tally:
 
     def add(self, scenario: Scenario) -> None:
         self.tasks += len(scenario.workload.ids)
-        self.answers += sum(actor.answers for actor in scenario.actors)
+        self.answers += sum(actor.reply_count for actor in scenario.actors)
         self.events += scenario.listener.events
         self.leaders += len(scenario.cluster.leaders.by_term)
         self.snapshots += scenario.cluster.installations

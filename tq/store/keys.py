@@ -206,9 +206,11 @@ def original_content(id: bytes) -> bytes:
 
 
 def freed(parent: bytes) -> bytes:
-    """Return the key that stores when the last consumer released the result of ``parent``.
+    """Return the key that stores when the last task that needed the result of ``parent`` as an input stopped needing
+    it.
 
-    Consumer keys start with it.
+    The retention of ``parent`` counts from that time. The key is also the prefix of the parent's ``input_consumer``
+    keys.
     """
     return b"j\1" + parent
 
@@ -244,11 +246,13 @@ def key_limit(id: bytes) -> bytes:
     return b"lg" + id
 
 
-def limit_head(limit: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
-    """Return a key or prefix for the head tasks of a keyed limit. ``pair`` and ``position`` are the two halves of a
-    READY key.
+def limit_head(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"") -> bytes:
+    """Return the key that lists a task as next in line for the concurrency or rate limit ``limit``.
+
+    Tasks with the same limits wait in a subqueue, and only its first task (the head) is listed. ``position`` encodes
+    the task's priority and order. Omit the trailing arguments to get a prefix.
     """
-    return b"lh" + limit + pair + position
+    return b"lh" + limit + queue_and_type + position
 
 
 def limit_holder(limit: bytes, id: bytes = b"") -> bytes:
@@ -258,12 +262,13 @@ def limit_holder(limit: bytes, id: bytes = b"") -> bytes:
     return b"lr" + limit + id
 
 
-def limit_parked(limit: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
-    """Return the key or prefix that records, under one per-key limit, a task that another of its limits is blocking.
+def limit_parked(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"") -> bytes:
+    """Return the key that lists a task under the limit ``limit`` while the task's other limit is blocking it.
 
-    ``pair`` (queue and task type) and ``position`` (priority and order) are the two halves of a READY key.
+    A task can have both a concurrency limit and a rate limit. ``position`` encodes the task's priority and order. Omit
+    the trailing arguments to get a prefix.
     """
-    return b"la" + limit + pair + position
+    return b"la" + limit + queue_and_type + position
 
 
 def debounced(queue: str, type_: str, key: str) -> bytes:
@@ -318,10 +323,11 @@ def fair_round(queue: int, priority: int) -> bytes:
 
 
 def fair_last(queue: int, priority: int | None = None, key: str | None = None) -> bytes:
-    """Return the store key that records when a fairness key, such as a tenant, last had its turn in a queue.
+    """Return the store key that records the round of the last task with a fairness key, such as a tenant.
 
-    Without ``key``, the result is the prefix of all such rows for one priority. That prefix is also the store key of
-    the priority's current round of turns. Without ``priority``, the result is the prefix for the whole queue.
+    A fair queue serves its fairness keys round-robin, in numbered rounds, separately for each priority. Without
+    ``key``, the result is the prefix of all such rows for one priority. Without ``priority``, it is the prefix for the
+    whole queue.
     """
     if priority is None:
         return b"fk" + U32.pack(queue)

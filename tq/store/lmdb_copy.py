@@ -50,19 +50,19 @@ class LmdbCopy:
         self, environment: lmdb.Environment, txn: Any, applied_index: int, deadline_ms: int, path: str,
         fail: Callable[[lmdb.Error], NoReturn], on_close: Callable[[LmdbCopy], None],
     ) -> None:  # fmt: skip
-        self.applied_index = applied_index
-        self.deadline_ms = deadline_ms
+        self.applied_index = applied_index  # The log index of the checkpoint being copied.
+        self.deadline_ms = deadline_ms  # The monotonic time at which the store aborts the copy.
         self._environment = environment
-        self._txn = txn
+        self._txn = txn  # The read transaction that keeps the checkpoint unchanged.
         self._path = path
-        self._fail = fail
+        self._fail = fail  # Marks the whole store as failed, and raises.
         self._on_close = on_close
         self._lock = threading.Lock()  # guards the pipe, whose descriptor can be reused once it is closed
         self._is_aborted = False
-        self._pipe = -1
+        self._pipe = -1  # The descriptor from which the copy is read, once the thread has started.
         self._thread: threading.Thread | None = None
-        self._error: lmdb.Error | None = None
-        self._is_complete = False
+        self._error: lmdb.Error | None = None  # The error that ended the copying thread, if any.
+        self._is_complete = False  # The thread has written the whole copy to the pipe.
 
     def read(self) -> bytes:
         """Return the next bytes of the database copy, or empty bytes at its end.

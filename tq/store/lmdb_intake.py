@@ -29,6 +29,7 @@ class LmdbIntake:
         self._disk = disk
         self._directory = directory
         self._map_bytes = map_bytes
+        # Rows that belong to this node and are not replicated. They are added to the snapshot.
         self._local_rows = local_rows
         self._path = f"{directory}/{lmdb_file.FILE_NAME}"
         self._file: RealFile | None = None

@@ -215,7 +215,8 @@ class LmdbTxn:
         try:
             for key in keys:
                 # A deletion moves the cursor to the next row, so consecutive keys need only one search.
-                if current_key() == key != b"" or set_key(key):
+                # A cursor without a position reports the empty key, which therefore never counts as a match.
+                if (current_key() == key and key != b"") or set_key(key):
                     delete()
                     deleted += 1
         except lmdb.Error as error:
@@ -235,13 +236,13 @@ class LmdbStore:
         self._directory = directory
         self._path = disk.real_path(f"{directory}/{lmdb_file.FILE_NAME}")
         self._clock = clock
-        self._map_bytes = map_bytes
+        self._map_bytes = map_bytes  # The configured size of the memory map.
         self._closed = False
-        self._failure: str | None = None
-        self._is_map_full = False  # LMDB then rejects all use of the transaction
-        self._readers: list[LmdbCopy] = []
-        self._readers_ended = 0
-        self._reader_check_ms = 0
+        self._failure: str | None = None  # Why the store rejects all operations, once it has failed.
+        self._is_map_full = False  # LMDB rejects all use of the transaction once the memory map is full.
+        self._open_copies: list[LmdbCopy] = []  # The copies in progress, for snapshots and backups.
+        self._aborted_copy_count = 0  # How many copies the store has aborted, for the statistics.
+        self._next_reader_check_ms = 0  # When to release the LMDB reader slots of killed processes next.
         self._checkpoints = 0
         self._checkpoint_ms_last = 0.0
         self._checkpoint_ms_max = 0.0
@@ -328,7 +329,7 @@ class LmdbStore:
         if applied_index < self._index:
             raise AssertionError(f"the applied index decreased from {self._index} to {applied_index}")
         self._check_open()
-        self._abort_readers(until_ms=self._clock.monotonic_ms())
+        self._abort_copies(until_ms=self._clock.monotonic_ms())
         self._clear_stale_readers()
         if applied_index == self._index and not self._txn.dirty_bytes:
             return
@@ -355,7 +356,7 @@ class LmdbStore:
     def rollback(self) -> None:
         """Discard all changes since the last checkpoint. Snapshot copies in progress are aborted."""
         self._check_open()
-        self._abort_readers(until_ms=None)  # otherwise, the abort would wait for running copies
+        self._abort_copies(until_ms=None)  # otherwise, the abort would wait for running copies
         self._inner.abort()
         self._begin()
 
@@ -375,14 +376,14 @@ class LmdbStore:
         """
         txn = self._begin_reading()
         deadline_ms = self._clock.monotonic_ms() + limit_ms
-        copy = LmdbCopy(self._environment, txn, self._index, deadline_ms, self._path, self.fail, self._remove_reader)
-        self._readers.append(copy)
+        copy = LmdbCopy(self._environment, txn, self._index, deadline_ms, self._path, self.fail, self._forget_copy)
+        self._open_copies.append(copy)
         return copy
 
     def _begin_reading(self) -> lmdb.Transaction:
         """Start a read transaction. Raises Backpressure if no reader slot is free."""
         self._check_open()
-        if len(self._readers) >= READERS_MAX:
+        if len(self._open_copies) >= READERS_MAX:
             raise Backpressure(
                 f"{READERS_MAX} snapshots or backups are already being copied. Retry later", retry_after=1
             )
@@ -393,10 +394,10 @@ class LmdbStore:
                 "other processes are using all reader slots of the store. Retry later", retry_after=1
             ) from error
 
-    def _remove_reader(self, reader: LmdbCopy) -> None:
+    def _forget_copy(self, copy: LmdbCopy) -> None:
         """Forget a snapshot copy that was closed, unless the store has already aborted and forgotten it."""
-        if reader in self._readers:
-            self._readers.remove(reader)
+        if copy in self._open_copies:
+            self._open_copies.remove(copy)
 
     def intake(self) -> LmdbIntake:
         """Create the staging file for a snapshot that will replace this store. Rows that belong to this node are
@@ -413,7 +414,7 @@ class LmdbStore:
         """
         assert isinstance(intake, LmdbIntake)
         self._check_open()
-        self._abort_readers(until_ms=None)
+        self._abort_copies(until_ms=None)
         self._inner.abort()
         self._environment.close()
         self._file.close()
@@ -440,8 +441,8 @@ class LmdbStore:
             checkpoints=self._checkpoints,
             checkpoint_ms_last=self._checkpoint_ms_last,
             checkpoint_ms_max=self._checkpoint_ms_max,
-            readers=len(self._readers),
-            readers_ended=self._readers_ended,
+            readers=len(self._open_copies),
+            readers_ended=self._aborted_copy_count,
         )
 
     def close(self) -> None:
@@ -451,7 +452,7 @@ class LmdbStore:
         if self._closed:
             return
         self._closed = True
-        self._abort_readers(until_ms=None)
+        self._abort_copies(until_ms=None)
         self._inner.abort()
         self._environment.close()
         self._file.close()
@@ -513,14 +514,16 @@ class LmdbStore:
             raise self._record_failure(
                 StorageFailed(f"cannot extend the store {self._path} to {required_bytes} bytes: {error.strerror}")
             ) from error
-        while self._environment.info()["map_size"] - required_bytes < limits.MAP_HEADROOM_BYTES and not self._readers:
+        while (
+            self._environment.info()["map_size"] - required_bytes < limits.MAP_HEADROOM_BYTES and not self._open_copies
+        ):
             self.grow()
 
     def _resize(self, map_bytes: int) -> None:
         """Set the size of the memory map. LMDB allows that only with no open transaction, so all of them are aborted
         first.
         """
-        self._abort_readers(until_ms=None)
+        self._abort_copies(until_ms=None)
         self._inner.abort()
         try:
             self._environment.set_mapsize(map_bytes)
@@ -530,19 +533,19 @@ class LmdbStore:
             ) from error
         self._begin()
 
-    def _abort_readers(self, until_ms: int | None) -> None:
+    def _abort_copies(self, until_ms: int | None) -> None:
         """Abort the copies whose deadline is at or before ``until_ms``, or all copies if it is None."""
-        for reader in list(self._readers):
-            if until_ms is None or reader.deadline_ms <= until_ms:
-                self._readers.remove(reader)
-                self._readers_ended += 1
-                reader.abort()
+        for copy in list(self._open_copies):
+            if until_ms is None or copy.deadline_ms <= until_ms:
+                self._open_copies.remove(copy)
+                self._aborted_copy_count += 1
+                copy.abort()
 
     def _clear_stale_readers(self) -> None:
         """Periodically release the reader slots of killed processes, which would otherwise prevent pages from being
         reused.
         """
         now_ms = self._clock.monotonic_ms()
-        if now_ms >= self._reader_check_ms:
-            self._reader_check_ms = now_ms + READER_CHECK_MS
+        if now_ms >= self._next_reader_check_ms:
+            self._next_reader_check_ms = now_ms + READER_CHECK_MS
             self._environment.reader_check()

@@ -43,39 +43,35 @@ _ROW = Struct(">BHI")
 
 
 class _Rows:
-    """One table: a dictionary of rows, a lazily sorted list of their keys, and an undo log back to the last checkpoint.
+    """One table: a dictionary of rows, a lazily sorted list of keys, and an undo log back to the last checkpoint."""
 
-    ``order`` holds the keys of ``data``, without the newly added (``fresh``) keys and with the deleted (``stale``)
-    ones.
-    """
-
-    __slots__ = ("data", "fresh", "order", "stale", "undo")
+    __slots__ = ("added_keys", "data", "key_order", "removed_keys", "undo")
 
     def __init__(self, data: dict[bytes, bytes] | None = None) -> None:
         self.data: dict[bytes, bytes] = {} if data is None else data
-        self.order: SortedList = SortedList()
-        self.fresh: set[bytes] = set(self.data)
-        self.stale: set[bytes] = set()
+        self.key_order: SortedList = SortedList()  # The sorted keys. The list is updated only when a scan needs it.
+        self.added_keys: set[bytes] = set(self.data)  # The keys that must still be added to that list.
+        self.removed_keys: set[bytes] = set()  # The keys that must still be removed from it.
+        # The checkpointed value of each changed key, or None if the key is new.
         self.undo: dict[bytes, bytes | None] = {}
 
     def sorted_keys(self) -> SortedList:
         """Bring the sorted key list up to date, and return it.
 
-        ``fresh`` keys were added since the last call, and ``stale`` keys were deleted. If more than an eighth of the
-        list is stale, it is rebuilt instead of being edited key by key.
+        If more than an eighth of its keys were deleted, the list is rebuilt instead of being edited key by key.
         """
-        if self.stale:
-            if len(self.stale) * 8 > len(self.order):
-                self.order = SortedList(self.data)
-                self.fresh.clear()
+        if self.removed_keys:
+            if len(self.removed_keys) * 8 > len(self.key_order):
+                self.key_order = SortedList(self.data)
+                self.added_keys.clear()
             else:
-                for key in self.stale:
-                    self.order.remove(key)
-            self.stale.clear()
-        if self.fresh:
-            self.order.update(self.fresh)
-            self.fresh.clear()
-        return self.order
+                for key in self.removed_keys:
+                    self.key_order.remove(key)
+            self.removed_keys.clear()
+        if self.added_keys:
+            self.key_order.update(self.added_keys)
+            self.added_keys.clear()
+        return self.key_order
 
     def copy_checkpoint(self) -> dict[bytes, bytes]:
         """Return a copy of the rows as of the last checkpoint.
@@ -109,25 +105,23 @@ class _Rows:
     def insert(self, key: bytes) -> None:
         """Record that a new key belongs in the sorted key list, which is updated lazily. The caller stores the value.
 
-        ``fresh`` holds the keys that are waiting to be added. ``stale`` holds deleted keys that are still in the list,
-        so such a key only needs its removal cancelled.
+        A key whose removal from the list is still pending only needs that removal cancelled.
         """
-        if key in self.stale:
-            self.stale.remove(key)
+        if key in self.removed_keys:
+            self.removed_keys.remove(key)
         else:
-            self.fresh.add(key)
+            self.added_keys.add(key)
 
     def remove(self, key: bytes) -> None:
         """Delete a row, and record that its key must leave the sorted key list, which is updated lazily.
 
-        ``stale`` holds the keys that are waiting to be removed. A key in ``fresh`` has not been added to the list yet,
-        so it only needs its addition cancelled.
+        A key whose addition to the list is still pending only needs that addition cancelled.
         """
         del self.data[key]
-        if key in self.fresh:
-            self.fresh.remove(key)
+        if key in self.added_keys:
+            self.added_keys.remove(key)
         else:
-            self.stale.add(key)
+            self.removed_keys.add(key)
 
 
 class _FailedTables(list[_Rows]):
@@ -263,11 +257,11 @@ class MemoryCopy:
         self, tables: list[_Rows], applied_index: int, deadline_ms: int | None, on_close: Callable[[MemoryCopy], None]
     ) -> None:
         self.applied_index = applied_index
-        self.deadline_ms = deadline_ms
+        self.deadline_ms = deadline_ms  # The monotonic time at which the store aborts the copy, or None for never.
         self.is_aborted = False
         self._txn = _MemoryReads(tables)
-        self._on_close = on_close
-        self._chunks: list[bytes] | None = None
+        self._on_close = on_close  # Removes the copy from the store's list of open copies.
+        self._chunks: list[bytes] | None = None  # The unread chunks, last first. The first read creates them.
 
     def read(self) -> bytes:
         """Return the next chunk of the copy, or no bytes at its end. Raises CopyAborted if the copy was aborted."""
@@ -297,8 +291,9 @@ class MemoryIntake:
 
     def __init__(self, local_rows: list[Pair]) -> None:
         self._chunks: list[bytes] = []
+        # Rows that belong to this node and are not replicated. They are added to the snapshot.
         self._local_rows = local_rows
-        self.state: MemoryStore | None = None
+        self.state: MemoryStore | None = None  # The store built from the snapshot, once ``finish`` has run.
 
     def write(self, data: bytes) -> None:
         self._chunks.append(data)
@@ -341,13 +336,13 @@ class MemoryStore:
     def __init__(self, crash_point: Callable[[], None] | None = None, clock: Clock | None = None) -> None:
         self._tables = [_Rows() for _ in Table]
         self._txn = MemoryTxn(self._tables)
-        self._crash_point = crash_point
-        self._clock = clock
-        self._index = 0
+        self._crash_point = crash_point  # Called before and after a checkpoint, where a test may simulate a power loss.
+        self._clock = clock  # Enforces the time limit of copies. Without a clock, they never expire.
+        self._checkpointed_index = 0
         self._checkpoints = 0
-        self._readers: list[MemoryCopy] = []
-        self._readers_ended = 0
-        self._should_fail_checkpoint = False
+        self._open_copies: list[MemoryCopy] = []  # The copies in progress, for snapshots and backups.
+        self._aborted_copy_count = 0  # How many copies the store has aborted, for the statistics.
+        self._should_fail_checkpoint = False  # A test has asked for the next checkpoint to fail.
         self._failed = False
         self._closed = False
         self._txn.put(Table.META, STORE_FORMAT_KEY, STORE_FORMAT.to_bytes(4, "big"))
@@ -364,7 +359,7 @@ class MemoryStore:
 
     @property
     def checkpointed_index(self) -> int:
-        return self._index
+        return self._checkpointed_index
 
     @property
     def dirty_bytes(self) -> int:
@@ -376,11 +371,11 @@ class MemoryStore:
 
         Tests can inject a crash just before or after the commit, or make the checkpoint fail.
         """
-        if applied_index < self._index:
-            raise AssertionError(f"the applied index decreased from {self._index} to {applied_index}")
+        if applied_index < self._checkpointed_index:
+            raise AssertionError(f"the applied index decreased from {self._checkpointed_index} to {applied_index}")
         self._check_open()
-        self._abort_expired_readers()
-        if applied_index == self._index and not self._txn.dirty_bytes:
+        self._abort_expired_copies()
+        if applied_index == self._checkpointed_index and not self._txn.dirty_bytes:
             return
         self._txn.put(Table.META, APPLIED_INDEX, pack_index(applied_index))
         if self._crash_point is not None:
@@ -390,7 +385,7 @@ class MemoryStore:
             self._txn.set_tables(_FailedTables())
             raise StorageFailed("the checkpoint failed because a test injected a fault")
         self._commit()
-        self._index = applied_index
+        self._checkpointed_index = applied_index
         self._checkpoints += 1
         if self._crash_point is not None:
             self._crash_point()
@@ -418,7 +413,7 @@ class MemoryStore:
         if self._txn.dirty_bytes:
             raise AssertionError("cannot grow the store with uncommitted changes: call rollback() first")
         self._txn.puts_until_full = None
-        self._abort_all_readers()
+        self._abort_all_copies()
 
     def copy(self, limit_ms: int) -> MemoryCopy:
         """Start a copy of the last checkpoint, for a snapshot or a backup. The caller reads and closes it.
@@ -427,21 +422,24 @@ class MemoryStore:
         many copies are open.
         """
         self._check_open()
-        if len(self._readers) >= READERS_MAX:
+        if len(self._open_copies) >= READERS_MAX:
             raise Backpressure(
                 f"{READERS_MAX} snapshots or backups are already being copied. Retry later", retry_after=1
             )
         deadline_ms = None if self._clock is None else self._clock.monotonic_ms() + limit_ms
         copy = MemoryCopy(
-            [_Rows(rows.copy_checkpoint()) for rows in self._tables], self._index, deadline_ms, self._remove_reader
+            [_Rows(rows.copy_checkpoint()) for rows in self._tables],
+            self._checkpointed_index,
+            deadline_ms,
+            self._forget_copy,
         )
-        self._readers.append(copy)
+        self._open_copies.append(copy)
         return copy
 
-    def _remove_reader(self, copy: MemoryCopy) -> None:
+    def _forget_copy(self, copy: MemoryCopy) -> None:
         """Forget a snapshot copy that was closed, unless the store has already aborted and forgotten it."""
-        if copy in self._readers:
-            self._readers.remove(copy)
+        if copy in self._open_copies:
+            self._open_copies.remove(copy)
 
     def intake(self) -> MemoryIntake:
         """Create the buffer for a snapshot that will replace this store. Rows that belong to this node are carried
@@ -457,33 +455,33 @@ class MemoryStore:
         assert isinstance(intake, MemoryIntake)
         assert intake.state is not None, "the snapshot must be finished before it is installed"
         self._check_open()
-        self._abort_all_readers()
+        self._abort_all_copies()
         if self._crash_point is not None:
             self._crash_point()
         self._tables[:] = intake.state.tables
-        self._index = intake.state.checkpointed_index
+        self._checkpointed_index = intake.state.checkpointed_index
         self._commit()
         intake.drop()
         if self._crash_point is not None:
             self._crash_point()
 
-    def _abort_all_readers(self) -> None:
+    def _abort_all_copies(self) -> None:
         """Abort all snapshot copies in progress, so that their next read raises CopyAborted."""
-        for reader in self._readers:
-            reader.is_aborted = True
-        self._readers_ended += len(self._readers)
-        self._readers.clear()
+        for copy in self._open_copies:
+            copy.is_aborted = True
+        self._aborted_copy_count += len(self._open_copies)
+        self._open_copies.clear()
 
-    def _abort_expired_readers(self) -> None:
+    def _abort_expired_copies(self) -> None:
         """Abort the snapshot copies that have exceeded their time limit."""
-        if self._clock is None or not self._readers:
+        if self._clock is None or not self._open_copies:
             return
         now_ms = self._clock.monotonic_ms()
-        for reader in list(self._readers):
-            if reader.deadline_ms is not None and reader.deadline_ms <= now_ms:
-                reader.is_aborted = True
-                self._readers_ended += 1
-                self._readers.remove(reader)
+        for copy in list(self._open_copies):
+            if copy.deadline_ms is not None and copy.deadline_ms <= now_ms:
+                copy.is_aborted = True
+                self._aborted_copy_count += 1
+                self._open_copies.remove(copy)
 
     def statistics(self) -> StoreStatistics:
         self._check_open()
@@ -494,17 +492,17 @@ class MemoryStore:
             used_bytes=used,
             dirty_bytes=self._txn.dirty_bytes,
             rows={table.name.lower(): len(self._tables[table].data) for table in Table},
-            checkpointed_index=self._index,
+            checkpointed_index=self._checkpointed_index,
             checkpoints=self._checkpoints,
             checkpoint_ms_last=0.0,
             checkpoint_ms_max=0.0,
-            readers=len(self._readers),
-            readers_ended=self._readers_ended,
+            readers=len(self._open_copies),
+            readers_ended=self._aborted_copy_count,
         )
 
     def close(self) -> None:
         self._closed = True
-        self._abort_all_readers()
+        self._abort_all_copies()
 
     def _check_open(self) -> None:
         if self._failed or self._closed:
@@ -514,7 +512,7 @@ class MemoryStore:
 
     def power_loss(self) -> None:
         """Simulate a power loss and a restart, which leave only the last checkpoint."""
-        self._abort_all_readers()
+        self._abort_all_copies()
         self._discard_changes()
         self._txn.set_tables(self._tables)
         self._should_fail_checkpoint = self._failed = self._closed = False

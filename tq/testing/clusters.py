@@ -154,12 +154,12 @@ class Cluster(Simulation):
         for name in self.nodes:
             for other in self.nodes:
                 if self._runtime.is_partitioned(name, other):
-                    self._runtime.streams.cut(name, other)
+                    self._runtime.network.cut(name, other)
 
     def heal(self) -> None:
         """Remove the network partition. Nodes that were killed stay down until you call ``restart``."""
         self._runtime.partitions = []
-        self._runtime.streams.heal()
+        self._runtime.network.heal()
 
     def _resolve_name(self, node: Any) -> str:
         """Return the name of a node, a worker or the client, resolving ``"leader"`` to the current leader."""

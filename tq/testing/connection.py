@@ -53,9 +53,9 @@ class SimulatedConnection(SimClient):
         """Return the bytes that the broker has sent, without waiting.
 
         Emptying the socket's buffer lets the broker write more, so this repeats until the broker has no more output. No
-        new bytes arrive while ``reads`` is false, which simulates a client that has stopped reading.
+        new bytes arrive while ``is_reading`` is false, which simulates a client that has stopped reading.
         """
-        while self.reads and self.take() and not self.is_closed:
+        while self.is_reading and self.take() and not self.is_closed:
             self.connection.flush()
         data = bytes(self._inbox)
         self._inbox.clear()
@@ -80,8 +80,8 @@ class SimulatedConnection(SimClient):
         """
         if self._is_partitioned():
             return False
-        data = bytes(self.socket.to_peer)
-        self.socket.to_peer.clear()
+        data = bytes(self.socket.to_client)
+        self.socket.to_client.clear()
         self._inbox += data
         return bool(data)
 

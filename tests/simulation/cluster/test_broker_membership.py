@@ -123,7 +123,7 @@ def test_uncommitted_removal_does_not_isolate_node() -> None:
     old = cluster.elect()
     gone = cluster.followers()[0]
     cluster.run(1_000)
-    cluster.streams.isolate(old, cluster.hosts)
+    cluster.network.isolate(old, cluster.hosts)
     node = cluster.broker(old).node
     node.change_voters([voter for voter in node.membership.voters if voter != gone])
     cluster.run(2 * REMOVED_PEER_LINGER_MS)
@@ -131,7 +131,7 @@ def test_uncommitted_removal_does_not_isolate_node() -> None:
     if cluster.elect_among(old) != gone:
         Talk(cluster, cluster.elect_among(old)).call(m.ChangeCluster, "transfer", {"to": gone})
     cluster.run_until(lambda: cluster.leader() == gone, 3_000, "it leads")
-    cluster.streams.heal()
+    cluster.network.heal()
     cluster.run_until(lambda: gone in node.membership.members, 15_000, "the list is cut away")
     equal_at_the_end(cluster)
 
@@ -286,7 +286,7 @@ def test_node_with_unreachable_address_is_not_added() -> None:
     cluster.elect()
     cluster.add_host("n4")
     cluster.start("n4")
-    cluster.streams.addresses["n4"] = "127.0.0.1:1"
+    cluster.network.addresses["n4"] = "127.0.0.1:1"
     cluster.run(3_000)
     with pytest.raises(InvalidRequest, match=r"cannot add n4: n\d cannot reach it at 127\.0\.0\.1:8004"):
         change(cluster, "add", "n4")
@@ -328,7 +328,7 @@ def test_single_voter_survives_mistyped_address() -> None:
     alone.configure(*new.config.cluster.peers)
     for name in cluster.hosts:
         cluster.start(name)
-    cluster.streams.addresses["n2"] = "127.0.0.1:1"
+    cluster.network.addresses["n2"] = "127.0.0.1:1"
     cluster.run(3_000)
     with pytest.raises(InvalidRequest, match=r"cannot add n2: n1 cannot reach it at 127\.0\.0\.1:8002"):
         change(cluster, "add", "n2")
@@ -343,7 +343,7 @@ def test_node_unreachable_from_a_member_is_not_added() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     leader, other, _ = leader_and_followers(cluster)
-    cluster.streams.cut(other, "n4")
+    cluster.network.cut(other, "n4")
     cluster.add_host("n4")
     cluster.start("n4")
     cluster.run(8_000)
@@ -361,7 +361,7 @@ def test_newly_added_node_does_not_block_additions() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     leader = cluster.elect()
-    cluster.streams.cut("n4", "n5")
+    cluster.network.cut("n4", "n5")
     for name in ("n4", "n5"):
         cluster.add_host(name)
         cluster.start(name)

@@ -34,7 +34,7 @@ from tq.sim.random import SeededRandom
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.event_listener import EventListener
 from tq.sim.workload.queue_settings import QueueOperator
-from tq.sim.workload.shared import LIVE, Workload
+from tq.sim.workload.shared import UNFINISHED_STATES, Workload
 from tq.sim.workload.submitter import Submitter
 from tq.sim.workload.worker import Worker
 from tq.statemachine.attempts import checkpoint
@@ -190,7 +190,9 @@ class Run:
     def _stop(self) -> None:
         """Simulate SIGTERM: respond to in-flight requests, then write a checkpoint and exit."""
         world = self.world
-        pending_requests = {actor.by: set(actor._waiting) for actor in self.actors if actor.peer and actor.peer.reads}
+        pending_requests = {
+            actor.name: set(actor._reply_handlers) for actor in self.actors if actor.client and actor.client.is_reading
+        }
         world.settle()
         world.broker.stop()
         for _ in range(200):
@@ -200,13 +202,13 @@ class Run:
                 break
         for actor in self.actors:
             if (
-                actor.by in pending_requests
-                and actor.peer is not None
-                and not actor.peer.is_closed
-                and actor.peer.reads
+                actor.name in pending_requests
+                and actor.client is not None
+                and not actor.client.is_closed
+                and actor.client.is_reading
             ):
-                unanswered = pending_requests[actor.by] - set(actor.peer.answers)
-                assert not unanswered, f"{actor.by}: stopped without answers to {unanswered}"
+                unanswered = pending_requests[actor.name] - set(actor.client.answers)
+                assert not unanswered, f"{actor.name}: stopped without answers to {unanswered}"
                 actor.process_replies()
         world.broker.replica.checkpoint()
         world.crash()
@@ -230,7 +232,7 @@ class Run:
             if machine.has_ready(waiting.queues, waiting.types):
                 raise AssertionError(f"a claim sleeps, and tasks are ready in {waiting.queues} for {waiting.types}")
         for peer in self.world.peers:
-            if peer.reads and not peer.is_closed and not peer.socket.to_broker:
+            if peer.is_reading and not peer.is_closed and not peer.socket.to_broker:
                 in_flight = peer.connection.protocol.in_flight
                 assert in_flight == peer.protocol.in_flight, "an answer is on no way"
 
@@ -260,8 +262,8 @@ class Run:
 
     def _live(self) -> int:
         counts = queries.count_tasks(self.world.broker.txn)
-        unsure = sum(len(getattr(actor, "_unsure", ())) + len(getattr(actor, "_sent", ())) for actor in self.actors)
-        return sum(counts[state] for state in LIVE) + unsure
+        unsure = sum(actor.unconfirmed_count for actor in self.actors)
+        return sum(counts[state] for state in UNFINISHED_STATES) + unsure
 
     def _read_ends(self) -> None:
         peer = self.world.connect()

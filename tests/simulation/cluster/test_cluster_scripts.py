@@ -237,8 +237,8 @@ def test_repeated_connection_resets_do_not_change_leader():
     term = cluster.broker(leader).node.term
     for _ in range(20):
         cluster.run(1_100)
-        for wire in cluster.streams.wires():
-            cluster.streams.reset(cluster.now_ms, wire)
+        for wire in cluster.network.connections():
+            cluster.network.reset(cluster.now_ms, wire)
     assert {cluster.broker(name).node.term for name in cluster.hosts} == {term}
     equal_at_the_end(cluster)
 
@@ -250,7 +250,7 @@ def test_stopping_follower_relays_pending_responses(seed):
     _leader, near, _other = leader_and_followers(cluster)
     talk, worker = Talk(cluster, near), Talk(cluster, near)
     parked = worker.ask_claim(worker.register(), wait_ms=30_000)
-    cluster.streams.delay_ms = (20, 60)
+    cluster.network.delay_ms = (20, 60)
     request_ids = [talk.ask(m.SubmitTask, [task(number, queue="other")]) for number in range(20)]
     cluster.run(5)
     began_ms = cluster.now_ms
@@ -285,7 +285,7 @@ def fail(cluster: SimCluster, leader: str, how: str) -> int:
     elif how == "pause":
         cluster.hosts[leader].is_paused = True
     else:
-        cluster.streams.isolate(leader, cluster.hosts)
+        cluster.network.isolate(leader, cluster.hosts)
 
     def leads_anew() -> bool:
         new = cluster.leader()
@@ -324,7 +324,7 @@ def test_partitioned_leader_does_not_return_empty_claim(wait_ms):
     worker = Talk(cluster, leader)
     session = worker.register()
     assert worker.claim(session, 1) == []
-    cluster.streams.isolate(leader, cluster.hosts)
+    cluster.network.isolate(leader, cluster.hosts)
     claim = worker.ask_claim(session, 2, wait_ms=wait_ms)
     cluster.run(100)
     assert not worker.has(claim)
@@ -344,10 +344,10 @@ def test_waiting_claim_at_old_leader_is_redirected():
     session = worker.register()
     parked = worker.ask_claim(session, 1, wait_ms=30_000)
     cluster.run(100)
-    cluster.streams.isolate(leader, cluster.hosts)
+    cluster.network.isolate(leader, cluster.hosts)
     with pytest.raises(NotLeader):
         worker.answer(parked)
-    cluster.streams.heal()
+    cluster.network.heal()
     cluster.run_until(lambda: cluster.broker(leader).node.leader_id not in (None, leader), 5_000, "it follows")
     cluster.elect()
     assert worker.claim(session, 1) == []  # The claim is relayed to the new leader
@@ -359,14 +359,14 @@ def test_in_flight_submission_is_unknown_and_safe_to_resend():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     at_leader, at_follower = Talk(cluster, leader), Talk(cluster, near)
-    cluster.streams.isolate(leader, cluster.hosts)
+    cluster.network.isolate(leader, cluster.hosts)
     direct = at_leader.ask(m.SubmitTask, [task(1)])
     relayed = at_follower.ask(m.SubmitTask, [task(2)])
     cluster.run(10)
     for talk, rid in ((at_leader, direct), (at_follower, relayed)):
         with pytest.raises((BrokerUnavailable, NotLeader)):
             talk.answer(rid, FAIL_OVER_MS * 4)
-    cluster.streams.heal()
+    cluster.network.heal()
     cluster.elect()
     assert at_follower.submit(1, 2).items == [0, 0]
     assert [item[0] for item in at_follower.submit(1, 2).items] == [1, 1]
@@ -378,12 +378,12 @@ def test_overwritten_submission_has_unknown_outcome():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     old = Talk(cluster, leader)
-    cluster.streams.isolate(leader, cluster.hosts)
+    cluster.network.isolate(leader, cluster.hosts)
     rid = old.ask(m.SubmitTask, [task(1)])
     cluster.run(2)
     cluster.hosts[leader].is_paused = True
     assert cluster.elect_among(leader) != leader
-    cluster.streams.heal()
+    cluster.network.heal()
     cluster.run(1_000)
     cluster.elect()
     Talk(cluster, near).submit(2)
@@ -467,7 +467,7 @@ def test_partitioned_leader_serves_no_linearizable_read():
     leader, near, _other = leader_and_followers(cluster)
     old, new = Talk(cluster, leader), Talk(cluster, near)
     new.submit(1)
-    cluster.streams.isolate(leader, cluster.hosts)
+    cluster.network.isolate(leader, cluster.hosts)
     linear = old.ask(m.GetTask, task_id(1), 0, 0, True)
     assert old.state(1) == "pending"
     assert not old.has(linear)
@@ -485,11 +485,11 @@ def test_leader_serves_linearizable_reads_after_network_delay():
     leader, _near, _other = leader_and_followers(cluster)
     talk = Talk(cluster, leader)
     talk.submit(1)
-    cluster.streams.isolate(leader, cluster.hosts)
+    cluster.network.isolate(leader, cluster.hosts)
     linear = talk.ask(m.GetTask, task_id(1), 0, 0, True)
     cluster.run(50)
     assert not talk.has(linear)
-    cluster.streams.heal()
+    cluster.network.heal()
     assert talk.answer(linear).task["state"] == "pending"
 
 
@@ -497,7 +497,7 @@ def test_a_follower_waits_for_the_index_that_a_client_has_seen():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     writer, reader = Talk(cluster, leader), Talk(cluster, near)
-    cluster.streams.isolate(near, cluster.hosts)
+    cluster.network.isolate(near, cluster.hosts)
     index = writer.submit(1).index
     waiting = [
         reader.ask(m.GetTask, task_id(1), 0, index),
@@ -507,7 +507,7 @@ def test_a_follower_waits_for_the_index_that_a_client_has_seen():
     ]
     cluster.run(150)
     assert not any(reader.has(rid) for rid in waiting)
-    cluster.streams.heal()
+    cluster.network.heal()
     for rid in waiting:
         assert reader.answer(rid).index >= index
 
@@ -531,12 +531,12 @@ def test_subscription_resumes_on_lagging_node():
     leader, near, _other = leader_and_followers(cluster)
     first, second = Talk(cluster, leader), Talk(cluster, near)
     first.call(m.Subscribe)
-    cluster.streams.isolate(near, cluster.hosts)
+    cluster.network.isolate(near, cluster.hosts)
     for number in range(5):
         first.submit(number)
     received = [row for push in first.client.pushes for row in push.events]  # type: ignore[attr-defined]
     assert second.call(m.Subscribe, None, received[-1][:2]).complete
-    cluster.streams.heal()
+    cluster.network.heal()
     first.submit(5)
     cluster.run(500)
     more = [row for push in second.client.pushes for row in push.events]  # type: ignore[attr-defined]
@@ -557,7 +557,7 @@ def test_snapshot_installation_notifies_waiters_and_subscribers():
     reader.call(m.Subscribe)
     reader.call(m.GetTask, task_id(1), 0, index)
     ends = reader.ask(m.WaitTask, task_id(1), 30_000, 0)
-    cluster.streams.isolate(near, cluster.hosts)
+    cluster.network.isolate(near, cluster.hosts)
     writer.report(session, complete(grant))
     for number in range(2, 40):
         index = writer.call(m.SubmitTask, [task(number, payload=bytes(500))]).index
@@ -565,7 +565,7 @@ def test_snapshot_installation_notifies_waiters_and_subscribers():
     read = reader.ask(m.GetTask, task_id(39), 0, index)
     cluster.run(6_000)  # The connections time out, and their in-flight data is lost
     assert not reader.has(read)
-    cluster.streams.heal()
+    cluster.network.heal()
     assert reader.answer(read).index >= index
     assert reader.answer(ends).ended
     assert cluster.installations == 1
@@ -580,11 +580,11 @@ def test_subscriber_on_catching_up_node_receives_new_events():
     cluster.start_all()
     leader, near, _other = leader_and_followers(cluster)
     writer = Talk(cluster, leader)
-    cluster.streams.isolate(near, cluster.hosts)
+    cluster.network.isolate(near, cluster.hosts)
     for number in range(1, 30):
         writer.submit(number, payload=bytes(100_000))
     cluster.run(6_000)
-    cluster.streams.heal()
+    cluster.network.heal()
     behind = cluster.broker(near)
     cluster.run_until(
         lambda: (behind.node.leader_commit or 0) > behind.applied_index, 5_000, "it hears how far others are"
@@ -607,13 +607,13 @@ def test_node_is_ready_after_catching_up():
     leader, near, _other = leader_and_followers(cluster)
     cluster.run_until(lambda: all(cluster.broker(name).is_ready for name in cluster.hosts), 2_000, "all are ready")
     writer = Talk(cluster, leader)
-    cluster.streams.isolate(near, cluster.hosts)
+    cluster.network.isolate(near, cluster.hosts)
     for number in range(1, 20):  # Few entries, but each could hold a thousand tasks
         writer.submit(number, payload=bytes(500))
     cluster.run(6_000)
     assert not cluster.broker(near).is_ready
     cluster.hosts[near].disk.fill_after(10_000)  # The snapshot does not fit, so the node keeps lagging
-    cluster.streams.heal()
+    cluster.network.heal()
     cluster.run_until(lambda: cluster.broker(near).node.leader_id == leader, 5_000, "it knows its leader")
     for _ in range(20):
         cluster.run(100)
@@ -658,13 +658,13 @@ def test_node_without_space_for_snapshot_reports_it_and_serves_reads():
     writer, reader = Talk(cluster, leader), Talk(cluster, near)
     index = writer.submit(1).index
     reader.call(m.GetTask, task_id(1), 0, index)
-    cluster.streams.isolate(near, cluster.hosts)
+    cluster.network.isolate(near, cluster.hosts)
     for number in range(2, 40):
         writer.submit(number, payload=bytes(500))
         cluster.run(20)
     cluster.run(6_000)
     cluster.hosts[near].disk.fill_after(10_000)
-    cluster.streams.heal()
+    cluster.network.heal()
     cluster.elect()
 
     def shown() -> dict[str, Any]:
@@ -840,14 +840,14 @@ def test_lost_relayed_reply_gives_unknown_outcome():
     talk = Talk(cluster, near)
     rid = talk.ask(m.SubmitTask, [task(1)])
     last = cluster.committed.last_index
-    cluster.streams.cut(leader, near)  # The reply stays buffered in this connection
+    cluster.network.cut(leader, near)  # The reply stays buffered in this connection
     cluster.run_until(lambda: cluster.committed.last_index > last, 1_000, "it is committed")
     cluster.run(20)
-    for wire in cluster.streams.wires():
+    for wire in cluster.network.connections():
         if (wire.caller, wire.listener) == (leader, near):
-            cluster.streams.lose(wire)
-            cluster.streams.reset(cluster.now_ms, wire)
-    cluster.streams.heal()
+            cluster.network.lose(wire)
+            cluster.network.reset(cluster.now_ms, wire)
+    cluster.network.heal()
     with pytest.raises(BrokerUnavailable):
         talk.answer(rid)
     assert [item[0] for item in talk.submit(1).items] == [1]
@@ -858,17 +858,17 @@ def test_unsendable_relayed_reply_is_resolved_after_reconnect():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     talk = Talk(cluster, near)
-    cluster.streams.cut(leader, near)
-    for wire in cluster.streams.wires():
+    cluster.network.cut(leader, near)
+    for wire in cluster.network.connections():
         if (wire.caller, wire.listener) == (leader, near):
-            cluster.streams.reset(cluster.now_ms, wire)
+            cluster.network.reset(cluster.now_ms, wire)
     cluster.run_until(lambda: near not in cluster.hosts[leader].reachable, 1_000, "the leader knows")
     last = cluster.committed.last_index
     rid = talk.ask(m.SubmitTask, [task(1)])
     cluster.run_until(lambda: cluster.committed.last_index > last, 300, "it is committed")
     cluster.run(10)
     assert not talk.has(rid)
-    cluster.streams.heal()
+    cluster.network.heal()
     with pytest.raises(BrokerUnavailable):
         talk.answer(rid)
     equal_at_the_end(cluster)
@@ -882,9 +882,9 @@ def test_long_dead_relay_route_is_abandoned(way):
     talk = Talk(cluster, near)
     talk.submit(1)
     if way == "there":
-        cluster.streams.cut(near, leader)
+        cluster.network.cut(near, leader)
     else:
-        cluster.streams.cut(leader, near)
+        cluster.network.cut(leader, near)
     rid = talk.ask(m.SubmitTask, [task(2)])
     with pytest.raises((BrokerUnavailable, NotLeader)):
         talk.answer(rid, 8_000)
@@ -958,10 +958,10 @@ def test_leader_corrects_clock_that_was_wrong_at_startup():
     talk.submit(1, delay_ms=60_000)
     cluster.kill(near)
     cluster.hosts[near].clock.jump_wall_ms(HOUR_MS)
-    cluster.streams.isolate(near, cluster.hosts)
+    cluster.network.isolate(near, cluster.hosts)
     cluster.start(near)
     Talk(cluster, near)
-    cluster.streams.heal()
+    cluster.network.heal()
     cluster.elect()
     cluster.broker(leader).node.transfer_leadership(near)
     cluster.run_until(lambda: cluster.leader() == near, 1_000, "it leads")

@@ -71,8 +71,8 @@ def test_login_is_valid_on_every_node_without_leader() -> None:
     cluster.settle()
     for name in (leader, other):
         assert Guest(cluster, name, login).call(m.WhoAmI).name == "ci"
-    cluster.streams.cut(leader, other)
-    cluster.streams.cut(near, other)
+    cluster.network.cut(leader, other)
+    cluster.network.cut(near, other)
     cluster.run(5_000)
     assert Guest(cluster, other, login).call(m.WhoAmI).name == "ci"
 
@@ -85,11 +85,11 @@ def test_leader_authorizes_from_its_own_state() -> None:
     key = admin.make_key("ci", "submit", "read")
     client = Guest(cluster, near, key)
     client.submit(1)
-    cluster.streams.cut(leader, near)
+    cluster.network.cut(leader, near)
     admin.call(m.Keys, "revoke", {"key": "ci"})
     with pytest.raises((BrokerUnavailable, Unauthenticated)):
         client.answer(client.ask(m.SubmitTask, [task(2)]), 10_000)
-    cluster.streams.heal()
+    cluster.network.heal()
     cluster.settle()
     assert isinstance(client.client.fatal, Unauthenticated)
     with pytest.raises(Unauthenticated):
@@ -105,12 +105,12 @@ def test_disconnected_key_holder_does_not_become_anonymous() -> None:
     admin = Guest(cluster, leader, None)
     client = Guest(cluster, near, admin.make_key("ci", "submit"))
     client.submit(1)
-    cluster.streams.cut(leader, near)
+    cluster.network.cut(leader, near)
     admin.call(m.Keys, "revoke", {"key": "ci"})
     for number in range(2, 6):
         client.ask(m.SubmitTask, [task(number)])
         cluster.run(20)
-    cluster.streams.heal()
+    cluster.network.heal()
     cluster.settle()
     assert [row["id"] for row in admin.call(m.ListTasks, {}).tasks] == [task_id(1)]
 

@@ -147,8 +147,8 @@ def test_repeated_request_does_not_transfer_again(cluster: SimCluster) -> None:
 def test_concurrent_transfer_is_rejected(cluster: SimCluster) -> None:
     old = leader(cluster)
     first, second = cluster.followers()
-    cluster.streams.cut(first, old)  # The leader cannot see the target catch up
-    cluster.streams.cut(old, first)
+    cluster.network.cut(first, old)  # The leader cannot see the target catch up
+    cluster.network.cut(old, first)
     assert ask(cluster, old, old, first) == {"leader": old, "to": first}
     assert ask(cluster, old, old, None)["to"] == first
     with pytest.raises(Backpressure, match=f"transfer to {first}"):

@@ -59,7 +59,7 @@ def test_existing_connections_are_closed(cluster: SimCluster) -> None:
 @pytest.mark.parametrize("name", ["n1", "n4"], ids=["voter", "standby"])
 def test_the_removal_outlasts_a_restart_while_no_member_is_reachable(cluster: SimCluster, name: str) -> None:
     remove(cluster, name)
-    cluster.streams.isolate(name, cluster.hosts.keys() - {name})
+    cluster.network.isolate(name, cluster.hosts.keys() - {name})
     cluster.lose_power(name)
     cluster.start(name)
     cluster.run(500)

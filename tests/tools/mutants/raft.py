@@ -118,7 +118,7 @@ MUTANTS = (
     mutant("in-flight entries are resent after each reply", ("leader.py", '        if progress.next_index != durable_index + 1:\n'
 '            syncobj.feed_next_index(peer, progress.next_index, progress.last_response_s)\n', "")),
     mutant("every rejection resets the next index", ("leader.py", "        if reject.sequence <= progress.reset_sequence:\n            return\n", "")),
-    mutant("an unresponsive follower is flooded", ("leader.py", '            is_from_disk or progress.is_full()', '            False')),
+    mutant("an unresponsive follower is flooded", ("leader.py", 'is_from_disk or progress.is_full()', 'False')),
     mutant("a follower that lost data is not notified", ("leader.py", "reject.sequence > progress.match_sequence and reject.prev_index <= progress.match_index:", "reject.sequence < 0:")),
     mutant("an outdated rejection is reported as data loss", ("leader.py", "if reject.sequence > progress.match_sequence and reject", "if reject")),
     # ---- reads --------------------------------------------------------------------------------------------

@@ -190,7 +190,7 @@ class BrokerRig:
 
     def _disconnect_peers(self) -> None:
         for peer in self.peers:
-            peer.reads = False
+            peer.is_reading = False
             peer.socket.is_broken = True
         self.peers.clear()
 
@@ -238,7 +238,7 @@ class BrokerRig:
             moved |= self._serve(peer)
         moved |= self.passes.run_once() or self.broker.replica.chunked_replies.has_runnable_work
         for peer in list(self.peers):
-            if peer.reads and peer.socket.to_peer:
+            if peer.is_reading and peer.socket.to_client:
                 peer.take()
                 if not peer.is_closed:
                     peer.connection.flush()
@@ -250,7 +250,7 @@ class BrokerRig:
         if peer.is_closed:
             self.broker.connections.pop(peer.connection, None)
             self.peers.remove(peer)
-            if peer.reads:
+            if peer.is_reading:
                 peer.take()
             return True
         if not peer.has_broker_input:

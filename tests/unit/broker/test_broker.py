@@ -187,7 +187,7 @@ def test_claim_whose_reply_was_lost_in_a_crash_is_repeated():
     peer = rig.connect()
     session = peer.register()
     peer.submit(task(1))
-    peer.reads = False
+    peer.is_reading = False
     peer.send_claim(session, 1)
     rig.settle()
     rig.restart()
@@ -282,11 +282,11 @@ def test_broker_is_not_idle_while_a_response_is_unread():
     rig = BrokerRig()
     peer = rig.connect(room=2_000)
     peer.submit(task(1, payload=bytes(10_000)))
-    peer.reads = False
+    peer.is_reading = False
     peer.ask(m.GetTask, task_id(1))
     rig.stop()
     assert not rig.broker.is_idle
-    peer.reads = True
+    peer.is_reading = True
     rig.settle()
     assert rig.broker.is_idle
 
@@ -440,7 +440,7 @@ def test_mangled_requests_are_harmless(seed):
     session = good.register()
     for _ in range(20):
         bad = Peer(rig)
-        bad.reads = False
+        bad.is_reading = False
         talk = ClientConnection()
         data = bytearray(talk.send(m.Hello(0, 1, 1, "bad")))
         for rid in range(1, 12):

@@ -505,7 +505,7 @@ def test_single_node_confirms_reads_immediately():
 def test_clock_offsets_are_measured(harness):
     term = harness.become_leader()
     harness.receive("n2", Ack(term, 1, 0, 9_000_000, 2))
-    assert harness.node._peer_clocks_ms["n2"] == 9_000_000 - round(harness.now_s * 1000)
+    assert harness.node._peer_clock_offsets_ms["n2"] == 9_000_000 - round(harness.now_s * 1000)
 
 
 def test_duplicate_vote_does_not_restart_leadership(harness):

@@ -16,13 +16,13 @@ def network() -> SimNetwork:
 
 def connected(streams: SimNetwork) -> SimConnection:
     connection = streams.connect(0, "a", "b")
-    assert [arrival.sign for arrival in streams.take_due(10)] == [SegmentKind.CALL]
-    assert [arrival.sign for arrival in streams.take_due(20)] == [SegmentKind.ACCEPT]
+    assert [arrival.kind for arrival in streams.take_due(10)] == [SegmentKind.SYN]
+    assert [arrival.kind for arrival in streams.take_due(20)] == [SegmentKind.SYN_ACK]
     return connection
 
 
 def segments(arrivals: list[Arrival]) -> list[tuple[str, SegmentKind, bytes]]:
-    return [(arrival.to, arrival.sign, arrival.data) for arrival in arrivals]
+    return [(arrival.to, arrival.kind, arrival.data) for arrival in arrivals]
 
 
 def test_data_arrives_in_order_despite_delays(network):
@@ -49,7 +49,7 @@ def test_connect_without_listener_is_refused(network):
     network.listening.discard("b")
     network.connect(0, "a", "b")
     assert network.take_due(10) == []
-    assert segments(network.take_due(20)) == [("a", SegmentKind.REFUSE, b"")]
+    assert segments(network.take_due(20)) == [("a", SegmentKind.RST, b"")]
 
 
 def test_host_without_power_does_not_respond(network):
@@ -62,13 +62,13 @@ def test_data_sent_before_close_arrives(network):
     connection = connected(network)
     network.send(20, connection, "a", b"last")
     network.close(20, connection, "a")
-    assert segments(network.take_due(30)) == [("b", SegmentKind.DATA, b"last"), ("b", SegmentKind.END, b"")]
+    assert segments(network.take_due(30)) == [("b", SegmentKind.DATA, b"last"), ("b", SegmentKind.FIN, b"")]
     network.send(30, connection, "b", b"to nobody")
     assert network.take_due(40) == []
-    assert segments(network.take_due(50)) == [("b", SegmentKind.REFUSE, b"")]
+    assert segments(network.take_due(50)) == [("b", SegmentKind.RST, b"")]
     network.close(50, connection, "b")
     assert network.take_due(60) == []
-    assert network.wires() == []
+    assert network.connections() == []
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -87,14 +87,14 @@ def test_crash_closes_connection_but_power_loss_is_silent_until_reboot(seed):
         arrived = segments(streams.take_due(40))
         data = [item[2] for item in arrived if item[1] is SegmentKind.DATA]
         assert data == [b"%d" % number for number in range(len(data))]
-        assert any(item[1] in (SegmentKind.END, SegmentKind.REFUSE) for item in arrived) == dies
+        assert any(item[1] in (SegmentKind.FIN, SegmentKind.RST) for item in arrived) == dies
         if not dies:
             streams.send(50, connection, "b", b"are you there")
             assert streams.take_due(60) == streams.take_due(70) == []
             streams.powered.add("a")
             streams.send(80, connection, "b", b"and now")
             assert streams.take_due(90) == []
-            assert segments(streams.take_due(100)) == [("b", SegmentKind.REFUSE, b"")]
+            assert segments(streams.take_due(100)) == [("b", SegmentKind.RST, b"")]
 
 
 def test_reset_reaches_both_ends(network):
@@ -102,17 +102,17 @@ def test_reset_reaches_both_ends(network):
     network.send(20, connection, "a", b"x")
     network.reset(20, connection)
     heard = segments(network.take_due(40))
-    assert {item[0] for item in heard if item[1] is SegmentKind.REFUSE} == {"a", "b"}
+    assert {item[0] for item in heard if item[1] is SegmentKind.RST} == {"a", "b"}
 
 
 def test_send_buffer_is_limited(network):
     connection = connected(network)
-    assert network.room(connection, "a") == KERNEL_BYTES
+    assert network.send_capacity(connection, "a") == KERNEL_BYTES
     network.send(20, connection, "a", bytes(1_000))
     network.take_due(40)
-    assert network.room(connection, "a") == KERNEL_BYTES - 1_000
+    assert network.send_capacity(connection, "a") == KERNEL_BYTES - 1_000
     connection.unread["b"] -= 1_000  # The receiver reads.
-    assert network.room(connection, "a") == KERNEL_BYTES
+    assert network.send_capacity(connection, "a") == KERNEL_BYTES
     network.send(20, connection, "a", bytes(1_000))
     network.lose(connection)
-    assert network.room(connection, "a") == KERNEL_BYTES
+    assert network.send_capacity(connection, "a") == KERNEL_BYTES

@@ -22,7 +22,11 @@ Position = tuple[int, int]
 
 
 def check_checkpoints(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation for each task lease (grant) that gave the worker the wrong checkpoint from earlier attempts."""
+    """Yield a violation for each task lease (grant) that gave the worker the wrong checkpoint from earlier attempts.
+
+    The violations have the rule name "kept". ``grant.checkpoint`` is None if the worker did not record what it
+    received.
+    """
     if not history.checkpoint_writes:
         return
     by_task: dict[str, list[CheckpointWrite]] = {}
@@ -32,7 +36,8 @@ def check_checkpoints(history: History, tasks: dict[str, TaskHistory]) -> Iterat
         for grant in task.grants:
             if grant.checkpoint is not None:
                 earlier = [write for write in by_task.get(id, ()) if write.fence < grant.fence]
-                problem = _find_problem(grant.checkpoint[0], grant.end, earlier, is_retried=task.may_have_had("retry"))
+                (received,), received_at = grant.checkpoint, grant.end
+                problem = _find_problem(received, received_at, earlier, is_retried=task.may_have_had("retry"))
                 if problem is not None:
                     yield Violation("kept", id, f"the grant with fence {grant.fence} {problem}")
 

@@ -47,11 +47,14 @@ def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
 
     Each attempt is identified by its fencing token (``fence``). With every lease (grant), a worker receives the attempt
     number and the crash count. Both counters restart when an attempt stores a step that is marked as progress
-    (``further``), so only the outcomes from that attempt onwards are counted.
+    (``step.further``), so only the outcomes from that attempt onwards are counted.
     """
     final = task.final
-    # The counters cannot be recomputed from an incomplete attempt history, or after a manual retry.
-    if final is None or len(final.outcomes) != len(final.fences) or final.dropped or task.may_have_had("retry"):
+    if final is None:
+        return
+    # The counters cannot be recomputed if the broker dropped old attempts from its history, or after a manual retry.
+    is_history_incomplete = len(final.outcomes) != len(final.fences) or final.dropped
+    if is_history_incomplete or task.may_have_had("retry"):
         return
     outcome_by_fence = dict(zip(final.fences, final.outcomes, strict=True))
     for report in task.reports:
@@ -61,8 +64,9 @@ def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
     no_progress = {report.fence: "failed" for report in task.reports if report.body == NO_PROGRESS}
     progress_steps = [step for step in task.step_writes if step.further]
     reset_fences = sorted({step.fence for step in progress_steps if step.is_acknowledged})
-    if not {step.fence for step in progress_steps if step.answer is None} <= set(reset_fences):
-        return  # An unacknowledged step may have reset the counters.
+    unconfirmed_fences = {step.fence for step in progress_steps if step.answer is None}
+    if unconfirmed_fences.difference(reset_fences):
+        return  # A step that got no response may or may not have reset the counters.
     for grant in task.grants:
         last_reset_fence = max([fence for fence in reset_fences if fence < grant.fence], default=0)
         earlier = [

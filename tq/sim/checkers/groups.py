@@ -25,19 +25,22 @@ def check_groups(txn: ReadTxn) -> Iterator[Violation]:
     prefix = keys.group(b"")
     for key, raw in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), SCAN_LIMIT):
         record = group.Group.unpack(key[len(prefix) :], raw)
+        # A task can appear in a group several times. Its later appearances (aliases) are not counted.
         members = [row for row in group.read_members(txn, record.id, b"", SCAN_LIMIT) if not row.is_alias]
-        counted = Counter(column for row in members if (column := _count_column(txn, row.id, row.is_step)) is not None)
+        counted = Counter(
+            counter for row in members if (counter := _find_counter(txn, row.id, row.is_step)) is not None
+        )
         purged = sum(record.counts) - counted.total()
-        missing = sum([max(0, n - record.counts[column]) for column, n in counted.items()])
+        missing = sum([max(0, n - record.counts[counter]) for counter, n in counted.items()])
+        # ``member_rows`` is the stored number of members that still exist.
         if missing or purged < 0 or record.member_rows != counted.total():
             yield Violation(
                 "group",
                 record.id.hex(),
                 f"the stored counts are {record.counts}, but recounting the members gives {dict(counted)}",
             )
-        is_unfinished = bool(record.open_ms) or any(
-            counted[state] for state in (*group.UNFINISHED_STATES, group.STEP_UNFINISHED)
-        )
+        is_open = bool(record.open_ms)
+        is_unfinished = is_open or any(counted[state] for state in (*group.UNFINISHED_STATES, group.STEP_UNFINISHED))
         if is_unfinished is not (record.state is State.RUNNING):
             yield Violation(
                 "group",
@@ -46,12 +49,12 @@ def check_groups(txn: ReadTxn) -> Iterator[Violation]:
             )
 
 
-def _count_column(txn: ReadTxn, id: bytes, is_step: bool) -> int | None:
-    """Return the index of the group counter that includes member ``id``, or None if the member was purged.
+def _find_counter(txn: ReadTxn, id: bytes, is_step: bool) -> int | None:
+    """Return the index of the group's counter that includes member ``id``, or None if the member was purged.
 
-    A member is a task or a nested group. Members that are steps have two counters of their own, for finished and
-    unfinished steps. A member that ended for a reason that does not count as a failure (``NO_FAILURE``) has the
-    ``UNNEEDED`` counter. Every other member is counted under its state.
+    A member is a task or a nested group, and is normally counted under its state. There are two exceptions. The
+    intermediate tasks of a chain (``is_step``) are counted only as finished or unfinished. A member that was skipped or
+    replaced without this being a failure is counted as ``UNNEEDED``.
     """
     raw = txn.get(Table.TASKS, id)
     item = group.read(txn, id) if raw is None else t.unpack(id, raw)

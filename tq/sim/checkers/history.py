@@ -175,7 +175,11 @@ def _check_outcome(id: str, task: TaskHistory) -> Iterator[Violation]:
 
 
 def _check_dead_reason(id: str, task: TaskHistory, final: FinalState) -> Iterator[Violation]:
-    """Check that the history contains a cause for the reason that a task is dead."""
+    """Check that the history contains a cause for the reason that a task is dead.
+
+    "poison" means too many crashes. Four reasons require a failed attempt: the task used all its attempts, its failure
+    was permanent, another attempt would be futile, or a task that it awaited did not complete ("unmet").
+    """
     if final.reason == "poison" and final.crashes == 0:
         yield Violation("outcome", id, "the task is dead with reason poison, but it never crashed")
     elif final.reason == "deadline" and not any(submit.deadline for submit in task.submits):
@@ -400,21 +404,27 @@ def _check_priority_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[V
 
     Each item of ``entries`` is (submission, first fencing token, whether the task was queued only once).
     """
-    for priority in sorted({member[0].priority for member in entries}):
+    for priority in sorted({submit.priority for submit, _fence, _once in entries}):
         higher_priority = sorted(
             (submit.index, fence, submit.id)
             for submit, fence, was_queued_once in entries
             if was_queued_once and submit.priority > priority and submit.index is not None
         )
         this_priority = sorted((fence, submit.id) for submit, fence, _once in entries if submit.priority == priority)
-        queued_count, highest = 0, (0, "")
+        queued_count = 0
+        # The token and ID of the last task to be leased among the higher-priority tasks that were already waiting.
+        last_fence, last_id = 0, ""
         for fence, task_id in this_priority:
-            while queued_count < len(higher_priority) and higher_priority[queued_count][0] < fence // FENCE_ORDINALS:
-                highest = max(highest, (higher_priority[queued_count][1], higher_priority[queued_count][2]))
+            lease_index = fence // FENCE_ORDINALS
+            while queued_count < len(higher_priority):
+                submitted_index, other_fence, other_id = higher_priority[queued_count]
+                if submitted_index >= lease_index:
+                    break
+                last_fence, last_id = max((last_fence, last_id), (other_fence, other_id))
                 queued_count += 1
-            if highest[0] > fence:
+            if last_fence > fence:
                 yield Violation(
                     "order",
                     task_id,
-                    f"the task (fence {fence}) overtook {highest[1]} (fence {highest[0]}), which has a higher priority",
+                    f"the task (fence {fence}) overtook {last_id} (fence {last_fence}), which has a higher priority",
                 )

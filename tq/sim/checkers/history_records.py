@@ -59,6 +59,10 @@ import attrs
 
 ACCEPTED = ("created", "duplicate")
 NO_PROGRESS = "in vain"
+RECEIVE_INPUTS = "take"  # The values of "call" whose meaning is not obvious
+RECEIVE_STEPS = "recall"
+STORE_STEP = "remember"
+STORE_CHECKPOINT = "keep"
 
 
 @attrs.frozen
@@ -353,77 +357,101 @@ def _parse_final(record: dict[str, Any]) -> FinalState:
 
 
 def _add_call(history: History, call: dict[str, Any], response: dict[str, Any] | None) -> None:
-    """Convert one recorded request and its response to records, and add them to ``history``.
+    """Convert one recorded request (``call``) and its response to records, and add them to ``history``.
 
     ``response`` is None if none was recorded, so the outcome is unknown. A request for several tasks gives one record
-    per task. Of the operations, "take" and "recall" list the inputs and the earlier steps that a worker received,
-    "remember" stores a step, "keep" stores a checkpoint, and "run" is a handler's own record of its attempt. The module
-    docstring lists the fields of each line.
+    per task. The operation "run" is not a request, but a handler's own record of its attempt. In both lines, "t" is the
+    time. In a stored step, "further" marks the step as progress.
     """
-    by, start, operation = call["by"], call["t"], call["call"]
+    sender, start, operation = call["by"], call["t"], call["call"]
     end = None if response is None else response["t"]
     index = None if response is None else response.get("index")
     if end is not None and index is not None:
-        history.seen.append(SeenIndex(by, start, end, index))
+        history.seen.append(SeenIndex(sender, start, end, index))
     if operation == "submit":
-        responses = _item_responses(response, len(call["tasks"]))
-        for (key, content, kind, queue, priority, timed, *extra), item_response in zip(
-            call["tasks"], responses, strict=True
-        ):
-            outcome, holder = (
-                (item_response, None) if item_response is None or isinstance(item_response, str) else item_response
-            )
-            fields = (by, start, end, index, key, content, kind, queue, priority, timed, outcome, holder)
-            history.submits.append(Submit(*fields, **(extra[0] if extra else {})))
+        history.submits += _parse_submits(call, response, end, index)
     elif operation == "claim":
-        for key, fence, attempt, crashes, *extra in [] if response is None else response.get("grants", []):
-            checkpoint, has_inputs, has_steps = (extra[0],) if extra else None, *[*extra[1:], None, None][:2]
-            grant_fields = (key, fence, attempt, crashes, False, checkpoint, has_inputs, has_steps)
-            history.grants.append(Grant(by, start, end or 0, index, *grant_fields))
-    elif operation == "take":
+        history.grants += _parse_grants(call, response, end, index)
+    elif operation == RECEIVE_INPUTS:
         history.inputs_received.append(
             InputsReceived(call["id"], call["fence"], tuple([(*row,) for row in call["rows"]]))
         )
-    elif operation == "recall":
+    elif operation == RECEIVE_STEPS:
         history.steps_received.append(StepsReceived(call["id"], call["fence"], tuple(call["rows"])))
-    elif operation == "remember":
+    elif operation == STORE_STEP:
         item_response = None if response is None else response.get("answer")
         row = {name: call[name] for name in ("id", "fence", "number", "data", "further", "undo")}
-        history.step_writes.append(StepWrite(by, start, end, index, **row, answer=item_response))
-    elif operation == "keep":
+        history.step_writes.append(StepWrite(sender, start, end, index, **row, answer=item_response))
+    elif operation == STORE_CHECKPOINT:
         item_response = None if response is None else response.get("answer")
         write_fields = (call["id"], call["fence"], call["number"], call["data"])
-        history.checkpoint_writes.append(CheckpointWrite(by, start, end, index, *write_fields, item_response))
+        history.checkpoint_writes.append(CheckpointWrite(sender, start, end, index, *write_fields, item_response))
     elif operation == "report":
         responses = _item_responses(response, len(call["items"]))
         for (key, fence, outcome, body), item_response in zip(call["items"], responses, strict=True):
-            history.reports.append(Report(by, start, end, index, key, fence, outcome, body, item_response))
+            history.reports.append(Report(sender, start, end, index, key, fence, outcome, body, item_response))
     elif operation == "read":
         if response is not None and end is not None and index is not None:
             fence = response.get("fence") or 0
             linear = call.get("linear", False)
-            read = Read(by, start, end, call["min_index"], index, call["id"], response["state"], fence, linear)
+            read = Read(sender, start, end, call["min_index"], index, call["id"], response["state"], fence, linear)
             history.reads.append(read)
     elif operation == "list":
         if response is not None and end is not None and index is not None:
             for key, state, fence in response["rows"]:
-                history.reads.append(Read(by, start, end, call["min_index"], index, key, state, fence))
+                history.reads.append(Read(sender, start, end, call["min_index"], index, key, state, fence))
     elif operation == "run":
         crashes = call.get("crashes", 0)
-        history.grants.append(Grant(by, None, start, None, call["id"], call["fence"], call["attempt"], crashes, True))
+        history.grants.append(
+            Grant(sender, None, start, None, call["id"], call["fence"], call["attempt"], crashes, ran=True)
+        )
         if response is not None:
             key, fence = call["id"], call["fence"]
-            report = Report(by, response["t"], None, None, key, fence, response["outcome"], response["body"], None)
+            report = Report(sender, response["t"], None, None, key, fence, response["outcome"], response["body"], None)
             history.reports.append(report)
     elif operation in ("cancel", "retry", "purge"):
         error = None if response is None else response.get("error")
         states = [None] * len(call["ids"]) if response is None or "states" not in response else response["states"]
         for key, state in zip(call["ids"], states, strict=True):
-            history.changes.append(Change(operation, by, start, end, key, index, state, error))
+            history.changes.append(Change(operation, sender, start, end, key, index, state, error))
     elif operation == "queue":
-        history.settings.append(PauseChange(by, start, end, index, call["queue"], call["paused"]))
+        history.settings.append(PauseChange(sender, start, end, index, call["queue"], call["paused"]))
     else:
         raise BadHistory(f"unknown call {operation!r}")
+
+
+def _parse_submits(
+    call: dict[str, Any], response: dict[str, Any] | None, end: int | None, index: int | None
+) -> list[Submit]:
+    """Return a record for each task in a recorded submit request. ``end`` and ``index`` come from its response.
+
+    A task's row may end with a dictionary of optional fields. Its answer is either an outcome, or a pair of an outcome
+    and the ID of the existing task that caused it, as for a duplicate.
+    """
+    submits = []
+    for row, answer in zip(call["tasks"], _item_responses(response, len(call["tasks"])), strict=True):
+        id, content, type_, queue, priority, is_order_exempt, *optional = row
+        outcome, existing_id = (answer, None) if answer is None or isinstance(answer, str) else answer
+        task_fields = (id, content, type_, queue, priority, is_order_exempt, outcome, existing_id)
+        submits.append(Submit(call["by"], call["t"], end, index, *task_fields, **(optional[0] if optional else {})))
+    return submits
+
+
+def _parse_grants(
+    call: dict[str, Any], response: dict[str, Any] | None, end: int | None, index: int | None
+) -> list[Grant]:
+    """Return a record for each task that a worker received in response to a recorded claim request.
+
+    A row may omit its last three fields: the checkpoint, and whether the task came with inputs and with earlier steps.
+    A recorded checkpoint is wrapped in a tuple, to distinguish "no checkpoint" from "not recorded".
+    """
+    grants = []
+    for id, fence, attempt, crashes, *optional in [] if response is None else response.get("grants", []):
+        checkpoint = (optional[0],) if optional else None
+        has_inputs, has_steps = [*optional[1:], None, None][:2]
+        fields = (call["by"], call["t"], end or 0, index, id, fence, attempt, crashes)
+        grants.append(Grant(*fields, ran=False, checkpoint=checkpoint, has_inputs=has_inputs, has_steps=has_steps))
+    return grants
 
 
 def _item_responses(response: dict[str, Any] | None, count: int) -> list[Any]:

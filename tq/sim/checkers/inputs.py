@@ -16,11 +16,15 @@ from tq.sim.checkers.tasks import TaskHistory, Violation
 
 
 def check_inputs(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation for each attempt whose worker received other inputs than the task had declared."""
+    """Yield a violation for each attempt whose worker received other inputs than the task had declared.
+
+    An input is the result of another task, and ``submit.takes`` lists the declared ones. The rule's name is "taken".
+    """
     for id, task in tasks.items():
         has_inputs = any(submit.takes for submit in task.submits)
         for grant in task.grants:
-            if task.submits and grant.has_inputs is not None and grant.has_inputs is not has_inputs:
+            can_compare = task.submits and grant.has_inputs is not None  # Either side may not have been recorded.
+            if can_compare and grant.has_inputs is not has_inputs:
                 yield Violation(
                     "taken", id, f"the grant with fence {grant.fence} had {'no' if has_inputs else 'unexpected'} inputs"
                 )
@@ -30,10 +34,14 @@ def check_inputs(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vi
 
 
 def _check_received(received: InputsReceived, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Compare the inputs that one attempt received with the declared inputs and their final states."""
+    """Compare the inputs that one attempt received with the declared inputs and their final states.
+
+    ``submit.takes`` lists the tasks whose results are inputs, and ``submit.after`` lists the dependencies. Violations
+    have the rule name "taken".
+    """
     submit = tasks[received.id].submits[0]
     expected_ids = [*submit.takes]
-    required_ids = {parent for parent, on in submit.after if on == ON_SUCCESS}
+    required_ids = {parent for parent, condition in submit.after if condition == ON_SUCCESS}
     if len(received.rows) != len(expected_ids):
         yield Violation(
             "taken", received.id, f"the task has {len(expected_ids)} inputs, but received {len(received.rows)}"

@@ -42,11 +42,12 @@ class KeyLimitChecker:
     """
 
     def __init__(self) -> None:
+        # How often each kind of limit was checked, so that tests can assert coverage.
         self.seen: Counter[str] = Counter()
-        self._index = 0
-        self._running: dict[Key, set[bytes]] = {}
+        self._last_checked_index = 0
+        self._running: dict[Key, set[bytes]] = {}  # The running tasks of each concurrency key.
         self._order_key_holders: dict[Key, bytes] = {}
-        self._starts: dict[Key, list[tuple[int, bytes]]] = {}
+        self._starts: dict[Key, list[tuple[int, bytes]]] = {}  # The recent (time, task ID) starts of each rate key.
         self._limited: dict[bytes, Spec] = {}  # Started tasks that have a limit
 
     def watch(self, broker: Broker) -> None:
@@ -61,9 +62,9 @@ class KeyLimitChecker:
 
     def check_entry(self, applied: ApplyResult, get_spec: Callable[[bytes], Spec]) -> None:
         """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``."""
-        if applied.index <= self._index:
+        if applied.index <= self._last_checked_index:
             return
-        self._index = applied.index
+        self._last_checked_index = applied.index
         for kind, id, _queue, _type, _fence, _extra in applied.events:
             if kind == EventKind.STARTED:
                 spec = get_spec(id)
@@ -74,8 +75,12 @@ class KeyLimitChecker:
                 self._stop(self._limited[id], EventKind(kind))
 
     def _start(self, spec: Spec, now_ms: int) -> None:
-        """Record that a task started, and raise ``InvariantViolation`` if that breaks one of its per-key limits."""
-        location = f"entry {self._index}: task {spec.id.hex()}"
+        """Record that a task started, and raise ``InvariantViolation`` if that breaks one of its per-key limits.
+
+        ``seen`` counts the checks of concurrency keys ("slots"), order keys ("turns") and rate keys ("starts"), so that
+        a test can assert that the run exercised them.
+        """
+        location = f"entry {self._last_checked_index}: task {spec.id.hex()}"
         # The number of running tasks with one concurrency key must not exceed the key's limit.
         if spec.concurrency_key is not None:
             key, limit = spec.concurrency_key

@@ -74,11 +74,11 @@ class _IndexTimeline:
 
     def __init__(self, seen: list[SeenIndex]) -> None:
         ordered = sorted((response.end, response.index) for response in seen)
-        self._ends = [end for end, _ in ordered]
-        self._highest = [0]
+        self._response_times = [end for end, _ in ordered]  # When each response arrived, in order.
+        self._highest_indexes = [0]  # Item N is the highest log index in the first N responses.
         for _, index in ordered:
-            self._highest.append(max(self._highest[-1], index))
+            self._highest_indexes.append(max(self._highest_indexes[-1], index))
 
     def highest_before(self, time: int) -> int:
         """Return the highest log index in any response that was received before ``time``, or 0."""
-        return self._highest[bisect_left(self._ends, time)]
+        return self._highest_indexes[bisect_left(self._response_times, time)]

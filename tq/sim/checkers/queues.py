@@ -18,6 +18,8 @@ from tq.sim.checkers.limits import LEASE_END_EVENTS
 from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.results import ApplyResult
 
+_EVENT_AUTHOR = 0  # Positions in the extra data of a queue's event
+_EVENT_SETTINGS = 1
 ENQUEUE_EVENTS = (EventKind.CREATED, EventKind.READY, EventKind.SCHEDULED, EventKind.WAITING)
 DEQUEUE_EVENTS = (
     EventKind.STARTED, EventKind.COMPLETED, EventKind.CANCELLED, EventKind.EXPIRED, EventKind.SKIPPED, EventKind.DEAD, EventKind.PURGED,
@@ -32,15 +34,16 @@ class QueueChecker:
     """
 
     def __init__(self) -> None:
+        # How often each setting was changed or checked, so that tests can assert coverage.
         self.seen: Counter[str] = Counter()
-        self._index = 0
+        self._last_checked_index = 0
         self._paused: dict[str, str] = {}  # Queue name -> who paused it
         self._max_lengths: dict[str, int] = {}
-        self._queued_tasks: dict[bytes, str] = {}  # task -> queue
-        self._lengths: Counter[str] = Counter()
-        self._concurrency: dict[str, int] = {}
-        self._running_tasks: dict[bytes, str] = {}
-        self._running: Counter[str] = Counter()
+        self._queued_tasks: dict[bytes, str] = {}  # The queue of each queued task.
+        self._queued_counts: Counter[str] = Counter()  # By queue
+        self._concurrency: dict[str, int] = {}  # The concurrency limit of each queue that has one.
+        self._running_tasks: dict[bytes, str] = {}  # The queue of each running task.
+        self._running_counts: Counter[str] = Counter()  # By queue
 
     def watch(self, broker: Broker) -> None:
         """Check the entries that ``broker`` applies. Each entry is checked once, on the first node that applies it."""
@@ -53,19 +56,22 @@ class QueueChecker:
         broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
 
     def check_entry(self, applied: ApplyResult, queue_name: Callable[[int], str]) -> None:
-        """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``."""
-        if applied.index <= self._index:
+        """Check the events of one log entry, unless it was already checked. Raises ``InvariantViolation``.
+
+        Queue events update the tracked settings, and task events are checked against them.
+        """
+        if applied.index <= self._last_checked_index:
             return
-        self._index = applied.index
-        for kind, id, number, _type, fence, extra in applied.events:
-            queue = queue_name(number)
+        self._last_checked_index = applied.index
+        for kind, id, queue_number, _type, fence, extra in applied.events:
+            queue = queue_name(queue_number)
             if kind == EventKind.QUEUE_PAUSED:
-                self._paused[queue] = extra[0]  # type: ignore[index]
+                self._paused[queue] = extra[_EVENT_AUTHOR]  # type: ignore[index]
                 self.seen["pauses"] += 1
             elif kind == EventKind.QUEUE_RESUMED:
                 del self._paused[queue]
             elif kind == EventKind.QUEUE_SET:
-                self._on_settings(queue, extra[1])  # type: ignore[index]
+                self._on_settings(queue, extra[_EVENT_SETTINGS])  # type: ignore[index]
             else:
                 self._on_task_event(EventKind(kind), id, queue, fence)
 
@@ -83,39 +89,38 @@ class QueueChecker:
 
     def _on_task_event(self, kind: EventKind, id: bytes, queue: str, fence: int) -> None:
         """Check a task event against its queue's settings, and update the queued and running counts."""
-        location = f"entry {self._index}: task {id.hex()}"
+        location = f"entry {self._last_checked_index}: task {id.hex()}"
         if kind is EventKind.STARTED and queue in self._paused:
             raise InvariantViolation(
                 f"{location} was granted with fence {fence} from {queue!r}, which {self._paused[queue]} has paused"
             )
         if kind is EventKind.CREATED and queue in self._max_lengths:
             self.seen["created under a bound"] += 1
-            if self._lengths[queue] >= self._max_lengths[queue]:
+            if self._queued_counts[queue] >= self._max_lengths[queue]:
                 raise InvariantViolation(
-                    f"{location} was accepted into the full queue {queue!r}, which has {self._lengths[queue]} of "
+                    f"{location} was accepted into the full queue {queue!r}, which has {self._queued_counts[queue]} of "
                     f"{self._max_lengths[queue]} tasks"
                 )
         if kind is EventKind.STARTED:
             self._on_start(location, id, queue)
         has_lease_ended = kind in LEASE_END_EVENTS and self._running_tasks.pop(id, None) is not None
-        self._running[queue] -= has_lease_ended
-        is_suspended = (
-            has_lease_ended and kind is EventKind.WAITING
-        )  # A suspended task does not count towards max_length.
+        self._running_counts[queue] -= has_lease_ended
+        # A suspended task does not count towards max_length.
+        is_suspended = has_lease_ended and kind is EventKind.WAITING
         if kind in ENQUEUE_EVENTS and id not in self._queued_tasks and not is_suspended:
             self._queued_tasks[id] = queue
-            self._lengths[queue] += 1
+            self._queued_counts[queue] += 1
         elif kind in DEQUEUE_EVENTS and self._queued_tasks.pop(id, None) is not None:
-            self._lengths[queue] -= 1
+            self._queued_counts[queue] -= 1
 
     def _on_start(self, location: str, id: bytes, queue: str) -> None:
         """Count a task as running. Raises InvariantViolation if its queue had already reached its concurrency limit."""
         if queue in self._concurrency:
             self.seen["started under a bound"] += 1
-            if self._running[queue] >= self._concurrency[queue]:
+            if self._running_counts[queue] >= self._concurrency[queue]:
                 raise InvariantViolation(
-                    f"{location} started in {queue!r} with {self._running[queue]} of {self._concurrency[queue]} "
+                    f"{location} started in {queue!r} with {self._running_counts[queue]} of {self._concurrency[queue]} "
                     "slots already in use"
                 )
         self._running_tasks[id] = queue
-        self._running[queue] += 1
+        self._running_counts[queue] += 1

@@ -122,8 +122,8 @@ def _check_monotonic_reads(history: History) -> Iterator[Violation]:
     for seen in history.seen:
         by_writer[seen.by].append((seen.start, seen.end, seen.index))
     for writer, answers in by_writer.items():
-        ends = [(end, index) for _start, end, index in answers]
-        for index, highest in _find_stale(ends, ((start, index) for start, _end, index in answers)):
+        responses = [(end, index) for _start, end, index in answers]
+        for index, highest in _find_stale_requests(responses, ((start, index) for start, _end, index in answers)):
             yield Violation(
                 "read", writer, f"the client received a response at index {index} after it had seen index {highest}"
             )
@@ -136,20 +136,23 @@ def _check_linearizable_reads(history: History) -> Iterator[Violation]:
     Reads that returned "not found" are ignored, because that response contains no index. The index recorded for them is
     only the highest one that the reading client had seen.
     """
-    ends = [(seen.end, seen.index) for seen in history.seen]
-    linear = {(read.start, read.index) for read in history.reads if read.linear and read.state is not None}
-    for index, highest in _find_stale(ends, linear):
+    # Both collections hold (time, log index) pairs.
+    responses = [(seen.end, seen.index) for seen in history.seen]
+    linearizable_reads = {(read.start, read.index) for read in history.reads if read.linear and read.state is not None}
+    for index, highest in _find_stale_requests(responses, linearizable_reads):
         yield Violation(
             "read", "", f"a linearizable read was served at index {index} after a client had seen index {highest}"
         )
 
 
-def _find_stale(ends: Iterable[tuple[int, int]], requests: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+def _find_stale_requests(
+    responses: Iterable[tuple[int, int]], requests: Iterable[tuple[int, int]]
+) -> Iterator[tuple[int, int]]:
     """Yield (index, highest) for each request whose index is below the highest index received before it started.
 
-    ``ends`` contains (end time, index) pairs, and ``requests`` contains (start time, index) pairs.
+    ``responses`` contains (end time, index) pairs, and ``requests`` contains (start time, index) pairs.
     """
-    ordered = sorted(ends)
+    ordered = sorted(responses)
     done, highest = 0, 0
     for start, index in sorted(requests):
         while done < len(ordered) and ordered[done][0] < start:

@@ -27,11 +27,11 @@ class ScheduleChecker:
 
     def __init__(self, period_ms: int, on_task: Callable[[bytes], None]) -> None:
         """Create a checker that calls ``on_task`` with the ID of each task that a schedule creates."""
-        self.last_ms: dict[str, int] = {}
-        self.runs = 0
-        self._period_ms = period_ms
+        self.last_ms: dict[str, int] = {}  # The scheduled time of each schedule's latest run, by name.
+        self.runs = 0  # The total number of runs.
+        self._period_ms = period_ms  # The interval that every schedule has.
         self._on_task = on_task
-        self._index = 0
+        self._last_checked_index = 0
 
     def watch(self, broker: Broker) -> None:
         """Check the entries that ``broker`` applies. Each entry is checked once, on the first node that applies it."""
@@ -45,9 +45,9 @@ class ScheduleChecker:
 
     def check_entry(self, applied: ApplyResult, get_raw_spec: Callable[[bytes], bytes]) -> None:
         """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``."""
-        if applied.index <= self._index:
+        if applied.index <= self._last_checked_index:
             return
-        self._index = applied.index
+        self._last_checked_index = applied.index
         for kind, id, *_ in applied.events:
             if kind == EventKind.CREATED and _MARK in (raw := get_raw_spec(id)):
                 headers = dict(parse(raw).headers)

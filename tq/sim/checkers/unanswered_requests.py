@@ -27,12 +27,12 @@ def check_answered(clients: Iterable[SimClient], running_ms: int) -> None:
         socket = client.socket
         if (
             not client.pending_requests
-            or not client.reads
+            or not client.is_reading
             or socket.to_broker
-            or socket.to_peer
+            or socket.to_client
             or client.connection.unsent_bytes
         ):
-            continue  # No request is pending, or data is still in transit.
+            continue  # Nothing is pending, or the delay is not the broker's fault because data is still in transit.
         for rid, message in client.pending_requests.items():
             since_ms = client.pending_since_ms.setdefault(rid, running_ms)
             if running_ms - since_ms > response_timeout_ms(message):

@@ -5,11 +5,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from tq.auth import api_keys
-from tq.model.enums import SubmitOutcome
 from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import QUEUES, TYPES, Workload
+from tq.sim.workload.shared import ERROR_CODE, QUEUES, TYPES, Workload, submission_answers, submission_row
 
 REVOKED_CLIENT: Final = "x1"  # Its key is revoked during the run.
 READ_ONLY_CLIENT: Final = "x2"
@@ -24,8 +23,8 @@ PERMISSIONS: Final = {
 class KeyAdmin(Actor):
     """An actor that creates keys for other actors and revokes one. It repeats requests that receive no reply."""
 
-    def __init__(self, workload: Workload, by: str) -> None:
-        super().__init__(workload, by)
+    def __init__(self, workload: Workload, name: str) -> None:
+        super().__init__(workload, name)
         self._keys = {name: api_keys.new(self.random) for name in PERMISSIONS}
         self._is_revoked = False
 
@@ -45,13 +44,13 @@ class KeyAdmin(Actor):
         """Register the API key for the actor ``name``, and hand it to that actor once the broker confirms it."""
         key = self._keys[name]
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             """Hand the key to its actor if the broker has created it."""
             if isinstance(reply, m.KeysReply):
                 self.workload.keys[name] = key
 
         fields = {"id": key.id, "name": name, "secret": ["sha256", key.hash], "permissions": PERMISSIONS[name]}
-        self.request(then, m.Keys, "create", fields)
+        self.request(on_reply, m.Keys, "create", fields)
 
     def _on_revoked(self, reply: Any) -> None:
         self._is_revoked = isinstance(reply, m.KeysReply)
@@ -63,13 +62,13 @@ class RestrictedClient(Actor):
     ``checkers/permissions.py`` checks which of its requests reached the log.
     """
 
-    def __init__(self, workload: Workload, by: str) -> None:
-        super().__init__(workload, by)
-        self._number = 0
+    def __init__(self, workload: Workload, name: str) -> None:
+        super().__init__(workload, name)
+        self._submitted_count = 0
 
     def step(self) -> None:
         """Run the actor, but only once its API key has been created."""
-        if self.by in self.workload.keys:
+        if self.name in self.workload.keys:
             super().step()
 
     def act(self) -> None:
@@ -83,20 +82,23 @@ class RestrictedClient(Actor):
 
     def _submit(self) -> None:
         """Submit one task, and record the request and its response. The payload names this client for the checker."""
-        self._number += 1
-        spec = Spec(self.random.bytes(16), TYPES[self.random.below(3)], f"{self.by}-{self._number}".encode(), QUEUES[0])
+        self._submitted_count += 1
+        spec = Spec(
+            self.random.bytes(16),
+            TYPES[self.random.below(3)],
+            f"{self.name}-{self._submitted_count}".encode(),
+            QUEUES[0],
+        )
         self.workload.ids.append(spec.id)
-        row = [spec.id.hex(), spec.payload.decode(), spec.type, spec.queue, spec.priority, False]
-        key = self.workload.recorder.call(self.by, "submit", tasks=[row])
+        row = submission_row(spec, spec.payload.decode(), is_order_exempt=False)
+        history_key = self.workload.recorder.call(self.name, "submit", tasks=[row])
 
-        def then(reply: Any) -> None:
-            """Record the submission's outcome or error code in the history. An item of 0 means that the task was
-            created.
-            """
+        def on_reply(reply: Any) -> None:
+            """Record the submission's outcome or error code in the history."""
             if isinstance(reply, m.SubmitReply):
-                answers = [SubmitOutcome(item if item == 0 else item[0]).name.lower() for item in reply.items]
-                self.workload.recorder.answered(key, index=reply.index, answers=answers)
+                answers = submission_answers(reply)
+                self.workload.recorder.answered(history_key, index=reply.index, answers=answers)
             else:
-                self.workload.recorder.answered(key, error=reply.error[0])
+                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
 
-        self.request(then, m.SubmitTask, [encode(spec)], False)
+        self.request(on_reply, m.SubmitTask, [encode(spec)], False)

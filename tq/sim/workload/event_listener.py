@@ -15,18 +15,25 @@ class EventListener(Actor):
     It checks that event IDs increase, and that no event is missing unless the broker reported a gap.
     """
 
-    def __init__(self, workload: Workload, by: str) -> None:
-        super().__init__(workload, by)
+    def __init__(self, workload: Workload, name: str) -> None:
+        super().__init__(workload, name)
         self._is_subscribed = False
-        self._after: tuple[int, int] | None = None
-        self._is_gapless = False
-        self.events = 0
+        # The log index of the last received event, and its position in that log entry.
+        self._last_event_id: tuple[int, int] | None = None
+        # The next event must directly follow that one, because the broker reported no gap.
+        self._expects_no_gap = False
+        self.events = 0  # The number of events received.
 
     def act(self) -> None:
         """Subscribe to events, resuming after the last one received. While subscribed, occasionally send a ping."""
         if not self._is_subscribed:
             self._is_subscribed = True
-            self.request(self._on_subscribed, m.Subscribe, None, None if self._after is None else list(self._after))
+            self.request(
+                self._on_subscribed,
+                m.Subscribe,
+                None,
+                None if self._last_event_id is None else list(self._last_event_id),
+            )
         elif self.chance(3):
             self.request(lambda reply: None, m.Ping)
 
@@ -38,7 +45,7 @@ class EventListener(Actor):
         if isinstance(reply, m.ErrorReply):
             self._is_subscribed = False
         else:
-            self._is_gapless = bool(reply.complete)
+            self._expects_no_gap = bool(reply.complete)
 
     def on_push(self, push: m.Message) -> None:
         """Check that the received events are in order, match the log, and have no unreported gaps.
@@ -49,11 +56,14 @@ class EventListener(Actor):
         if not isinstance(push, m.Event):
             return
         for row in push.events:
-            key = (row[0], row[1])
-            assert self._after is None or key > self._after, f"event {key} arrived out of order, after {self._after}"
-            self.workload.event_log.check(row, self._after if self._is_gapless else None)
-            self._after = key
-            self._is_gapless = True
+            index, ordinal, *_ = row
+            key = (index, ordinal)
+            assert self._last_event_id is None or key > self._last_event_id, (
+                f"event {key} arrived out of order, after {self._last_event_id}"
+            )
+            self.workload.event_log.check(row, self._last_event_id if self._expects_no_gap else None)
+            self._last_event_id = key
+            self._expects_no_gap = True
             self.events += 1
         if push.last:
             self._is_subscribed = False

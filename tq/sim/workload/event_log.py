@@ -13,9 +13,11 @@ class EventLog:
     """All events that any node has applied, in log order."""
 
     def __init__(self) -> None:
-        self._rows: dict[tuple[int, int], tuple[Any, ...]] = {}
-        self._before: dict[tuple[int, int], tuple[int, int] | None] = {}
-        self._last: tuple[int, int] | None = None
+        # The (kind, task ID) of each event by event ID. An event ID is a log index and a position in that log entry.
+        self._events: dict[tuple[int, int], tuple[Any, ...]] = {}
+        # The ID of the event that precedes each event.
+        self._previous_ids: dict[tuple[int, int], tuple[int, int] | None] = {}
+        self._last_id: tuple[int, int] | None = None  # The ID of the latest event.
         self.list_model = ListModel()
 
     def watch(self, broker: Broker) -> None:
@@ -29,23 +31,26 @@ class EventLog:
             for ordinal, event in enumerate(entry.events):
                 kind, id, queue, type_ = event[:4]
                 key, row = (entry.index, ordinal), (kind, id)
-                if key in self._rows:
-                    assert self._rows[key] == row, f"event {key} differs when its entry is applied again"
+                if key in self._events:
+                    assert self._events[key] == row, f"event {key} differs when its entry is applied again"
                     continue
-                assert self._last is None or key > self._last
-                self._rows[key] = row
+                assert self._last_id is None or key > self._last_id
+                self._events[key] = row
                 machine = broker.replica.applier.machine
                 self.list_model.record_event(entry.index, kind, id, machine.queue_name(queue), machine.type_name(type_))
-                self._before[key] = self._last
-                self._last = key
+                self._previous_ids[key] = self._last_id
+                self._last_id = key
             forward(entry)
 
         broker.replica.events.on_applied = on_applied  # type: ignore[method-assign, assignment]
 
-    def check(self, row: list[Any], after: tuple[int, int] | None) -> None:
-        """Assert that a received event matches the log, and that it directly follows ``after`` unless that is None."""
-        key = (row[0], row[1])
-        assert self._rows[key] == (row[2], row[3]), f"event {key} differs from the event in the log"
-        assert after is None or self._before[key] == after, (
-            f"event {key} followed {after}, so the events between them are missing"
+    def check(self, row: list[Any], previous_id: tuple[int, int] | None) -> None:
+        """Assert that a received event matches the log, and directly follows the event ``previous_id`` unless that is
+        None.
+        """
+        index, ordinal, kind, task_id, *_ = row
+        event_id = (index, ordinal)
+        assert self._events[event_id] == (kind, task_id), f"event {event_id} differs from the event in the log"
+        assert previous_id is None or self._previous_ids[event_id] == previous_id, (
+            f"event {event_id} followed {previous_id}, so the events between them are missing"
         )

@@ -30,12 +30,12 @@ class MembershipChanger(Actor):
         changes: How often the target has changed.
     """
 
-    def __init__(self, workload: Workload, by: str, cluster: SimCluster) -> None:
-        super().__init__(workload, by)
+    def __init__(self, workload: Workload, name: str, cluster: SimCluster) -> None:
+        super().__init__(workload, name)
         self.target_members = list(cluster.hosts)
         self.changes = 0
         self._cluster = cluster
-        self._stopped: dict[str, Host] = {}
+        self._stopped_hosts: dict[str, Host] = {}
         for host in cluster.hosts.values():
             host.ready_ms = READY_MS
 
@@ -51,7 +51,9 @@ class MembershipChanger(Actor):
         ):
             return False
         node = self._cluster.broker(leader).node
-        is_settled = not (self.in_flight or self._leaving() or node.membership.plan([], [], node.is_unavailable))
+        # Planning no further change returns the steps that remain of earlier changes.
+        remaining_steps = node.membership.plan(add=[], remove=[], is_unavailable=node.is_unavailable)
+        is_settled = not (self.in_flight or self._leaving() or remaining_steps)
         return is_settled and self._members() == sorted(self.target_members)
 
     def act(self) -> None:
@@ -101,19 +103,19 @@ class MembershipChanger(Actor):
         return node.membership.members if listed is None else sorted({*listed.voters, *listed.records})
 
     def _start_and_stop(self) -> None:
-        """Start the hosts that are current or intended cluster members, and stop all other hosts.
-
-        A host that cannot join is repaired. If its configuration lists no current member, it is restarted with a new
-        peer list. If its peers reject it as a removed node, its data is reset so that it can join again.
+        """Start the hosts that are current or intended cluster members, stop all others, and repair any that cannot
+        join.
         """
         hosts, members = self._cluster.hosts, self._members()
         if not members:
             return
         for name in sorted({*self.target_members, *members} - set(hosts)):
-            if name in self._stopped:
-                hosts[name] = self._stopped.pop(name)
+            if name in self._stopped_hosts:
+                hosts[name] = self._stopped_hosts.pop(name)
             else:
-                self._cluster.add_host(name, *hosts, name).ready_ms = READY_MS
+                configured_peers = [*hosts, name]
+                new_host = self._cluster.add_host(name, *configured_peers)
+                new_host.ready_ms = READY_MS  # Promote new members sooner than a real cluster does.
             if self.workload.is_draining:
                 self._cluster.heal()  # Clears the faults left from before the host was stopped, and starts it.
             else:
@@ -121,24 +123,28 @@ class MembershipChanger(Actor):
         for name in sorted(set(hosts) - {*self.target_members, *members}):
             if hosts[name].is_up:
                 self._cluster.kill(name)
-            self._stopped[name] = hosts.pop(name)
+            self._stopped_hosts[name] = hosts.pop(name)
         for name, host in hosts.items():
-            listed = {entry.id for entry in host.config.cluster.peers}
-            # All the peers in its configuration have left the cluster.
-            if host.is_up and host.broker is None and not listed.intersection(members) - {name}:
-                self._cluster.kill(name)
-                host.configure(*(hosts[member].config.peer_entry for member in members))
-                self._cluster.start(name)
-            if (
-                host.peers is not None
-                and host.identity is not None
-                and describe_removed_node(name) in host.peers.refusals
-            ):
-                cluster_id = host.identity.cluster_id
-                self._cluster.kill(name)
-                try:
-                    # A real broker does this at startup.
-                    rebuild.begin(host.disk, self.random.fork(), name, cluster_id)
-                except PowerLoss:
-                    host.lose_power()
-                self._cluster.start(name)
+            self._repair_host(name, host, members)
+
+    def _repair_host(self, name: str, host: Host, members: list[str]) -> None:
+        """Restart a host that cannot join the cluster, after fixing the cause as an operator would.
+
+        If its configuration lists none of the current ``members``, they are added to it. If its peers reject it as a
+        removed node, its data is reset so that it can join again.
+        """
+        listed = {entry.id for entry in host.config.cluster.peers}
+        # All the peers in its configuration have left the cluster.
+        if host.is_up and host.broker is None and not listed.intersection(members) - {name}:
+            self._cluster.kill(name)
+            host.configure(*(self._cluster.hosts[member].config.peer_entry for member in members))
+            self._cluster.start(name)
+        if host.peers is not None and host.identity is not None and describe_removed_node(name) in host.peers.refusals:
+            cluster_id = host.identity.cluster_id
+            self._cluster.kill(name)
+            try:
+                # A real broker does this at startup.
+                rebuild.begin(host.disk, self.random.fork(), name, cluster_id)
+            except PowerLoss:
+                host.lose_power()
+            self._cluster.start(name)

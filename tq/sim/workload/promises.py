@@ -11,7 +11,7 @@ from tq.model.enums import COMPLETE, FAIL
 from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import REPORTED, SCHEDULE_QUEUE, TYPES, Workload
+from tq.sim.workload.shared import ACCEPTED_ANSWERS, ERROR_CODE, SCHEDULE_QUEUE, TYPES, Workload, submission_row
 
 if TYPE_CHECKING:
     from tq.sim.workload.worker import Worker
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 REJECTION_CODES = ("CONFLICT", "INVALID_STATE", "NOT_FOUND")
 WAIT_MS_MAX = 3_000
 RECENT = 20
+IN_FLIGHT_MAX = 4
+NO_FENCE = 0  # No worker runs a promise, so its result has no fencing token.
 
 
 class WaitGenerator:
@@ -33,30 +35,30 @@ class WaitGenerator:
         """Return what the attempt with this fencing token waits for when it suspends. A repeated report gets the same
         value.
         """
-        return self._bodies.setdefault(fence, self._draw())
+        return self._bodies.setdefault(fence, self._choose_wait())
 
-    def _draw(self) -> list[Any]:
+    def _choose_wait(self) -> list[Any]:
         """Choose at random what a suspended task waits for, in the format of a ``WAIT`` outcome.
 
         The task usually waits for a promise, and for up to two recent tasks. It sometimes has a wake-up time too, and
         always does if there is nothing else to wait for.
         """
         workload, random = self._worker.workload, self._worker.random
-        items: list[list[Any]] = []
+        items: list[list[Any]] = []  # [ID, whether it is the waiting task's own child] pairs
         if not self._worker.chance(30):
             items.append([self._submit_promise(), True])
         for _ in range(random.below(3)):
             items.append([workload.ids[-1 - random.below(min(RECENT, len(workload.ids)))], False])
         until_ms = self.log_ms + random.below(WAIT_MS_MAX) if not items or self._worker.chance(50) else None
-        return [items, until_ms, True]
+        has_progressed = True
+        return [items, until_ms, has_progressed]
 
     def _submit_promise(self) -> bytes:
         """Submit a new promise or resubmit a recent one, and return its ID. A promise is a task that a client
         completes.
 
         The broker cancels a promise when the task that waits for it finishes. The history checker rejects any
-        cancellation that nobody requested, so this also records a cancel request with an unknown outcome. The final
-        ``True`` in the history row exempts the promise from the queue order check.
+        cancellation that nobody requested, so this also records a cancel request with an unknown outcome.
         """
         workload, random = self._worker.workload, self._worker.random
         if workload.promises and self._worker.chance(30):
@@ -65,9 +67,9 @@ class WaitGenerator:
             promise = Spec(random.bytes(16), TYPES[random.below(3)], b"?", SCHEDULE_QUEUE, promise=True)
             workload.promises.append(promise)
             workload.ids.append(promise.id)
-        row = [promise.id.hex(), "?", promise.type, promise.queue, promise.priority, True]
-        workload.recorder.call(self._worker.by, "submit", tasks=[row])
-        workload.recorder.call(self._worker.by, "cancel", ids=[promise.id.hex()])
+        row = submission_row(promise, "?", is_order_exempt=True)
+        workload.recorder.call(self._worker.name, "submit", tasks=[row])
+        workload.recorder.call(self._worker.name, "cancel", ids=[promise.id.hex()])
         self._worker.request(lambda reply: None, m.SubmitTask, [encode(promise)], False)
         return promise.id
 
@@ -78,51 +80,55 @@ class PromiseCompleter(Actor):
     It completes random ones, some of them twice. When the run winds down (the drain), it completes all of them.
     """
 
-    def __init__(self, workload: Workload, by: str) -> None:
-        super().__init__(workload, by)
-        self._number = 0
-        self._first_open = 0  # The index of the first promise that may be incomplete
+    def __init__(self, workload: Workload, name: str) -> None:
+        super().__init__(workload, name)
+        self._completion_count = 0  # Numbers the results, so that each is unique.
+        self._next_promise = 0  # At the end of the run, the position of the next promise to complete.
 
     def act(self) -> None:
         """Occasionally complete a recent promise. When the run is winding down, complete all promises in order."""
         promises = self.workload.promises
-        if self.in_flight > 4:
+        if self.in_flight > IN_FLIGHT_MAX:
             return
         if self.workload.is_draining:
-            if self._first_open < len(promises):
-                self._complete(promises[self._first_open], is_last=True)
+            if self._next_promise < len(promises):
+                self._complete(promises[self._next_promise], is_draining=True)
         elif promises and self.chance(20):
             self._complete(promises[-1 - self.random.below(min(RECENT, len(promises)))])
 
-    def _complete(self, promise: Spec, *, is_last: bool = False) -> None:
+    def _complete(self, promise: Spec, *, is_draining: bool = False) -> None:
         """Complete a promise with a random success or failure, and record the request and its response for the
         checkers.
 
         The request identifies the promise either by its ID or by its whole spec, to exercise both forms.
 
-        ``is_last`` is set at the end of the simulation, when all promises are completed in order. The result is then
-        always a success. Once the broker has accepted or rejected it, ``_first_open`` advances to the next promise.
+        ``is_draining`` is set at the end of the simulation, when all promises are completed in order and always
+        succeed.
         """
-        self._number += 1
-        text = f"{self.by}-{self._number}"
-        is_success = is_last or self.chance(80)
+        self._completion_count += 1
+        text = f"{self.name}-{self._completion_count}"
+        is_success = is_draining or self.chance(80)
         result = [COMPLETE, ["text/plain", text.encode()]] if is_success else [FAIL, ["E", text, ""]]
-        item = [promise.id.hex(), 0, "complete" if is_success else "fail", text if is_success else None]
-        key = self.workload.recorder.call(self.by, "report", items=[item])
+        item = [promise.id.hex(), NO_FENCE, "complete" if is_success else "fail", text if is_success else None]
+        history_key = self.workload.recorder.call(self.name, "report", items=[item])
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             """Record whether the result was accepted or rejected. While the run winds down, move on to the next
             promise.
             """
             if isinstance(reply, m.SettleReply):
-                self.workload.recorder.answered(key, index=reply.index, answers=[REPORTED[reply.outcome]])
-            elif reply.error[0] in REJECTION_CODES:
-                self.workload.recorder.answered(key, answers=["stale"])
+                self.workload.recorder.answered(
+                    history_key, index=reply.index, answers=[ACCEPTED_ANSWERS[reply.outcome]]
+                )
+            elif reply.error[ERROR_CODE] in REJECTION_CODES:
+                self.workload.recorder.answered(history_key, answers=["stale"])
             else:
-                self.workload.recorder.answered(key, error=reply.error[0])
+                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
                 return
-            if is_last and self.workload.promises[self._first_open : self._first_open + 1] == [promise]:
-                self._first_open += 1
+            # Several requests for one promise can be in flight, and only the first reply may advance the position.
+            promises = self.workload.promises
+            if is_draining and self._next_promise < len(promises) and promises[self._next_promise] == promise:
+                self._next_promise += 1
 
-        target = encode(promise) if is_last or self.chance(50) else promise.id
-        self.request(then, m.Settle, target, result)
+        target = encode(promise) if is_draining or self.chance(50) else promise.id
+        self.request(on_reply, m.Settle, target, result)

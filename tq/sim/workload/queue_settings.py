@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import QUEUES, Workload
+from tq.sim.workload.shared import ERROR_CODE, ERROR_IS_RETRYABLE, QUEUES, Workload
 
 LIMITS: Final[dict[str, tuple[Any, Any, Any]]] = {
     "concurrency": (1, 4, None),
@@ -24,73 +24,81 @@ class QueueOperator(Actor):
     It repeats a request with the same operation ID if the outcome is unknown.
     """
 
-    def __init__(self, workload: Workload, by: str) -> None:
-        super().__init__(workload, by)
-        self._paused: set[str] = set()
-        self._unsure: list[tuple[bytes, str, dict[str, Any]]] = []
-        self._sent: list[tuple[bytes, str, dict[str, Any]]] = []
-        self._is_clean = False
+    def __init__(self, workload: Workload, name: str) -> None:
+        super().__init__(workload, name)
+        self._paused_queues: set[str] = set()
+        # The (operation ID, queue, settings) changes whose outcome is unknown.
+        self._to_resend: list[tuple[bytes, str, dict[str, Any]]] = []
+        self._awaiting_reply: list[tuple[bytes, str, dict[str, Any]]] = []  # The changes in flight.
+        self._has_reset_settings = False  # All settings were reverted at the end of the run.
+
+    @property
+    def unconfirmed_count(self) -> int:
+        """The number of changes that await a reply or must be resent."""
+        return len(self._awaiting_reply) + len(self._to_resend)
 
     def act(self) -> None:
         """Send the next queue change, unless a request is still pending.
 
-        Changes with an unknown outcome (``_unsure``) are repeated first. When the run winds down, all settings are
-        reset once (``_is_clean``) so that every task can finish. Until then, the actor randomly resumes or pauses a
-        queue, or sets a limit.
+        Changes with an unknown outcome are repeated first. At the end of the run, all settings are reset once so that
+        every task can finish. Until then, the actor randomly resumes or pauses a queue. In runs that use advanced
+        features, it also sets concurrency and rate limits.
         """
         if self.in_flight:
             return
-        if self._unsure:
-            self._change(*self._unsure.pop())
+        if self._to_resend:
+            self._change(*self._to_resend.pop())
         elif self.workload.is_draining:
-            if not self._is_clean:
-                self._is_clean = True
+            if not self._has_reset_settings:
+                self._has_reset_settings = True
                 for queue in QUEUES:
-                    limits = dict.fromkeys(LIMITS) if self.workload.has_dependencies else {}
+                    limits = dict.fromkeys(LIMITS) if self.workload.uses_advanced_features else {}
                     self._change(self.random.bytes(16), queue, {"paused": False, "max_length": None, **limits})
-        elif self._paused and self.chance(20):
-            queue = sorted(self._paused)[self.random.below(len(self._paused))]
+        elif self._paused_queues and self.chance(20):
+            queue = sorted(self._paused_queues)[self.random.below(len(self._paused_queues))]
             self._change(self.random.bytes(16), queue, {"paused": False})
         elif self.chance(10):
             queue = QUEUES[self.random.below(2)]
             max_length = None if self.chance(40) else self.random.below(12)
             changes = {"paused": True, "reason": "why not"} if self.chance(50) else {"max_length": max_length}
             self._change(self.random.bytes(16), queue, changes)
-        elif self.workload.has_dependencies and self.chance(25):
+        elif self.workload.uses_advanced_features and self.chance(25):
             name = list(LIMITS)[self.random.below(len(LIMITS))]
             limit = LIMITS[name][self.random.below(3)]
             self._change(self.random.bytes(16), QUEUES[self.random.below(2)], {name: limit})
 
     def on_disconnect(self) -> None:
         """Mark the changes that received no response for resending."""
-        self._unsure += self._sent
-        self._sent = []
+        self._to_resend += self._awaiting_reply
+        self._awaiting_reply = []
 
     def _change(self, operation: bytes, queue: str, changes: dict[str, Any]) -> None:
         """Send a change to a queue's settings, and record it in the history if it pauses or resumes the queue.
 
         ``operation`` is the ID that makes repeating the request safe. A change that fails with a retryable error is
-        queued in ``_unsure`` to be sent again.
+        queued in ``_to_resend`` to be sent again.
         """
         change = (operation, queue, changes)
-        self._sent.append(change)
+        self._awaiting_reply.append(change)
         if "paused" in changes:
-            (self._paused.add if changes["paused"] else self._paused.discard)(queue)
-        key = None
+            (self._paused_queues.add if changes["paused"] else self._paused_queues.discard)(queue)
+        history_key = None
         if "paused" in changes:
-            key = self.workload.recorder.call(self.by, "queue", queue=queue, paused=changes["paused"])
+            history_key = self.workload.recorder.call(self.name, "queue", queue=queue, paused=changes["paused"])
 
-        def then(reply: Any) -> None:
-            """Record a confirmed change, or queue a failed one for resending. ``error[2]`` is the error's retryable
-            flag.
-            """
-            self._sent.remove(change)
-            if key is not None and isinstance(reply, m.SetQueueReply):
-                self.workload.recorder.answered(key, index=reply.index)
+        def on_reply(reply: Any) -> None:
+            """Record a confirmed change, or queue a failed one for resending."""
+            self._awaiting_reply.remove(change)
+            if history_key is not None and isinstance(reply, m.SetQueueReply):
+                self.workload.recorder.answered(history_key, index=reply.index)
             if isinstance(reply, m.ErrorReply):
-                is_early = reply.error[0] == "UNSUPPORTED"  # Some nodes have not yet announced support for limits.
-                assert reply.error[2] or is_early, f"the queue change {change} was rejected: {reply.error}"
-                if not is_early or self.workload.is_draining:
-                    self._unsure.append(change)
+                # Some nodes have not yet announced support for limits.
+                is_unsupported = reply.error[ERROR_CODE] == "UNSUPPORTED"
+                assert reply.error[ERROR_IS_RETRYABLE] or is_unsupported, (
+                    f"the queue change {change} was rejected: {reply.error}"
+                )
+                # An unsupported change can be dropped, except for the final reset, without which tasks cannot finish.
+                if not is_unsupported or self.workload.is_draining:
+                    self._to_resend.append(change)
 
-        self.request(then, m.SetQueue, operation, queue, changes, self.by)
+        self.request(on_reply, m.SetQueue, operation, queue, changes, self.name)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from tq.model.task_spec import Spec
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import LIVE, Workload
+from tq.sim.workload.shared import ERROR_CODE, ERROR_IS_RETRYABLE, UNFINISHED_STATES, Workload, submission_row
 
 RECENT: Final = 100
+PAYLOAD_PART: Final = 1  # The bit that makes a task lookup include the payload
 
 
 class Rerunner(Actor):
@@ -17,24 +19,23 @@ class Rerunner(Actor):
     It does not reuse steps, because a client cannot tell which steps have compensations.
     """
 
-    def __init__(self, workload: Workload, by: str) -> None:
-        super().__init__(workload, by)
+    def __init__(self, workload: Workload, name: str) -> None:
+        super().__init__(workload, name)
         self._pending: tuple[bytes, bytes, tuple[str, int]] | None = None  # (new ID, old ID, history key)
 
     @property
-    def _unsure(self) -> list[Any]:
-        """A non-empty list while a request is unconfirmed. The scenario does not end until this is empty."""
-        return [] if self._pending is None else [self]
+    def unconfirmed_count(self) -> int:
+        return 0 if self._pending is None else 1
 
     def act(self) -> None:
-        """Repeat an unconfirmed rerun. Otherwise, often read a random recent task, to rerun it if it has finished."""
+        """Repeat an unconfirmed rerun, or else sometimes look up a recent task and rerun it if it has finished."""
         if self.in_flight:
             return
         if self._pending is not None:
             self._run_again(*self._pending)
         elif self.workload.ids and not self.workload.is_draining and self.chance(60):
             ids = self.workload.ids[-RECENT:]
-            self.request(self._on_task, m.GetTask, ids[self.random.below(len(ids))], 1)
+            self.request(self._on_task, m.GetTask, ids[self.random.below(len(ids))], PAYLOAD_PART)
 
     def _on_task(self, reply: Any) -> None:
         """Handle the response to a task lookup by rerunning the task under a new ID, if it has finished.
@@ -43,28 +44,28 @@ class Rerunner(Actor):
         from the queue order check, and allows it to expire or miss a deadline. Tasks with dependencies are not rerun,
         because the record would omit their inputs.
         """
-        if not isinstance(reply, m.GetReply) or reply.task["state"] in LIVE or reply.task["depends_on"]:
+        if not isinstance(reply, m.GetReply) or reply.task["state"] in UNFINISHED_STATES or reply.task["depends_on"]:
             return
         task, new_id = reply.task, self.random.bytes(16)
         content = bytes(task["payload"]).decode()
-        possible_endings = {"expires": True, "deadline": True}
-        row = [new_id.hex(), content, task["type"], task["queue"], task["priority"], True, possible_endings]
+        spec = Spec(new_id, task["type"], b"", task["queue"], task["priority"])
+        row = submission_row(spec, content, is_order_exempt=True, expires=True, deadline=True)
         self.workload.ids.append(new_id)
-        self._run_again(new_id, bytes(task["id"]), self.workload.recorder.call(self.by, "submit", tasks=[row]))
+        self._run_again(new_id, bytes(task["id"]), self.workload.recorder.call(self.name, "submit", tasks=[row]))
 
-    def _run_again(self, new_id: bytes, old_id: bytes, key: tuple[str, int]) -> None:
+    def _run_again(self, new_id: bytes, old_id: bytes, history_key: tuple[str, int]) -> None:
         """Request a rerun of task ``old_id`` as ``new_id``, which stays pending until its outcome is certain.
 
-        ``key`` identifies the request in the recorded history.
+        ``history_key`` identifies the request in the recorded history.
         """
-        self._pending = new_id, old_id, key
+        self._pending = new_id, old_id, history_key
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             if isinstance(reply, m.RunAgainReply):
-                self.workload.recorder.answered(key, index=reply.index, answers=["created"])
+                self.workload.recorder.answered(history_key, index=reply.index, answers=["created"])
                 self._pending = None
-            elif not reply.error[2]:  # The error is not retryable, so the request had no effect.
-                self.workload.recorder.answered(key, error=reply.error[0])
+            elif not reply.error[ERROR_IS_RETRYABLE]:  # The error is not retryable, so the request had no effect.
+                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
                 self._pending = None
 
-        self.request(then, m.RunAgain, new_id, old_id, [])
+        self.request(on_reply, m.RunAgain, new_id, old_id, [])

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Any, Protocol
 
 import attrs
 
 from tq.auth.api_keys import ApiKey
-from tq.model.enums import State
+from tq.model.enums import State, SubmitOutcome
+from tq.model.positions import SUBMIT_ITEM_OUTCOME
 from tq.model.task_spec import Spec
+from tq.protocol.messages import SubmitReply
 from tq.sim.client import SimClient
 from tq.sim.cluster import SimCluster
 from tq.sim.random import SeededRandom
@@ -19,9 +21,33 @@ TYPES = ("work", "toil", "forge")
 QUEUES = ("left", "right")
 SCHEDULE_QUEUE = "clock"
 """The queue for periodic tasks and promises. It is never paused or limited."""
-REPORTED = {0: "applied", 1: "already"}
+ACCEPTED_ANSWERS = {0: "applied", 1: "already"}
+"""The history's name for each code with which the broker accepts an outcome, checkpoint or step."""
+ERROR_CODE = 0  # Positions in the error of an ErrorReply
+ERROR_IS_RETRYABLE = 2
 WAIT_MS_MAX = 4_000  # The longest wait that a claim or wait request specifies
-LIVE = frozenset(state.name.lower() for state in (State.WAITING, State.SCHEDULED, State.PENDING, State.RUNNING))
+UNFINISHED_STATES = frozenset(
+    state.name.lower() for state in (State.WAITING, State.SCHEDULED, State.PENDING, State.RUNNING)
+)
+
+
+def submission_row(spec: Spec, content: str, *, is_order_exempt: bool, **details: Any) -> list[Any]:
+    """Return the row that represents one submitted task in the recorded history.
+
+    ``content`` is any string that is equal for equal tasks. ``is_order_exempt`` excludes the task from the check of the
+    queue order. ``details`` are further fields of ``history_records.Submit``.
+    """
+    row = [spec.id.hex(), content, spec.type, spec.queue, spec.priority, is_order_exempt]
+    return [*row, details] if details else row
+
+
+def submission_answers(reply: SubmitReply) -> list[str]:
+    """Return the outcome of each submitted task, such as "created" or "duplicate", for the recorded history.
+
+    A reply item is either the bare code for "created", or a list that starts with the outcome's code.
+    """
+    codes = [item if item == SubmitOutcome.CREATED else item[SUBMIT_ITEM_OUTCOME] for item in reply.items]
+    return [SubmitOutcome(code).name.lower() for code in codes]
 
 
 class Connector(Protocol):
@@ -63,7 +89,7 @@ class Workload:
     keys: dict[str, ApiKey] = attrs.field(factory=dict)  # By actor name
     has_timeouts: bool = False  # Actors disconnect if a request times out.
     is_draining: bool = False
-    has_dependencies: bool = False
+    uses_advanced_features: bool = False
     """Whether to use dependencies, inputs, groups, limits and schedules, which the first release does not support."""
     is_calm: bool = False  # Few tasks are submitted, so claims wait and are woken individually.
 

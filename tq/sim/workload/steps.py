@@ -8,7 +8,8 @@ import attrs
 
 from tq.model.task_spec import Retry, Spec, encode
 from tq.protocol import messages as m
-from tq.sim.workload.shared import QUEUES, REPORTED, TYPES
+from tq.sim.checkers.history_records import RECEIVE_STEPS, STORE_STEP
+from tq.sim.workload.shared import ACCEPTED_ANSWERS, ERROR_CODE, QUEUES, TYPES, submission_row
 
 if TYPE_CHECKING:
     from tq.sim.workload.worker import Worker
@@ -18,21 +19,19 @@ RESEND_MAX = 20
 
 
 @attrs.define
-class Row:
-    """A step that an attempt stores. ``further`` marks it as progress, and ``undo`` is its compensation task."""
+class Step:
+    """A step that an attempt stores. ``is_progress`` marks it as progress, and ``undo`` is its compensation task."""
 
     id: bytes
     fence: int
     number: int
-    further: bool
+    is_progress: bool
     undo: Spec | None = None
     is_acknowledged: bool = False
 
     @property
     def data(self) -> str:
-        """The step's content, which is unique because it consists of the attempt's fencing token and the step's
-        number.
-        """
+        """The step's content. It is unique because it consists of the attempt's fencing token and the step number."""
         return f"{self.fence}:{self.number}"
 
 
@@ -41,8 +40,8 @@ class StepGenerator:
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
-        self._last: dict[int, Row] = {}  # The latest step by fencing token. It is resent until acknowledged.
-        self._sent: list[Row] = []
+        self._latest_steps: dict[int, Step] = {}  # The latest step by fencing token. It is resent until acknowledged.
+        self._recent_steps: list[Step] = []
 
     def on_grant(self, session: bytes, id: bytes, fence: int, index: int, step_page: list[Any] | None) -> None:
         """Load the steps that earlier attempts stored, when the worker has been leased a task.
@@ -50,58 +49,73 @@ class StepGenerator:
         ``step_page`` is the first batch of steps, which arrives with the lease, or None if there are no steps.
         """
         if step_page is None:
-            self._begin(id, fence, 0)
+            self._begin_attempt(id, fence, 0)
         else:
             self._fetch_steps(session, id, fence, index, [], *step_page[1:])
 
-    def _begin(self, id: bytes, fence: int, count: int) -> None:
-        """Prepare an attempt that has ``count`` earlier steps, with a placeholder that makes its next step follow
-        them.
+    def _begin_attempt(self, id: bytes, fence: int, earlier_step_count: int) -> None:
+        """Start tracking the attempt with the fencing token ``fence``, whose task already has some stored steps.
+
+        A new step is numbered after the attempt's latest step. A placeholder for the last stored step is therefore
+        recorded as the latest.
         """
-        self._last[fence] = Row(id, fence, count - 1, further=False, is_acknowledged=True)
+        self._latest_steps[fence] = Step(
+            id, fence, number=earlier_step_count - 1, is_progress=False, is_acknowledged=True
+        )
 
     def _fetch_steps(
         self, session: bytes, id: bytes, fence: int, index: int, fetched: list[Any], rows: list[Any], cursor: Any
     ) -> None:
-        """Add a page of stored steps and request the next page. Record all steps after the last page."""
+        """Add a page of a task's stored steps (``rows``) to those ``fetched`` so far, and request the next page.
+
+        After the last page, record in the history which steps the attempt received, and let the attempt add its own.
+        """
         fetched = fetched + rows
         if cursor is None:
-            recorded_rows = [bytes(row).decode().rstrip(".") for _time_ms, row in fetched]
-            self._worker.workload.recorder.call(self._worker.by, "recall", id=id.hex(), fence=fence, rows=recorded_rows)
-            self._begin(id, fence, len(fetched))
+            # Large steps were padded with dots, which the history omits.
+            recorded_rows = [bytes(step).decode().rstrip(".") for _time_ms, step in fetched]
+            self._worker.workload.recorder.call(
+                self._worker.name, RECEIVE_STEPS, id=id.hex(), fence=fence, rows=recorded_rows
+            )
+            self._begin_attempt(id, fence, len(fetched))
             return
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             if isinstance(reply, m.StepsReply) and reply.rows is not None:
                 self._fetch_steps(session, id, fence, index, fetched, reply.rows, reply.cursor)
 
-        self._worker.request(then, m.GetSteps, id, cursor, index)
+        self._worker.request(on_reply, m.GetSteps, id, cursor, index)
 
-    def add(self, session: bytes, held: list[int]) -> None:
+    def add(self, session: bytes, running_fences: list[int]) -> None:
         """Ask the broker to store a step for one of the worker's newest attempts. The step is either new or a repeat.
 
-        ``held`` lists the fencing tokens of the attempts that the worker is running. ``_last`` maps each token to the
-        attempt's latest step.
+        ``running_fences`` lists the fencing tokens of the attempts that the worker is running.
         """
         chance, below = self._worker.chance, self._worker.random.below
-        fences = self._last if chance(15) else held  # Sometimes write for an attempt that has already ended.
-        last_rows = [self._last[fence] for fence in fences if fence in self._last]
-        last = last_rows[-1 - below(min(3, len(last_rows)))] if last_rows else None
+        # Sometimes write for an attempt that has already ended.
+        fences = self._latest_steps if chance(15) else running_fences
+        latest_steps = [self._latest_steps[fence] for fence in fences if fence in self._latest_steps]
+        # Choose one of the three newest attempts.
+        latest = latest_steps[-1 - below(min(3, len(latest_steps)))] if latest_steps else None
         # Sometimes repeat a recent step, to test that the broker handles duplicates.
-        if self._sent and chance(15):
-            row = self._sent[-1 - below(min(5, len(self._sent)))]
-        elif last is None:
+        if self._recent_steps and chance(15):
+            step = self._recent_steps[-1 - below(min(5, len(self._recent_steps)))]
+        elif latest is None:
             return
         # An attempt gets a new step only after its previous step is acknowledged. Until then, the previous step is
         # resent.
-        elif last.is_acknowledged:
-            row = self._last[last.fence] = Row(
-                last.id, last.fence, last.number + 1, chance(10), self._new_undo(last.id)
+        elif latest.is_acknowledged:
+            step = self._latest_steps[latest.fence] = Step(
+                latest.id,
+                latest.fence,
+                number=latest.number + 1,
+                is_progress=chance(10),
+                undo=self._new_undo(latest.id),
             )
-            self._sent = [*self._sent[-RESEND_MAX:], row]
+            self._recent_steps = [*self._recent_steps[-RESEND_MAX:], step]
         else:
-            row = last
-        self._send(session, row)
+            step = latest
+        self._send(session, step)
 
     def _new_undo(self, id: bytes) -> Spec | None:
         """Usually return a task that compensates for a step of task ``id``, and otherwise None.
@@ -113,37 +127,47 @@ class StepGenerator:
         if not self._worker.chance(60):
             return None
         undo = Spec(random.bytes(16), TYPES[random.below(3)], b"undo", QUEUES[random.below(2)], retry=Retry(1))
-        row = [undo.id.hex(), "", undo.type, undo.queue, undo.priority, True, {"takes": [id.hex()]}]
-        workload.recorder.call(self._worker.by, "submit", tasks=[row])
+        row = submission_row(undo, "", is_order_exempt=True, takes=[id.hex()])  # ``takes`` lists the task's inputs.
+        workload.recorder.call(self._worker.name, "submit", tasks=[row])
         workload.ids.append(undo.id)
         return undo
 
-    def _send(self, session: bytes, row: Row) -> None:
+    def _send(self, session: bytes, step: Step) -> None:
         """Ask the broker to store a step, and record the request and its response. One attempt in 16 pads its steps to
         be large.
         """
-        recorder, id = self._worker.workload.recorder, row.id
-        undo = None if row.undo is None else row.undo.id.hex()
-        fields = {"fence": row.fence, "number": row.number, "data": row.data, "further": row.further, "undo": undo}
-        key = recorder.call(self._worker.by, "remember", id=id.hex(), **fields)
+        recorder, id = self._worker.workload.recorder, step.id
+        undo = None if step.undo is None else step.undo.id.hex()
+        fields = {
+            "fence": step.fence,
+            "number": step.number,
+            "data": step.data,
+            "further": step.is_progress,
+            "undo": undo,
+        }
+        history_key = recorder.call(self._worker.name, STORE_STEP, id=id.hex(), **fields)
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             """Record the response. An integer item means that the step is stored, and any other that the attempt has
             ended.
             """
             if not isinstance(reply, m.RememberReply):
-                recorder.answered(key, error=reply.error[0])
+                recorder.answered(history_key, error=reply.error[ERROR_CODE])
                 return
             self._worker.waits.log_ms = max(self._worker.waits.log_ms, reply.time_ms)
             (item,) = reply.items
-            recorder.answered(key, index=reply.index, answer=REPORTED[item] if isinstance(item, int) else "stale")
+            recorder.answered(
+                history_key, index=reply.index, answer=ACCEPTED_ANSWERS[item] if isinstance(item, int) else "stale"
+            )
             if isinstance(item, int):
-                row.is_acknowledged = True
-                self._worker.on_step_stored(row.fence)
+                step.is_acknowledged = True
+                self._worker.on_step_stored(step.fence)
             else:
-                self._last.pop(row.fence, None)
+                self._latest_steps.pop(step.fence, None)  # Store no more steps for this attempt.
 
-        raw = row.data.encode()
-        raw = raw.ljust(LARGE_BYTES, b".") if row.fence % 16 == 0 else raw
-        spec = None if row.undo is None else encode(row.undo)
-        self._worker.request(then, m.Remember, session, [[id, row.fence, row.number, raw, spec, row.further]])
+        raw = step.data.encode()
+        raw = raw.ljust(LARGE_BYTES, b".") if step.fence % 16 == 0 else raw
+        spec = None if step.undo is None else encode(step.undo)
+        self._worker.request(
+            on_reply, m.Remember, session, [[id, step.fence, step.number, raw, spec, step.is_progress]]
+        )

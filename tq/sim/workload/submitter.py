@@ -4,44 +4,60 @@ from __future__ import annotations
 
 from typing import Any
 
-from tq.model.enums import State, SubmitOutcome
+from tq.model.enums import State
 from tq.model.task_spec import FIELD_OF, ON_DONE, ON_FAILURE, ON_SUCCESS, Option, Retry, Spec, encode
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import QUEUES, TYPES, Workload
+from tq.sim.workload.shared import (
+    ERROR_CODE,
+    ERROR_IS_RETRYABLE,
+    QUEUES,
+    TYPES,
+    Workload,
+    submission_answers,
+    submission_row,
+)
 
 PRIORITIES = (50, 150, 150, 220)
 RETRY = Retry(4, 100, 2_000, 1_000, 200)
 IN_FLIGHT_MAX = 8
+NO_PARTS = 0  # Requests a task without its payload, result and history
 RATE = "40/s"
-LIMITS = FIELD_OF[Option.ORDER_KEY]  # The index of the first limit field in a Spec
-_NO_LIMITS = Spec(b"", "", b"")[LIMITS:]
+FIRST_LIMIT_FIELD = FIELD_OF[Option.ORDER_KEY]  # The index of the first limit field in a Spec
+_NO_LIMITS = Spec(b"", "", b"")[FIRST_LIMIT_FIELD:]
 
 
 class Submitter(Actor):
     """An actor that submits, resubmits, reads, waits for, cancels and retries tasks at random."""
 
-    def __init__(self, workload: Workload, by: str) -> None:
-        super().__init__(workload, by)
-        self._number = 0
-        self._tasks: list[Spec] = []
-        self._members: dict[bytes, list[bytes]] = {}  # Member IDs by group ID
-        self._groups: dict[bytes, bytes] = {}  # Group ID by the first task in the batch that creates the group
-        self._unsure: list[list[Spec]] = []
-        self._sent: list[list[Spec]] = []
-        self._listing: tuple[dict[str, Any], int, bytes | None] = ({}, 1, None)  # filter, limit, cursor
-        self._listed_to: bytes | None = None  # The last task on the previous page
+    def __init__(self, workload: Workload, name: str) -> None:
+        super().__init__(workload, name)
+        self._task_count = 0  # Numbers the payloads, so that each is unique.
+        self._tasks: list[Spec] = []  # All tasks that this actor has created.
+        self._group_members: dict[bytes, list[bytes]] = {}  # Member IDs by group ID
+        # A group is submitted with its members, so it is found by the first task of the batch.
+        self._group_by_first_task: dict[bytes, bytes] = {}
+        self._to_resend: list[list[Spec]] = []  # The batches whose outcome is unknown.
+        self._awaiting_reply: list[list[Spec]] = []  # The batches in flight.
+        # The filter, page size and cursor of the current task listing.
+        self._listing: tuple[dict[str, Any], int, bytes | None] = ({}, 1, None)
+        self._last_listed_id: bytes | None = None  # The last task on the previous page
         self._is_oldest_first = False
+
+    @property
+    def unconfirmed_count(self) -> int:
+        """The number of submissions that await a reply or must be resent."""
+        return len(self._awaiting_reply) + len(self._to_resend)
 
     def act(self) -> None:
         """Perform one random action: submit, resubmit, read, wait for, cancel or retry tasks, or query the broker.
 
         In a calm phase, most submissions are skipped. When the run is winding down, the actor only resends the batches
-        whose outcome is unknown (``_unsure``).
+        whose outcome is unknown.
         """
         if self.workload.is_draining:
-            if self._unsure:
-                self._submit(self._unsure.pop(), atomic=False)
+            if self._to_resend:
+                self._submit(self._to_resend.pop(), atomic=False)
             return
         if self.in_flight >= IN_FLIGHT_MAX or self.chance(30):
             return
@@ -49,7 +65,7 @@ class Submitter(Actor):
         if choice < 5 and self.workload.is_calm and self.chance(85):
             return
         match choice:
-            case 0 if self.workload.has_dependencies and self.chance(30):
+            case 0 if self.workload.uses_advanced_features and self.chance(30):
                 self._fan_out()
             case 0 | 1 | 2 | 3:
                 count = 1 if self.workload.is_calm or self.chance(60) else 1 + self.random.below(12)
@@ -67,37 +83,39 @@ class Submitter(Actor):
 
     def on_disconnect(self) -> None:
         """Mark most of the submissions that received no response for resending, and abandon the rest."""
-        self._unsure += [specs for specs in self._sent if self.chance(80)]
-        self._sent = []
+        self._to_resend += [specs for specs in self._awaiting_reply if self.chance(80)]
+        self._awaiting_reply = []
 
     def _fan_out(self) -> None:
         """Submit a group of tasks, and one task that depends on the group."""
         members = [self._new_task(()) for _ in range(1 + self.random.below(10))]
         group = self.random.bytes(16)
-        self._members[group] = [task.id for task in members]
-        self._groups[members[0].id] = group
+        self._group_members[group] = [task.id for task in members]
+        self._group_by_first_task[members[0].id] = group  # Makes ``_submit`` send the group with this batch.
         dependent = self._new_task(((group, ON_SUCCESS),))
         if self.chance(50):
+            # The dependent task also receives the group's results, as its parameter "all".
             dependent = self._tasks[-1] = dependent._replace(inputs=((group, "all"),))
         self._submit([*members, dependent], atomic=True)
 
     def _new_task(self, after: tuple[tuple[bytes, int], ...] | None = None) -> Spec:
         """Create a random task. ``after`` gives its dependencies, which are chosen at random if it is None."""
-        self._number += 1
+        self._task_count += 1
         random = self.random
         spec = Spec(
             random.bytes(16),
             TYPES[random.below(3)],
-            f"{self.by}-{self._number}".encode().ljust(1 + random.below(300), b"."),
+            f"{self.name}-{self._task_count}".encode().ljust(1 + random.below(300), b"."),
             QUEUES[random.below(2)],
             PRIORITIES[random.below(4)],
             delay_ms=1 + random.below(1_500) if self.chance(10) else 0,
             retry=RETRY,
-            depends_on=self._draw_parents() if after is None else after,
+            depends_on=self._choose_dependencies() if after is None else after,
         )
+        # The task often receives the results of its dependencies too, as its parameter "one".
         if spec.depends_on and after is None and self.chance(60):
             spec = spec._replace(inputs=tuple([(id, "one") for id, _on in spec.depends_on[self.random.below(2) :]]))
-        if self.workload.has_dependencies and self.chance(30):
+        if self.workload.uses_advanced_features and self.chance(30):
             spec = self._add_limits(spec)
         self._tasks.append(spec)
         self.workload.ids.append(spec.id)
@@ -109,13 +127,13 @@ class Submitter(Actor):
         return spec._replace(
             order_key="turn" if self.chance(20) else None,
             concurrency_key=(f"slots {limit}", limit) if self.chance(60) else None,
-            fair_key=self.by if self.chance(50) else None,
+            fair_key=self.name if self.chance(50) else None,
             rate_key=("rate", RATE) if self.chance(30) else None,
         )
 
-    def _draw_parents(self) -> tuple[tuple[bytes, int], ...]:
+    def _choose_dependencies(self) -> tuple[tuple[bytes, int], ...]:
         """Choose dependencies among the recent tasks, which may be in the same batch."""
-        if not self.workload.has_dependencies or not self.chance(25):
+        if not self.workload.uses_advanced_features or not self.chance(25):
             return ()
         conditions = (ON_SUCCESS, ON_SUCCESS, ON_SUCCESS, ON_FAILURE, ON_DONE)
         parents = {
@@ -128,51 +146,55 @@ class Submitter(Actor):
     def _submit(self, specs: list[Spec], *, atomic: bool) -> None:
         """Submit a batch of tasks, and record the request and its response in the history.
 
-        Each history row ends with whether the task is exempt from the ordering check, and with its dependencies
-        ("after") and inputs ("takes"), in which groups are expanded to their members. After a retryable error, the
-        batch is queued in ``_unsure`` to be resent.
+        After a retryable error, the batch is queued to be resent.
         """
-        rows = [
-            [
-                spec.id.hex(),
-                spec.payload.decode(),
-                spec.type,
-                spec.queue,
-                spec.priority,
-                bool(spec.delay_ms or spec.depends_on or spec[LIMITS:] != _NO_LIMITS),
-                {
-                    "after": [
-                        [id.hex(), on] for parent, on in spec.depends_on for id in self._members.get(parent, [parent])
-                    ],
-                    "takes": [id.hex() for parent, _to in spec.inputs for id in self._members.get(parent, [parent])],
-                },
-            ]
-            for spec in specs
-        ]
-        key = self.workload.recorder.call(self.by, "submit", tasks=rows)
-        self._sent.append(specs)
-        group = self._groups.get(specs[0].id) if len(specs) > 1 else None
-        groups = [] if group is None else [[[group, "fan-out", None, self._members[group], []]]]
+        rows = [self._history_row(spec) for spec in specs]
+        history_key = self.workload.recorder.call(self.name, "submit", tasks=rows)
+        self._awaiting_reply.append(specs)
+        group = self._group_by_first_task.get(specs[0].id) if len(specs) > 1 else None
+        optional_fields = []  # The request's list of groups is omitted if it would be empty.
+        if group is not None:
+            group_spec = [group, "fan-out", None, self._group_members[group], []]
+            optional_fields.append([group_spec])
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             """Record each task's outcome, or the error code. A batch that failed with a retryable error is queued for
             resending.
             """
-            self._sent.remove(specs)
+            self._awaiting_reply.remove(specs)
             if isinstance(reply, m.SubmitReply):
-                answers = [SubmitOutcome(item if item == 0 else item[0]).name.lower() for item in reply.items]
-                self.workload.recorder.answered(key, index=reply.index, answers=answers)
+                answers = submission_answers(reply)
+                self.workload.recorder.answered(history_key, index=reply.index, answers=answers)
             else:
-                self.workload.recorder.answered(key, error=reply.error[0])
-                if reply.error[2]:  # retryable
-                    self._unsure.append(specs)
+                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
+                if reply.error[ERROR_IS_RETRYABLE]:
+                    self._to_resend.append(specs)
 
-        self.request(then, m.SubmitTask, [encode(spec) for spec in specs], atomic, *groups)
+        self.request(on_reply, m.SubmitTask, [encode(spec) for spec in specs], atomic, *optional_fields)
+
+    def _history_row(self, spec: Spec) -> list[Any]:
+        """Return a task's row for the recorded history, with its dependencies (``after``) and inputs (``takes``).
+
+        Groups are expanded to their members. A task with a delay, a dependency or a limit may be held back, so it is
+        exempt from the check of the queue order.
+        """
+
+        def expand(id: bytes) -> list[str]:
+            return [task_id.hex() for task_id in self._group_members.get(id, [id])]
+
+        has_limits = spec[FIRST_LIMIT_FIELD:] != _NO_LIMITS
+        return submission_row(
+            spec,
+            spec.payload.decode(),
+            is_order_exempt=bool(spec.delay_ms or spec.depends_on or has_limits),
+            after=[[id, condition] for parent, condition in spec.depends_on for id in expand(parent)],
+            takes=[id for parent, _parameter in spec.inputs for id in expand(parent)],
+        )
 
     def _resubmit(self) -> None:
         """Resend an unconfirmed batch, or else a recent task, sometimes with a conflicting payload."""
-        if self._unsure:
-            self._submit(self._unsure.pop(self.random.below(len(self._unsure))), atomic=False)
+        if self._to_resend:
+            self._submit(self._to_resend.pop(self.random.below(len(self._to_resend))), atomic=False)
         elif self._tasks:
             spec = self._pick_recent()
             if self.chance(20):
@@ -186,37 +208,41 @@ class Submitter(Actor):
     def _read(self) -> None:
         """Read a recent task, one time in four with a linearizable read."""
         if self._tasks:
-            id, linear = self._pick_recent().id, self.chance(25)
-            self._read_by(id, linear, m.GetTask, id, 0, self.seen_index, linear)
+            id, is_linearizable = self._pick_recent().id, self.chance(25)
+            self._send_read(id, is_linearizable, m.GetTask, id, NO_PARTS, self.highest_index, is_linearizable)
 
     def _wait(self) -> None:
         """Wait up to three seconds for a recent task to finish."""
         if self._tasks:
             id = self._pick_recent().id
-            self._read_by(id, False, m.WaitTask, id, self.random.below(3_000), 0, self.seen_index)
+            self._send_read(id, False, m.WaitTask, id, self.random.below(3_000), NO_PARTS, self.highest_index)
 
-    def _read_by(self, id: bytes, linear: bool, kind: type[m.Message], *fields: Any) -> None:
+    def _send_read(self, id: bytes, is_linearizable: bool, kind: type[m.Message], *fields: Any) -> None:
         """Send a read or wait request of type ``kind`` for task ``id``, and record what it returned for the read
         checker.
 
-        ``linear`` marks a linearizable read.
+        ``is_linearizable`` marks a linearizable read.
         """
-        min_index = self.seen_index
-        key = self.workload.recorder.call(self.by, "read", id=id.hex(), min_index=min_index, linear=linear)
+        min_index = self.highest_index
+        history_key = self.workload.recorder.call(
+            self.name, "read", id=id.hex(), min_index=min_index, linear=is_linearizable
+        )
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             """Record the task's state. A "not found" error has no log index, so the request's minimum index is
             recorded.
             """
             if isinstance(reply, m.GetReply | m.WaitReply):
                 task = reply.task
-                self.workload.recorder.answered(key, index=reply.index, state=task["state"], fence=task["fence"])
-            elif reply.error[0] == "NOT_FOUND":
-                self.workload.recorder.answered(key, index=min_index, state=None)
+                self.workload.recorder.answered(
+                    history_key, index=reply.index, state=task["state"], fence=task["fence"]
+                )
+            elif reply.error[ERROR_CODE] == "NOT_FOUND":
+                self.workload.recorder.answered(history_key, index=min_index, state=None)
             else:
-                self.workload.recorder.answered(key, error=reply.error[0])
+                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
 
-        self.request(then, kind, *fields)
+        self.request(on_reply, kind, *fields)
 
     def _change(self) -> None:
         """Cancel or retry a recent task or group."""
@@ -224,40 +250,40 @@ class Submitter(Actor):
             return
         ids = [self._pick_recent().id]
         action = "cancel" if self.chance(70) else "retry"
-        if self._members and self.chance(20):
+        if self._group_members and self.chance(20):
             self._change_group(action)
             return
-        if self.workload.has_dependencies and self.chance(20):
-            self._change_by_job(action, ids[0])
+        if self.workload.uses_advanced_features and self.chance(20):
+            self._change_in_bulk(action, ids[0])
             return
-        key = self.workload.recorder.call(self.by, action, ids=[id.hex() for id in ids])
+        history_key = self.workload.recorder.call(self.name, action, ids=[id.hex() for id in ids])
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             """Record the task's new state or the rejection. Nothing is recorded if the outcome is unknown."""
             if isinstance(reply, m.ErrorReply):
-                if reply.error[0] != "UNAVAILABLE":  # After UNAVAILABLE, the outcome is unknown.
-                    self.workload.recorder.answered(key, error=reply.error[0])
+                if reply.error[ERROR_CODE] != "UNAVAILABLE":  # After UNAVAILABLE, the outcome is unknown.
+                    self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
                 return
             state, error = reply.items[0]  # The request had one ID.
             if error is not None:
-                self.workload.recorder.answered(key, index=reply.index, error=error[0])
+                self.workload.recorder.answered(history_key, index=reply.index, error=error[ERROR_CODE])
             else:
-                self.workload.recorder.answered(key, index=reply.index, states=[State(state).name.lower()])
+                self.workload.recorder.answered(history_key, index=reply.index, states=[State(state).name.lower()])
 
         if action == "cancel":
-            self.request(then, m.CancelTask, ids, 100 + self.random.below(1_500))
+            grace_ms = 100 + self.random.below(1_500)
+            self.request(on_reply, m.CancelTask, ids, grace_ms)
         else:
-            self.request(then, m.RetryTasks, self.random.bytes(16), ids)
+            self.request(on_reply, m.RetryTasks, self.random.bytes(16), ids)
 
-    def _change_by_job(self, action: str, id: bytes) -> None:
+    def _change_in_bulk(self, action: str, id: bytes) -> None:
         """Cancel or retry a task with a bulk operation. It runs later, so the outcome is recorded as unknown."""
         operation = self.random.bytes(16)
-        self.workload.recorder.call(self.by, action, ids=[id.hex()])
-        self.request(
-            lambda reply: None, m.BeginJob, operation, action, {"id_prefix": id.hex()}, None, self.random.below(500)
-        )
-        if self.chance(20):
-            self.request(lambda reply: None, m.StopJob, operation, self.by)
+        self.workload.recorder.call(self.name, action, ids=[id.hex()])
+        task_filter, limit, delay_ms = {"id_prefix": id.hex()}, None, self.random.below(500)
+        self.request(lambda reply: None, m.BeginJob, operation, action, task_filter, limit, delay_ms)
+        if self.chance(20):  # Sometimes stop the operation, which races with its progress.
+            self.request(lambda reply: None, m.StopJob, operation, self.name)
 
     def _change_group(self, action: str) -> None:
         """Cancel or retry the most recently submitted task group.
@@ -265,11 +291,14 @@ class Submitter(Actor):
         This can affect every member of the group, and every task that depends on it. The history therefore records a
         request with an unknown outcome for each of those tasks, so that the checkers accept their state changes.
         """
-        group = list(self._members)[-1]
+        group = list(self._group_members)[-1]
         dependent = [spec.id for spec in self._tasks if (group, ON_SUCCESS) in spec.depends_on]
-        self.workload.recorder.call(self.by, action, ids=[id.hex() for id in [*self._members[group], *dependent]])
+        self.workload.recorder.call(
+            self.name, action, ids=[id.hex() for id in [*self._group_members[group], *dependent]]
+        )
         if action == "cancel":
-            self.request(lambda reply: None, m.CancelTask, [group], 100 + self.random.below(1_500))
+            grace_ms = 100 + self.random.below(1_500)
+            self.request(lambda reply: None, m.CancelTask, [group], grace_ms)
         else:
             self.request(lambda reply: None, m.RetryTasks, self.random.bytes(16), [group])
 
@@ -277,49 +306,49 @@ class Submitter(Actor):
         """Request the next page of a random task listing, and check it against the states that the log's events
         imply.
         """
-        min_index = self.seen_index
-        self._draw_list()
-        listing, after, oldest_first = self._listing, self._listed_to, self._is_oldest_first
-        key = self.workload.recorder.call(self.by, "list", min_index=min_index)
+        min_index = self.highest_index
+        self._choose_listing()
+        listing, after, oldest_first = self._listing, self._last_listed_id, self._is_oldest_first
+        task_filter, page_size, _cursor = listing
+        history_key = self.workload.recorder.call(self.name, "list", min_index=min_index)
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             """Record and check the listed tasks, and keep the cursor unless another listing has started in the
             meantime.
             """
             if isinstance(reply, m.ErrorReply):
-                self.workload.recorder.answered(key, error=reply.error[0])
+                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
             else:
                 rows = [[bytes(task["id"]).hex(), task["state"], task["fence"] or 0] for task in reply.tasks]
-                self.workload.recorder.answered(key, index=reply.index, rows=rows)
+                self.workload.recorder.answered(history_key, index=reply.index, rows=rows)
                 ids = [bytes(task["id"]) for task in reply.tasks]
                 self.workload.event_log.list_model.check(
                     reply.index,
-                    listing[0],
-                    listing[1],
+                    task_filter,
+                    page_size,
                     after,
                     ids,
                     oldest_first=oldest_first,
                     is_all=reply.cursor is None,
                 )
                 if listing is self._listing:
-                    self._listing = (*listing[:2], reply.cursor)
-                    self._listed_to = ids[-1] if ids else after
+                    self._listing = (task_filter, page_size, reply.cursor)
+                    self._last_listed_id = ids[-1] if ids else after
 
-        self.request(then, m.ListTasks, *self._listing, min_index, False, self._is_oldest_first)
+        self.request(on_reply, m.ListTasks, *self._listing, min_index, False, self._is_oldest_first)
 
-    def _draw_list(self) -> None:
-        """Choose a random filter, page size and order for the next task listing, or often keep paging through the
-        current one.
-
-        ``_listing`` holds the filter, the page size and the cursor.
+    def _choose_listing(self) -> None:
+        """Choose a random filter, page size and order for the next task listing, or keep paging through the current
+        one.
         """
-        cursor = self._listing[2]
+        _filter, _page_size, cursor = self._listing
         if cursor is not None and self.chance(60):
             return
-        names = ("pending", "running", "completed", "dead", "scheduled", "live", "failed", "queued")
-        fields: dict[str, Any] = {"state": names[self.random.below(4)]}
+        common_states = ("pending", "running", "completed", "dead")
+        names = (*common_states, "scheduled", "live", "failed", "queued")  # The last three are groups of states.
+        fields: dict[str, Any] = {"state": common_states[self.random.below(len(common_states))]}
         if self.chance(30):
-            fields = {"state": [names[self.random.below(8)], names[self.random.below(8)]]}
+            fields = {"state": [names[self.random.below(len(names))], names[self.random.below(len(names))]]}
         elif self.chance(20):
             fields = {}
         if self.chance(30):
@@ -330,7 +359,7 @@ class Submitter(Actor):
             fields["id_prefix"] = self._pick_recent().id.hex()[: 1 + self.random.below(3)]
         self._listing = (fields, 1 + self.random.below(12), None)
         self._is_oldest_first = self.chance(40)
-        self._listed_to = None
+        self._last_listed_id = None
 
     def _query(self) -> None:
         """Send a random listing or status request."""

@@ -8,12 +8,23 @@ import attrs
 
 from tq.model.enums import Feature, Outcome
 from tq.protocol import messages as m
+from tq.sim.checkers.history_records import RECEIVE_INPUTS, STORE_CHECKPOINT
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.promises import WaitGenerator
-from tq.sim.workload.shared import QUEUES, REPORTED, SCHEDULE_QUEUE, TYPES, WAIT_MS_MAX, Workload
+from tq.sim.workload.shared import (
+    ACCEPTED_ANSWERS,
+    ERROR_CODE,
+    ERROR_IS_RETRYABLE,
+    QUEUES,
+    SCHEDULE_QUEUE,
+    TYPES,
+    WAIT_MS_MAX,
+    Workload,
+)
 from tq.sim.workload.steps import StepGenerator
 
 LARGE_BYTES = 40_000  # Some results are so large that two do not fit into one grant.
+SNOOZE_MS = 200
 
 
 @attrs.define
@@ -50,48 +61,56 @@ class PendingClaim:
 class Worker(Actor):
     """An actor that opens sessions, claims tasks and reports outcomes, sometimes twice, too late or not at all."""
 
-    def __init__(self, workload: Workload, by: str, slots: int) -> None:
-        super().__init__(workload, by)
+    def __init__(self, workload: Workload, name: str, slots: int) -> None:
+        super().__init__(workload, name)
         self._slots = slots
-        self._sessions = 0
+        self._session_count = 0
         self._session: bytes | None = None
         self._is_opening = False
-        self._takes_all = False  # Whether the session accepts all task types, as the drain requires
-        self._seq = 0
-        self._claim: PendingClaim | None = None
+        self._accepts_all_types = False  # Whether the session accepts all task types, as the drain requires
+        self._claim_number = 0  # The sequence number of the session's latest request for tasks.
+        self._claim: PendingClaim | None = None  # The request for tasks that has no successful reply yet.
         self._is_claim_in_flight = False
-        self._held: dict[int, HeldAttempt] = {}
-        self._unsure: list[list[tuple[bytes, int, Outcome]]] = []
-        self._sent: list[list[tuple[bytes, int, Outcome]]] = []
-        self._old: list[tuple[bytes, int, Outcome]] = []
-        self._beat_ms = 0
-        self._numbers = 0  # The number of the last checkpoint
+        self._held: dict[int, HeldAttempt] = {}  # The attempts that this worker is running, by fencing token.
+        # Reports whose result is unknown. A report is a list of (task ID, fencing token, outcome).
+        self._to_resend: list[list[tuple[bytes, int, Outcome]]] = []
+        self._awaiting_reply: list[list[tuple[bytes, int, Outcome]]] = []  # The reports in flight.
+        # Outcomes that were already reported, and that are sometimes reported again.
+        self._recent_outcomes: list[tuple[bytes, int, Outcome]] = []
+        self._next_heartbeat_ms = 0
+        self._checkpoint_count = 0  # The number of the last checkpoint
         self._checkpoints: list[Checkpoint] = []  # Recent checkpoints, for resending
         self._steps = StepGenerator(self)
         self.waits = WaitGenerator(self)
+
+    @property
+    def unconfirmed_count(self) -> int:
+        """The number of outcome reports that await a reply or must be resent."""
+        return len(self._awaiting_reply) + len(self._to_resend)
 
     def act(self) -> None:
         """Do one round of a worker's work: send a heartbeat, report outcomes, store checkpoints and steps, and claim
         tasks.
 
-        The worker opens a session first if it has none. It rarely abandons its session, as a crashed worker would. When
-        the run is winding down, it does so only to replace a session that does not accept all task types.
+        The worker opens a session first if it has none. Occasionally it abandons its session and leases, as a crashed
+        worker would. At the end of the run, it abandons only a session that does not accept all task types, because
+        every task must finish.
         """
         if self._session is None:
             self._open_session()
             return
-        if self.workload.now_ms >= self._beat_ms:
-            self._beat_ms = self.workload.now_ms + 700 + self.random.below(900)
+        if self.workload.now_ms >= self._next_heartbeat_ms:
+            self._next_heartbeat_ms = self.workload.now_ms + 700 + self.random.below(900)
             self._send_heartbeat()
         self._report_due()
         if self.chance(6):
             self._send_checkpoint()
-        if self.workload.has_dependencies and self.chance(25):
+        if self.workload.uses_advanced_features and self.chance(25):
             self._steps.add(self._session, list(self._held))
         if not self._is_claim_in_flight and (self._claim is not None or len(self._held) < self._slots):
             self._send_claim()
-        if self.chance(1) if not self.workload.is_draining else not self._takes_all:
-            # Abandon the session and its leases.
+        should_abandon_session = not self._accepts_all_types if self.workload.is_draining else self.chance(1)
+        if should_abandon_session:
             self._session, self._claim, self._is_claim_in_flight = None, None, False
 
     def on_disconnect(self) -> None:
@@ -99,8 +118,8 @@ class Worker(Actor):
         pending claim.
         """
         self._is_opening = self._is_claim_in_flight = False
-        self._unsure += [rows for rows in self._sent if self.chance(80)]
-        self._sent = []
+        self._to_resend += [rows for rows in self._awaiting_reply if self.chance(80)]
+        self._awaiting_reply = []
         if self._claim is not None and self.chance(10):
             self._claim = None  # The broker must recover any tasks that this claim was granted.
 
@@ -119,30 +138,30 @@ class Worker(Actor):
         if self._is_opening:
             return
         self._is_opening = True
-        self._sessions += 1
+        self._session_count += 1
         session = self.random.bytes(16)
-        all_types = [*TYPES, *Feature] if self.workload.has_dependencies else [*TYPES]
+        all_types = [*TYPES, *Feature] if self.workload.uses_advanced_features else [*TYPES]
         types = all_types if self.chance(70) else [TYPES[self.random.below(3)]]
         if self.workload.is_draining:
             types = all_types
         queues = list(QUEUES) if self.chance(50) else list(QUEUES[::-1])
-        if self.workload.has_dependencies:
+        if self.workload.uses_advanced_features:
             queues.append(SCHEDULE_QUEUE)
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             """Start using the session if the broker has registered it."""
             self._is_opening = False
             if isinstance(reply, m.RegisterReply):
-                self._session, self._seq, self._claim, self._is_claim_in_flight = session, 0, None, False
-                self._takes_all = types == all_types
+                self._session, self._claim_number, self._claim, self._is_claim_in_flight = session, 0, None, False
+                self._accepts_all_types = types == all_types
 
-        self.request(then, m.RegisterWorker, session, f"{self.by}-{self._sessions}", types, queues)
+        self.request(on_reply, m.RegisterWorker, session, f"{self.name}-{self._session_count}", types, queues)
 
     def _check_reply(self, session: bytes, reply: Any) -> bool:
         """Return whether the reply is a success. Forget the session if the broker reports that it was lost."""
         if not isinstance(reply, m.ErrorReply):
             return True
-        if reply.error[0] == "SESSION_LOST" and self._session == session:
+        if reply.error[ERROR_CODE] == "SESSION_LOST" and self._session == session:
             self._session = self._claim = None
             self._is_claim_in_flight = False
         return False
@@ -151,30 +170,36 @@ class Worker(Actor):
         """Renew the leases of the held attempts, except those that simulate a forgotten task and have no due time."""
         session = self._session
         assert session is not None
-        tasks = [[held.id, held.fence] for held in self._held.values() if held.due_ms is not None]
+        tasks = [
+            [held_attempt.id, held_attempt.fence]
+            for held_attempt in self._held.values()
+            if held_attempt.due_ms is not None
+        ]
 
-        def then(reply: Any) -> None:
-            """Usually give up the attempts whose leases the broker reports as lost, and handle its cancellation
-            requests.
+        def on_reply(reply: Any) -> None:
+            """Handle the lost leases and the cancellation requests in the reply.
+
+            Most attempts whose leases were lost are dropped. The others still report an outcome, which the broker must
+            reject as stale.
             """
             if self._check_reply(session, reply):
                 for _id, fence in reply.lost:
-                    held = self._held.get(fence)
-                    if held is not None and self.chance(70):
-                        del self._held[fence]  # The remaining attempts are still reported, as stale outcomes.
+                    held_attempt = self._held.get(fence)
+                    if held_attempt is not None and self.chance(70):
+                        del self._held[fence]
                 for _id, fence, _grace_ms in reply.cancel:
                     self._cancel(fence)
 
-        self.request(then, m.Heartbeat, session, tasks)
+        self.request(on_reply, m.Heartbeat, session, tasks)
 
     def _cancel(self, fence: int) -> None:
         """Usually obey a request to cancel the attempt with this fencing token, after a short delay. Otherwise, ignore
         it.
         """
-        held = self._held.get(fence)
-        if held is not None and self.chance(70):
-            held.outcome = Outcome.CANCELLED
-            held.due_ms = self.workload.now_ms + self.random.below(300)
+        held_attempt = self._held.get(fence)
+        if held_attempt is not None and self.chance(70):
+            held_attempt.outcome = Outcome.CANCELLED
+            held_attempt.due_ms = self.workload.now_ms + self.random.below(300)
 
     # ---- claims ------------------------------------------------------------------------------------
 
@@ -187,19 +212,19 @@ class Worker(Actor):
         session = self._session
         assert session is not None
         if self._claim is None:
-            self._seq += 1
+            self._claim_number += 1
             n, slots = 1 + self.random.below(self._slots), None
             if self.chance(40):
                 slots = self.random.below(n + 1)
                 n += self.random.below(2 * self._slots)
-            key = self.workload.recorder.call(self.by, "claim")
+            history_key = self.workload.recorder.call(self.name, "claim")
             self._claim = PendingClaim(
-                key, self._seq, n, 0 if self.chance(20) else self.random.below(WAIT_MS_MAX), slots
+                history_key, self._claim_number, n, 0 if self.chance(20) else self.random.below(WAIT_MS_MAX), slots
             )
         claim = self._claim
         self._is_claim_in_flight = True
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             """Record the leased tasks, fetch their steps and inputs, and plan a random outcome for each.
 
             Bytes 2 to 18 of an encoded spec are the task's ID. Some prefetched tasks are given back without being
@@ -214,20 +239,24 @@ class Worker(Actor):
             rows = []
             slots = claim.n if claim.slots is None or self.workload.is_draining else claim.slots
             for position, grant in enumerate(reply.grants):
-                spec, attempt, crashes, fence, _lease_ms, _timeout_ms, _deadline_ms, *more = grant
+                spec, attempt, crashes, fence, _lease_ms, _timeout_ms, _deadline_ms, *optional = grant
                 id = bytes(spec[2:18])
-                checkpoint, inputs, step_page = (*more, None, None, None)[:3]
-                extras = (checkpoint and checkpoint.decode(), inputs is not None, step_page is not None)
-                rows.append([id.hex(), fence, attempt, crashes, *extras])
+                checkpoint, inputs, step_page = (*optional, None, None, None)[:3]  # Omitted fields are None.
+                received_state = (checkpoint and checkpoint.decode(), inputs is not None, step_page is not None)
+                rows.append([id.hex(), fence, attempt, crashes, *received_state])
                 self._steps.on_grant(session, id, fence, reply.index, step_page)
                 if inputs is not None:
-                    self._fetch_inputs(session, id, fence, [], *inputs[1:])
-                held = self._held[fence] = self._plan_attempt(id, fence)
+                    _parameters, input_rows, cursor = inputs
+                    self._fetch_inputs(session, id, fence, [], input_rows, cursor)
+                held_attempt = self._held[fence] = self._plan_attempt(id, fence)
                 if position >= slots and self.chance(30):
-                    held.outcome, held.due_ms = Outcome.UNSTARTED, self.workload.now_ms + self.random.below(100)
+                    held_attempt.outcome, held_attempt.due_ms = (
+                        Outcome.UNSTARTED,
+                        self.workload.now_ms + self.random.below(100),
+                    )
             self.workload.recorder.answered(claim.key, index=reply.index, grants=rows)
 
-        self.request(then, m.ClaimTask, session, claim.seq, [], claim.n, claim.wait_ms, claim.slots)
+        self.request(on_reply, m.ClaimTask, session, claim.seq, [], claim.n, claim.wait_ms, claim.slots)
 
     def _fetch_inputs(
         self, session: bytes, id: bytes, fence: int, fetched: list[Any], rows: list[Any], cursor: Any
@@ -236,16 +265,17 @@ class Worker(Actor):
         fetched = fetched + rows
         if cursor is None:
             recorded_rows = [
-                [bytes(row[1]).hex(), row[2], None if row[4] is None else bytes(row[4]).decode()] for row in fetched
+                [bytes(parent_id).hex(), state, None if result is None else bytes(result).decode()]
+                for _parameter, parent_id, state, _content_type, result, *_ in fetched
             ]
-            self.workload.recorder.call(self.by, "take", id=id.hex(), fence=fence, rows=recorded_rows)
+            self.workload.recorder.call(self.name, RECEIVE_INPUTS, id=id.hex(), fence=fence, rows=recorded_rows)
             return
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             if self._check_reply(session, reply) and reply.rows is not None:
                 self._fetch_inputs(session, id, fence, fetched, reply.rows, reply.cursor)
 
-        self.request(then, m.GetInputs, session, id, fence, cursor)
+        self.request(on_reply, m.GetInputs, session, id, fence, cursor)
 
     def _plan_attempt(self, id: bytes, fence: int) -> HeldAttempt:
         """Choose a random outcome and duration for an attempt. When the run is winding down, it completes immediately.
@@ -268,15 +298,18 @@ class Worker(Actor):
                 due_ms = None
             case 5:
                 due_ms = now_ms + 2_000 + self.random.below(6_000)
-            case 6 | 7 | 8 if self.workload.has_dependencies:
+            case 6 | 7 | 8 if self.workload.uses_advanced_features:
                 outcome = Outcome.WAIT
         return HeldAttempt(id, fence, due_ms, outcome)
 
     def on_step_stored(self, fence: int) -> None:
-        """Often make an attempt that stored a step release or fail, to exercise replay and compensation."""
-        held = self._held.get(fence)
-        if held is not None and not self.workload.is_draining and self.chance(50):
-            held.outcome = Outcome.RELEASE if self.chance(60) else Outcome.FAIL
+        """Sometimes change an attempt's planned outcome to a release or a failure, now that it has stored a step.
+
+        That makes a later attempt replay the step, or makes the broker compensate it.
+        """
+        held_attempt = self._held.get(fence)
+        if held_attempt is not None and not self.workload.is_draining and self.chance(50):
+            held_attempt.outcome = Outcome.RELEASE if self.chance(60) else Outcome.FAIL
 
     # ---- checkpoints -------------------------------------------------------------------------------
 
@@ -290,88 +323,96 @@ class Worker(Actor):
         if self._checkpoints and self.chance(40):
             checkpoint = self._checkpoints[-1 - self.random.below(min(3, len(self._checkpoints)))]
         elif self._held:
-            held = next(iter(self._held.values()))
-            self._numbers += 1
-            data = None if self.chance(10) else f"{held.fence}:{self._numbers}"
-            checkpoint = Checkpoint(held.id, held.fence, self._numbers, data)
+            held_attempt = next(iter(self._held.values()))
+            self._checkpoint_count += 1
+            data = None if self.chance(10) else f"{held_attempt.fence}:{self._checkpoint_count}"
+            checkpoint = Checkpoint(held_attempt.id, held_attempt.fence, self._checkpoint_count, data)
             self._checkpoints = [*self._checkpoints[-20:], checkpoint]
         else:
             return
         id, fence, number, data = attrs.astuple(checkpoint)
-        key = self.workload.recorder.call(self.by, "keep", id=id.hex(), fence=fence, number=number, data=data)
+        history_key = self.workload.recorder.call(
+            self.name, STORE_CHECKPOINT, id=id.hex(), fence=fence, number=number, data=data
+        )
 
-        def then(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             """Record the response. An integer item means that the checkpoint was accepted, and any other that it was
             stale.
             """
             if isinstance(reply, m.CheckpointReply):
                 (item,) = reply.items
-                answer = REPORTED[item] if isinstance(item, int) else "stale"
-                self.workload.recorder.answered(key, index=reply.index, answer=answer)
+                answer = ACCEPTED_ANSWERS[item] if isinstance(item, int) else "stale"
+                self.workload.recorder.answered(history_key, index=reply.index, answer=answer)
             else:
-                self.workload.recorder.answered(key, error=reply.error[0])
+                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
 
         raw = None if data is None else data.encode()
-        self.request(then, m.Checkpoint, session, [[id, fence, number, raw]])
+        self.request(on_reply, m.Checkpoint, session, [[id, fence, number, raw]])
 
     # ---- outcomes ----------------------------------------------------------------------------------
 
     def _report_due(self) -> None:
         """Report the outcomes that are due, resend unconfirmed reports, and occasionally repeat an old one."""
-        if self._unsure:
-            self._report(self._unsure.pop())
+        if self._to_resend:
+            self._report(self._to_resend.pop())
         now_ms = self.workload.now_ms
-        due = [held for held in self._held.values() if held.due_ms is not None and held.due_ms <= now_ms]
-        forgotten = [held for held in self._held.values() if held.due_ms is None and self.chance(20)]
-        for held in due + forgotten:
-            del self._held[held.fence]
+        due = [
+            held_attempt
+            for held_attempt in self._held.values()
+            if held_attempt.due_ms is not None and held_attempt.due_ms <= now_ms
+        ]
+        # An attempt without a due time simulates a task that the worker lost. It is eventually dropped without a
+        # report.
+        forgotten = [
+            held_attempt for held_attempt in self._held.values() if held_attempt.due_ms is None and self.chance(20)
+        ]
+        for held_attempt in due + forgotten:
+            del self._held[held_attempt.fence]
         if due:
-            rows = [(held.id, held.fence, held.outcome) for held in due]
-            self._old = (self._old + rows)[-20:]
+            rows = [(held_attempt.id, held_attempt.fence, held_attempt.outcome) for held_attempt in due]
+            self._recent_outcomes = (self._recent_outcomes + rows)[-20:]
             self._report(rows)
-        elif self._old and self.chance(3):
-            id, fence, outcome = self._old[self.random.below(len(self._old))]
+        elif self._recent_outcomes and self.chance(3):
+            id, fence, outcome = self._recent_outcomes[self.random.below(len(self._recent_outcomes))]
             self._report([(id, fence, outcome if self.chance(60) else Outcome.FAIL)])
 
     def _report(self, rows: list[tuple[bytes, int, Outcome]]) -> None:
         """Report the outcomes in ``rows``, each a (task ID, fencing token, outcome), and record them in the history.
 
         The fencing token decides which results are large and which failures are permanent, so that a repeated report is
-        identical. After a retryable error, the rows are queued in ``_unsure`` to be resent.
+        identical. After a retryable error, the rows are queued to be resent.
         """
         session = self._session
         assert session is not None
         items, recorded_rows = [], []
         for id, fence, outcome in rows:
             text = f"{id.hex()}:{fence}"
-            if self.workload.has_dependencies and fence % 16 == 0:
+            if self.workload.uses_advanced_features and fence % 16 == 0:
                 text = text.ljust(LARGE_BYTES, ".")
             body: Any = None
             if outcome is Outcome.COMPLETE:
                 body = ["text/plain", text.encode()]
             elif outcome is Outcome.FAIL:
-                is_fatal = self.workload.has_dependencies and fence % 3 == 0
+                is_fatal = self.workload.uses_advanced_features and fence % 3 == 0
                 body = [["E", "asked to fail", ""], is_fatal, None]
             elif outcome is Outcome.SNOOZE:
-                body = 200
+                body = SNOOZE_MS
             elif outcome is Outcome.WAIT:
                 body = self.waits.body(fence)
             items.append([id, fence, int(outcome), body])
             recorded_rows.append([id.hex(), fence, outcome.name.lower(), text if outcome is Outcome.COMPLETE else None])
-        key = self.workload.recorder.call(self.by, "report", items=recorded_rows)
-        self._sent.append(rows)
+        history_key = self.workload.recorder.call(self.name, "report", items=recorded_rows)
+        self._awaiting_reply.append(rows)
 
-        def then(reply: Any) -> None:
-            """Record whether each outcome was accepted or stale. After a retryable error (``error[2]``), resend them
-            later.
-            """
-            self._sent.remove(rows)
+        def on_reply(reply: Any) -> None:
+            """Record whether each outcome was accepted or stale. After a retryable error, resend them later."""
+            self._awaiting_reply.remove(rows)
             if isinstance(reply, m.ResultReply):
-                answers = [REPORTED[item] if isinstance(item, int) else "stale" for item in reply.items]
-                self.workload.recorder.answered(key, index=reply.index, answers=answers)
+                answers = [ACCEPTED_ANSWERS[item] if isinstance(item, int) else "stale" for item in reply.items]
+                self.workload.recorder.answered(history_key, index=reply.index, answers=answers)
             else:
-                self.workload.recorder.answered(key, error=reply.error[0])
-                if reply.error[2]:
-                    self._unsure.append(rows)
+                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
+                if reply.error[ERROR_IS_RETRYABLE]:
+                    self._to_resend.append(rows)
 
-        self.request(then, m.TaskResult, session, items)
+        self.request(on_reply, m.TaskResult, session, items)

@@ -113,11 +113,11 @@ def test_slow_reader_is_paused_but_not_disconnected(rig, monkeypatch):
     monkeypatch.setattr(chunked_replies, "READ_PAUSE_BYTES", size)
     monkeypatch.setattr(limits, "CONNECTION_OUT_BYTES_MAX", 3 * size)
     client.socket.room = size // 2
-    client.reads = False
+    client.is_reading = False
     rids = [client.ask(m.Queues) for _ in range(10)]
     rig.advance_ms(1_000)
     assert not client.is_closed
-    client.reads = True
+    client.is_reading = True
     rig.advance_ms(1_000)
     assert all(len(client.reply(rid).queues) == 600 for rid in rids)
 
@@ -139,7 +139,7 @@ def test_responses_to_one_event_are_spread_over_turns(rig):
 def lazy_reader(rig):
     """Return a client that has requested 1.5 MB and reads none of it."""
     peer = rig.connect(room=10_000)
-    peer.reads = False
+    peer.is_reading = False
     return peer, peer.ask(m.GetTask, task_id(1))
 
 
@@ -172,5 +172,5 @@ def test_slow_reader_stays_connected(monkeypatch):
             peer.connection.flush()
         rig.advance_ms(1_000)
     for peer, rid in slow:
-        peer.reads = True
+        peer.is_reading = True
         assert len(peer.reply(rid).task["payload"]) == 1_500_000

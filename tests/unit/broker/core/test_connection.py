@@ -51,8 +51,8 @@ class Rig:
 
     def read(self, count: int | None = None) -> list[Any]:
         """Let the client read ``count`` bytes from the kernel's buffer."""
-        data = bytes(self.socket.to_peer[:count])
-        del self.socket.to_peer[:count]
+        data = bytes(self.socket.to_client[:count])
+        del self.socket.to_client[:count]
         if data:
             self.client.receive_data(data)
         actual = []
@@ -70,7 +70,7 @@ def test_nothing_is_written_before_flush():
     rids = [rig.request(m.Ping) for _ in range(3)]
     for rid in rids:
         rig.connection.send(m.PingReply(rid, 5))
-    assert not rig.socket.to_peer
+    assert not rig.socket.to_client
     assert rig.connection in rig.dirty
     rig.flush()
     assert [reply.rid for reply in rig.read()] == rids
@@ -87,7 +87,7 @@ def test_unwritten_output_stays_in_order():
     rig.flush()
     assert waits == [rig.connection]
     received = []
-    while rig.connection.unsent_bytes or rig.socket.to_peer:
+    while rig.connection.unsent_bytes or rig.socket.to_client:
         received += rig.read(33)
         rig.flush()
     assert [reply.rid for reply in received] == rids
@@ -118,7 +118,7 @@ def test_partly_sent_grants_are_released():
     rig = Rig(room=20)
     rig.connection.send_grants(claim(rig), 5, SESSION, [GRANT])
     rig.flush()
-    assert rig.socket.to_peer
+    assert rig.socket.to_client
     assert rig.connection.unsent_bytes
     rig.connection.close()
     assert rig.returned == [(SESSION, [GRANT])]
@@ -237,14 +237,14 @@ def test_requests_pause_while_output_is_unread(monkeypatch):
     broker_rig = BrokerRig()
     peer = broker_rig.connect(room=30_000)
     peer.submit(task(1, payload=bytes(10_000)))
-    peer.reads = False
+    peer.is_reading = False
     rids = [peer.ask(m.GetTask, task_id(1)) for _ in range(500)]
     broker_rig.settle()
     assert 80_000 < peer.connection.unsent_bytes < 100_000
     assert not peer.is_closed
     other = broker_rig.connect()
     assert other.call(m.Ping).index > 0
-    peer.reads = True
+    peer.is_reading = True
     broker_rig.settle()
     assert all(rid in peer.answers for rid in rids)
 

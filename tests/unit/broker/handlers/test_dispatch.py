@@ -240,10 +240,10 @@ def test_unknown_request_is_unsupported(rig):
     assert peer.fatal is not None
     assert peer.fatal.code == "PROTOCOL"
     peer = rig.connect()
-    peer.reads = False
+    peer.is_reading = False
     peer.send_bytes(bytes.fromhex("00000003" + "3f" + "8107"))
     rig.settle()
-    assert b"UNSUPPORTED" in peer.socket.to_peer
+    assert b"UNSUPPORTED" in peer.socket.to_client
     assert not peer.is_closed
 
     @attrs.frozen

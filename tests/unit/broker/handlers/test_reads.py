@@ -138,10 +138,10 @@ def test_large_results_are_sent_as_fast_as_they_are_read(monkeypatch):
     peer.submit(*[task(n) for n in range(100)])
     session = worker.register()
     rids = [peer.ask(m.WaitTask, task_id(n), 10_000) for n in range(100)]
-    peer.reads = False
+    peer.is_reading = False
     worker.report(session, *[complete(grant, bytes(50_000)) for grant in worker.claim(session, 1, 100)])
     assert not peer.is_closed
-    peer.reads = True
+    peer.is_reading = True
     for _ in range(100):
         rig.advance_ms(100)
     assert [len(peer.reply(rid).task["result"]) for rid in rids] == [50_000] * 100

@@ -243,7 +243,7 @@ def test_repeated_seq_after_a_lost_reply_is_not_parked(rig):
     peer = rig.connect()
     session = peer.register()
     peer.submit(task(1))
-    peer.reads = False
+    peer.is_reading = False
     rid = peer.send_claim(session, 1, 1, 20_000)
     rig.settle()
     assert rid not in peer.answers

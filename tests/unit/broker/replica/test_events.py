@@ -171,14 +171,14 @@ def test_slow_subscriber_is_ended_with_a_final_message(rig, monkeypatch):
     monkeypatch.setattr(events_module, "SUBSCRIBER_OUT_BYTES_MAX", 2_000)
     slow = rig.connect(room=500)
     rid, _ = subscribe(slow)
-    slow.reads = False
+    slow.is_reading = False
     fast = rig.connect()
     fast_rid, _ = subscribe(fast)
     for number in range(1, 60):
         lifecycle(rig, number)
     assert slow.connection.unsent_bytes < 10_000
     assert len(rig.broker.replica.events) == 1
-    slow.reads = True
+    slow.is_reading = True
     obtained = rows(slow, rid)
     frames = [push for push in slow.pushes if push.subscription == rid]
     assert [frame.last for frame in frames[-2:]] == [False, True]
@@ -251,11 +251,11 @@ def test_shared_frames_are_encoded_once(rig):
     for number in (1, 2):
         listeners += [(peer := rig.connect(), subscribe(peer)[0]) for _ in range(20)]
         for peer, _rid in listeners:
-            peer.reads = False
+            peer.is_reading = False
         specs = [task(1_000 * number + n) for n in range(200)]
         costs.append(count_bytecodes(lambda specs=specs: client.submit(*specs)))
         for peer, _rid in listeners:
-            peer.reads = True
+            peer.is_reading = True
         assert all(len(rows(peer, rid)) >= 200 for peer, rid in listeners)
     assert costs[1] < costs[0] * 1.2
 

@@ -42,7 +42,7 @@ def test_unsubscribe(rig):
 def test_reply_precedes_the_replay(rig):
     peer = connect_with_task(rig)
     order = []
-    peer.reads = False
+    peer.is_reading = False
     rid = peer.ask(m.Subscribe, None, [0, 0])
     rig.settle()
     original = peer.protocol.next_event
@@ -53,7 +53,7 @@ def test_reply_precedes_the_replay(rig):
         return event
 
     peer.protocol.next_event = next_event  # type: ignore[method-assign]
-    peer.reads = True
+    peer.is_reading = True
     peer.take()
     assert order[:2] == ["SubscribeReply", "Event"]
     assert received(peer, rid)
