@@ -1,7 +1,7 @@
 """Builds the release archives into dist/ and tests them in clean environments. Run it with ``make release``.
 
 A release needs a clean working tree and a dated changelog entry. Each archive is installed into a new virtual
-environment for every available Python version, and runs a task that tq-client submits from another environment.
+environment for every supported Python version, and runs a task that tq-client submits from another environment.
 SHA256SUMS is written last, so its absence means that something failed.
 """
 
@@ -16,7 +16,6 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Iterator
 from pathlib import Path
 
 from tq.bench.processes import find_free_ports
@@ -24,7 +23,7 @@ from tq.revision import revision
 
 ROOT = Path(__file__).parents[2]
 DIST = ROOT / "dist"
-PYTHON_MIN = 11  # of 3.x
+DOWNLOADED_PYTHONS = ROOT / "build" / "pythons"
 TASKS = """
 from tq import App
 
@@ -47,14 +46,28 @@ def refusal(version: str, changelog: str, changed: str) -> str | None:
     return None
 
 
-def pythons() -> Iterator[Path]:
-    """Yield one interpreter for each supported Python version found on ``PATH`` or in pyenv."""
-    folders = [*map(Path, os.environ["PATH"].split(os.pathsep)), *Path.home().glob(".pyenv/versions/*/bin")]
-    for minor in range(PYTHON_MIN, 100):
-        for python in (folder / f"python3.{minor}" for folder in folders):
-            if python.exists() and not subprocess.run([python, "-c", ""], capture_output=True, check=False).returncode:
-                yield python
-                break
+def supported_pythons() -> list[str]:
+    """Return the Python versions that the classifiers in pyproject.toml list, such as "3.11"."""
+    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["classifiers"]
+    return re.findall(r"Programming Language :: Python :: (3\.\d+)", "\n".join(classifiers))
+
+
+def find_python(version: str) -> Path:
+    """Return an interpreter of this version from ``PATH`` or pyenv, or else install conda-forge's with micromamba.
+
+    Exits if neither is possible, because a release must be tried with every supported version.
+    """
+    prefix = DOWNLOADED_PYTHONS / version
+    path_folders = map(Path, os.environ["PATH"].split(os.pathsep))
+    for folder in (*path_folders, *Path.home().glob(".pyenv/versions/*/bin"), prefix / "bin"):
+        python = folder / f"python{version}"
+        if python.exists() and not subprocess.run([python, "-c", ""], capture_output=True, check=False).returncode:
+            return python
+    if shutil.which("micromamba") is None:
+        sys.exit(f"no release: Python {version} was not found. Put python{version} or micromamba on PATH")
+    channel = ("--override-channels", "--channel", "conda-forge")
+    run("micromamba", "create", "--quiet", "--yes", "--prefix", prefix, *channel, f"python={version}")
+    return prefix / "bin" / f"python{version}"
 
 
 def run(*command: str | Path, cwd: Path = ROOT, **environ: str) -> str:
@@ -101,12 +114,13 @@ def main() -> None:
     reason = refusal(version, changelog, run("git", "status", "--porcelain"))
     if reason:
         sys.exit(f"no release: {reason}")
+    pythons = [find_python(python_version) for python_version in supported_pythons()]
     shutil.rmtree(DIST, ignore_errors=True)
     run(sys.executable, "-m", "hatchling", "build", "-d", DIST)
     archives = sorted(DIST.iterdir())
     run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", DIST, cwd=ROOT / "deploy" / "client")
     (client,) = {*DIST.iterdir()} - {*archives}
-    for python in pythons():
+    for python in pythons:
         for archive in archives:
             print(f"{archive.name} with {python.name}", flush=True)
             try_out(python, archive, client, version)
