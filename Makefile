@@ -24,7 +24,7 @@ SLOW_TESTS := $(addprefix --ignore=,$(FAST_TESTS)) --deselect=$(FAILOVER_TEST)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-all check format pages docs bench bench-peers torture sim soak mutants powerloss containers celery-guide release clean
+.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-all check format pages docs bench bench-peers torture sim soak mutants powerloss containers celery-guide platforms release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -117,7 +117,11 @@ celery-guide: $(INSTALLED)  ## test the features in Celery's user guide on both 
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --requirement tests/integration/celery_guide/requirements.txt
 	TQ_CELERY_GUIDE=1 $(BIN)/python -m pytest tests/integration/celery_guide
 
-release: $(INSTALLED)  ## build the packages in dist/, and test them with each installed Python version
+platforms: $(INSTALLED)  ## check types and the availability of wheels for macOS and Windows
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check uv
+	$(BIN)/python -m tests.tools.platforms
+
+release: $(INSTALLED)  ## build the packages in dist/, and test them with each supported Python version
 	$(BIN)/python -m tests.tools.release
 
 clean:  ## remove the virtual environment, build output and tool caches

@@ -23,7 +23,7 @@ import attrs
 import cattrs
 import tomli
 
-from tq import limits
+from tq import limits, portability
 from tq.errors import ConfigError
 from tq.util import user_files
 from tq.util.shell_quote import command
@@ -753,14 +753,9 @@ def read_private_file(key: str, file: str) -> bytes:
 def describe_exposure(key: str, file: str) -> str | None:
     """Return an error message if a private file is world-readable and its mode can be changed. Raises OSError."""
     path = Path(file)
-    if not is_world_accessible(file) or os.statvfs(path).f_flag & os.ST_RDONLY:
+    if not portability.is_needlessly_exposed(path):
         return None
     return f'{key} = "{path}" can be read by other users. Run `{command("chmod 600 {}", path)}`'
-
-
-def is_world_accessible(file: str) -> bool:
-    """Return whether the file's mode grants any permission to other users. Raises OSError."""
-    return bool(Path(file).stat().st_mode & 0o007)
 
 
 @attrs.frozen

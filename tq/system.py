@@ -11,12 +11,13 @@ with trio or the standard library, and objects without I/O decide what is sent.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import random
 import re
 import time
 from typing import Protocol
+
+from tq import portability
 
 LOCK_NAME = "lock"
 MOUNTS = "/proc/self/mountinfo"  # Linux only.
@@ -63,7 +64,7 @@ class File(Protocol):
         ...
 
     def sync(self) -> None:
-        """Make the content and size durable (``fdatasync``). It must not be retried after an error."""
+        """Make the content and size durable. It must not be retried after an error."""
         ...
 
     def close(self) -> None: ...
@@ -185,7 +186,7 @@ class RealFile:
         os.ftruncate(self._descriptor, size)
 
     def sync(self) -> None:
-        os.fdatasync(self._descriptor)
+        portability.sync_data(self._descriptor)
 
     def close(self) -> None:
         """Close the file, if it is still open. Raises OSError if a delayed write failed."""
@@ -225,7 +226,7 @@ class RealDisk:
         return os.path.join(self.root, path) if path else self.root
 
     def open(self, path: str, *, create: bool = False) -> RealFile:
-        flags = os.O_RDWR | os.O_CLOEXEC
+        flags = os.O_RDWR
         if create:
             flags |= os.O_CREAT | os.O_EXCL
         return RealFile(os.open(self.real_path(path), flags, 0o600), path)
@@ -257,7 +258,7 @@ class RealDisk:
             os.unlink(real)
 
     def sync_directory(self, path: str = "") -> None:
-        _sync_directory(self.real_path(path))
+        portability.sync_directory(self.real_path(path))
 
     def free_bytes(self) -> int:
         """Return the space available to an ordinary user, which excludes the blocks reserved for root."""
@@ -279,9 +280,9 @@ class RealDisk:
                 self.root,
             )
         path = os.path.join(self.root, LOCK_NAME)
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            portability.lock_exclusively(descriptor)
         except BlockingIOError as error:
             os.close(descriptor)
             raise BlockingIOError(error.errno, "another process is using the data directory", self.root) from error
@@ -308,7 +309,7 @@ class RealDisk:
         os.ftruncate(self._lock_descriptor, 0)
         if count:
             try:
-                os.posix_fallocate(self._lock_descriptor, 0, count)
+                portability.allocate(self._lock_descriptor, count)
             except OSError:
                 os.ftruncate(self._lock_descriptor, 0)
                 raise
@@ -316,7 +317,7 @@ class RealDisk:
 
 def _read_mounts() -> str:
     try:
-        with os.fdopen(os.open(MOUNTS, os.O_RDONLY | os.O_CLOEXEC), encoding="utf-8", errors="surrogateescape") as file:
+        with os.fdopen(os.open(MOUNTS, os.O_RDONLY), encoding="utf-8", errors="surrogateescape") as file:
             return file.read()
     except OSError:
         return ""  # The system is not Linux.
@@ -347,14 +348,6 @@ def find_file_system(mounts: str, real_path: str) -> str | None:
     return file_system
 
 
-def _sync_directory(real_path: str) -> None:
-    descriptor = os.open(real_path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def _make_with_parents(real_path: str) -> None:
     """Create the directory and its parents, and make each new name durable."""
     missing = []
@@ -364,4 +357,4 @@ def _make_with_parents(real_path: str) -> None:
         ancestor = os.path.dirname(ancestor)
     for path in reversed(missing):
         os.mkdir(path, 0o700)
-        _sync_directory(os.path.dirname(path))
+        portability.sync_directory(os.path.dirname(path))

@@ -54,6 +54,7 @@ nav:
       - docs/http.md
       - docs/protocol.md
       - docs/performance.md
+      - docs/platforms.md
       - docs/changelog.md
   - Internals:
       - docs/architecture.md

@@ -40,31 +40,32 @@ LAYERS: dict[str, set[str]] = {
     "version": set(),
     "revision": set(),
     "_compat": set(),
-    "system": set(),
-    "util": {"limits"},
+    "portability": set(),
+    "system": {"portability"},
+    "util": {"limits", "portability"},
     "errors": {"util"},
-    "config": {"limits", "util", "errors"},
+    "config": {"limits", "portability", "util", "errors"},
     "model": {"limits", "errors"},
     "auth": {"system", "errors"},
-    "observability": BASE,
+    "observability": BASE | {"portability"},
     "protocol": BASE,
-    "net": BASE | {"system", "auth", "protocol"},
-    "store": BASE | {"system"},
-    "raft": BASE | {"system", "protocol"},
+    "net": BASE | {"portability", "system", "auth", "protocol"},
+    "store": BASE | {"portability", "system"},
+    "raft": BASE | {"portability", "system", "protocol"},
     "statemachine": BASE | {"auth", "store"},
-    "broker": BASE | {"version", "revision", "system", "config", "auth", "observability", "protocol", "store", "raft", "statemachine"},
-    "client": BASE | {"verdicts", "system", "auth", "protocol", "net"},
-    "worker": BASE | {"verdicts", "version", "revision", "system", "observability", "protocol", "net"},
+    "broker": BASE | {"portability", "version", "revision", "system", "config", "auth", "observability", "protocol", "store", "raft", "statemachine"},
+    "client": BASE | {"portability", "verdicts", "system", "auth", "protocol", "net"},
+    "worker": BASE | {"portability", "verdicts", "version", "revision", "system", "observability", "protocol", "net"},
     "app": BASE | {"verdicts", "_compat", "system", "net", "client", "worker"},
     "tq": {"verdicts", "_compat", "errors", "client", "worker", "app"},
-    "contrib": BASE | {"verdicts", "version", "system", "observability", "protocol", "net", "client", "worker", "app"},
+    "contrib": BASE | {"portability", "verdicts", "version", "system", "observability", "protocol", "net", "client", "worker", "app"},
     "web": BASE | {"version", "system", "auth", "observability", "protocol", "net", "client"},
     "sim": BASE | {"verdicts", "system", "config", "auth", "protocol", "store", "raft", "statemachine", "broker", "client", "worker"},
     "testing": BASE | {"verdicts", "system", "config", "observability", "protocol", "store", "statemachine", "broker", "client", "worker", "sim"},
-    "bench": BASE | {"version", "system", "auth", "protocol", "store", "statemachine", "client", "worker", "tq"},
-    "devserver": BASE,
+    "bench": BASE | {"portability", "version", "system", "auth", "protocol", "store", "statemachine", "client", "worker", "tq"},
+    "devserver": BASE | {"portability"},
     "samples": {"verdicts", "worker"},
-    "cli": BASE | {"version", "revision", "system", "config", "auth", "observability", "protocol", "broker", "client", "worker", "contrib", "web", "sim", "bench", "devserver"},
+    "cli": BASE | {"portability", "version", "revision", "system", "config", "auth", "observability", "protocol", "broker", "client", "worker", "contrib", "web", "sim", "bench", "devserver"},
 }  # fmt: skip
 """The packages from the lowest to the highest, each with the lower packages that it may import.
 
@@ -129,7 +130,11 @@ PURE = {
 """Names, or prefixes of dotted names, whose results depend only on their arguments."""
 
 ALLOWED_IO: dict[str, set[str]] = {
-    "system": {"time.monotonic", "time.monotonic_ns", "time.thread_time", "time.time_ns", "random.SystemRandom", "os", "fcntl"},
+    "system": {"time.monotonic", "time.monotonic_ns", "time.thread_time", "time.time_ns", "random.SystemRandom", "os"},
+    "portability": {
+        "builtins.open", "ctypes", "fcntl", "os", "psutil", "resource", "select", "signal", "socket", "stat", "sys", "tempfile",
+        "time.CLOCK_MONOTONIC", "time.clock_gettime_ns", "time.monotonic_ns",
+    },
     "revision": {"pathlib", "subprocess", "threading"},
     "version": {"importlib.metadata"},
     "cli.commands.replay": {"builtins.open", "concurrent.futures.ThreadPoolExecutor"},
@@ -140,7 +145,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "util.time_format": {"datetime"},
     "net": {"builtins.open", "logging.getLogger", "os", "pathlib", "select", "socket", "ssl", "urllib.parse", "warnings"},
     "config": {"pathlib", "os"},
-    "util.atomic_write": {"builtins.open", "fcntl", "os", "shutil", "stat", "sys", "tempfile"},
+    "util.atomic_write": {"builtins.open", "os", "shutil", "stat", "tempfile"},
     "util.user_files": {"builtins.open", "os"},
     "observability.log_setup": {"contextvars", "io", "logging", "os", "structlog", "sys", "threading", "warnings"},
     "observability.log_format": {"logging", "structlog", "sys", "traceback"},
@@ -149,7 +154,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "model.cron": {"cronsim", "datetime", "importlib.resources", "tzdata", "zoneinfo"},
     "auth.password_scheme": {"bcrypt", "passlib", "warnings"},
     "auth.passwords": {"passlib.context.CryptContext"},
-    "store": {"lmdb", "os", "fcntl", "threading"},
+    "store": {"lmdb", "os", "threading"},
     "raft": {"socket", "ssl", "trio", "threading", "queue", "pysyncobj", "structlog.get_logger"},
     "broker": {
         "builtins.print", "concurrent.futures", "gc", "h11", "importlib.util.find_spec", "os", "resource", "shutil", "signal", "socket", "ssl", "structlog.get_logger", "subprocess", "sys",
@@ -182,7 +187,7 @@ UNRESTRICTED = {"bench"}
 """Packages that may use any library, because they measure real processes with real clocks."""
 
 ONLY_IN_SYSTEM = {"os.urandom": "use tq.system.Random", "time": "use tq.system.Clock"}
-"""Names that only tq/system.py may use, even where the rest of ``os`` is allowed."""
+"""Names that only tq/system.py and tq/portability.py may use, even where the rest of ``os`` is allowed."""
 
 BANNED = {
     "random.random": "use tq.system.Random",
@@ -405,7 +410,7 @@ def check_io(source: Source) -> Iterator[str]:
                 yield f"{source.path}:{line}: {name} is banned: {reason}"
         if source.package in UNRESTRICTED or _is_under_any(name, PURE):
             continue
-        if source.package != "system":
+        if source.package not in ("system", "portability"):
             for restricted, alternative in ONLY_IN_SYSTEM.items():
                 if _is_under(name, restricted):
                     yield f"{source.path}:{line}: {name} is not allowed here: {alternative}"

@@ -179,7 +179,7 @@ def test_lock_failure_is_not_reported_as_in_use(tmp_path: Path, monkeypatch: pyt
     def refuse(*_args: object) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
 
-    monkeypatch.setattr("tq.system.fcntl.flock", refuse)
+    monkeypatch.setattr("fcntl.flock", refuse)
     with pytest.raises(OSError, match="cannot be locked: No locks available") as caught:
         RealDisk(str(tmp_path / "data")).lock()
     assert not isinstance(caught.value, BlockingIOError)

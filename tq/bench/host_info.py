@@ -12,6 +12,7 @@ from pathlib import Path
 import attrs
 import psutil
 
+from tq import limits, portability
 from tq.bench.measurements import LatencySummary, summarize_latencies
 
 SYNC_BYTES = 4_096
@@ -46,7 +47,7 @@ class HostInfo:
     def format_lines(self) -> list[str]:
         versions = " · ".join(f"{name} {version}" for name, version in self.libraries.items())
         return [
-            f"{self.cores} cores ({self.processor}), {self.memory_gb:.1f} GB, Linux {self.kernel}",
+            f"{self.cores} cores ({self.processor}), {self.memory_gb:.1f} GB, {platform.system()} {self.kernel}",
             f"CPU used by other processes before the run: {self.busy_before:.0f} %"
             + (" · run at real-time priority" if self.is_realtime else ""),
             f"Python {self.python}, {self.python_step_ns:.0f} ns per calibration loop · {versions}",
@@ -57,16 +58,16 @@ class HostInfo:
 def gather(folder: Path, syncs: int = 200, busy_seconds: float = 1.0) -> HostInfo:
     """Inspect this machine, measuring the disk that contains ``folder``."""
     return HostInfo(
-        cores=len(os.sched_getaffinity(0)),
+        cores=portability.usable_cpu_count(),
         memory_gb=psutil.virtual_memory().total / 1e9,
-        processor=_read_cpu_model(),
+        processor=portability.read_proc_fields("cpuinfo").get("model name") or platform.machine(),
         kernel=platform.release(),
         python=platform.python_version(),
         python_step_ns=_measure_loop_ns(),
         libraries={name: metadata.version(name) for name in LIBRARIES},
         sync=summarize_latencies(_measure_syncs(folder / "sync-probe", syncs)),
         busy_before=psutil.cpu_percent(interval=busy_seconds),
-        is_realtime=os.sched_getscheduler(0) in (os.SCHED_RR, os.SCHED_FIFO),
+        is_realtime=portability.has_realtime_priority(),
     )
 
 
@@ -86,13 +87,6 @@ def _measure_loop_ns() -> float:
     return min(times) / CALIBRATION_LOOPS * 1e9
 
 
-def _read_cpu_model() -> str:
-    for line in Path("/proc/cpuinfo").read_text("utf-8").splitlines():
-        if line.startswith("model name"):
-            return line.partition(":")[2].strip()
-    return platform.machine()
-
-
 def _measure_syncs(path: Path, count: int) -> list[float]:
     """Return the durations in seconds of ``count`` small synced writes."""
     block = b"\xa5" * SYNC_BYTES
@@ -102,7 +96,7 @@ def _measure_syncs(path: Path, count: int) -> list[float]:
         for _ in range(count):
             started = time.perf_counter()
             os.write(descriptor, block)
-            os.fdatasync(descriptor)
+            portability.sync_data(descriptor)
             times.append(time.perf_counter() - started)
     finally:
         os.close(descriptor)
@@ -111,13 +105,16 @@ def _measure_syncs(path: Path, count: int) -> list[float]:
 
 
 def read_memory_mb(pid: int) -> tuple[float, float]:
-    """Return a process's anonymous and resident memory in MB. Only the latter includes the store's mapped pages."""
-    fields = {}
-    for line in Path(f"/proc/{pid}/status").read_text("ascii").splitlines():
-        name, _, value = line.partition(":")
-        if name in ("RssAnon", "VmRSS"):
-            fields[name] = int(value.split()[0]) / 1024
-    return fields["RssAnon"], fields["VmRSS"]
+    """Return a process's anonymous and resident memory in MB. Only the latter includes the store's mapped pages.
+
+    Only Linux reports anonymous memory. On other systems, both figures are the resident memory.
+    """
+    fields = portability.read_proc_fields(f"{pid}/status")
+    if not fields:
+        resident_mb = psutil.Process(pid).memory_info().rss / limits.MIB
+        return resident_mb, resident_mb
+    anonymous_kb, resident_kb = (int(fields[name].split()[0]) for name in ("RssAnon", "VmRSS"))
+    return anonymous_kb / 1024, resident_kb / 1024
 
 
 class BackgroundLoad:
@@ -146,9 +143,9 @@ def read_cpu_use() -> tuple[float, float]:
 
     This process and its exited children do not count as other processes.
     """
-    machine, own = psutil.cpu_times(), os.times()
-    used = machine.user + machine.nice + machine.system + machine.irq + machine.softirq + machine.steal
-    return used + machine.idle + machine.iowait, used - sum(own[:4])
+    seconds = psutil.cpu_times()._asdict()  # macOS reports only user, nice, system and idle.
+    used = sum(seconds.get(state, 0.0) for state in ("user", "nice", "system", "irq", "softirq", "steal"))
+    return used + seconds["idle"] + seconds.get("iowait", 0.0), used - sum(os.times()[:4])
 
 
 def read_cpu_seconds(pid: int) -> float:

@@ -7,7 +7,6 @@ flood, the connections cost the sender almost nothing. Only key guessing needs a
 from __future__ import annotations
 
 import argparse
-import resource
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -15,6 +14,7 @@ from typing import Final
 
 import trio
 
+from tq import portability
 from tq.auth import api_keys
 from tq.protocol import messages as m
 from tq.protocol.connection import ClientConnection
@@ -107,10 +107,9 @@ KINDS: Final = {
 
 
 def raise_descriptor_limit() -> None:
-    """Raise the open file limit to its maximum, because each connection needs a descriptor."""
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    with suppress(OSError, ValueError):  # Some systems reject their own reported hard limit.
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    """Raise the open file limit as far as possible, because each connection needs a descriptor."""
+    with suppress(OSError):  # The load is then limited to fewer connections.
+        portability.raise_open_file_limit()
 
 
 def main() -> None:

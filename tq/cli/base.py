@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar, get_type_hi
 import attrs
 import typer
 
-from tq import errors
+from tq import errors, portability
 from tq.cli import times
 from tq.cli.console import close_output, print_message, sanitize
 
@@ -343,6 +343,8 @@ def reports_errors(command: Callable[..., T]) -> Callable[..., T]:
             raise typer.Exit(
                 EXIT_USAGE if _find_rejected_parameter(error, arguments) else get_exit_code(error)
             ) from error
+        except portability.UnsupportedPlatform as error:
+            fail(str(error), EXIT_USAGE)
         except KeyboardInterrupt:
             raise typer.Exit(EXIT_INTERRUPTED) from None
         except BrokenPipeError:

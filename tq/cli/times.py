@@ -127,7 +127,7 @@ def add_time_zone(option: str, text: str) -> str:
             return text
         first, second = parsed.timestamp(), parsed.replace(fold=1).timestamp()
         local = parsed.astimezone().isoformat()
-    except (ValueError, OverflowError):
+    except (ValueError, OverflowError, OSError):  # Windows raises OSError for a time before 1970.
         return text
     if first != second:
         raise typer.BadParameter(

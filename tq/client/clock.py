@@ -7,8 +7,7 @@ serve as the clock itself.
 
 from __future__ import annotations
 
-import os
-
+from tq import portability
 from tq.system import Clock, RealClock
 
 CHECK_INTERVAL_MS = 1_000  # How long the clock is trusted after a comparison.
@@ -28,7 +27,7 @@ class SteadyClock:
         self._read_ms = source.monotonic_ms
         self._offset_ms = 0  # The correction that is added to each reading.
         # A trusted reading, and the kernel's tick counter at the same moment.
-        self._reference = (self._read_ms(), _ticks_ms())
+        self._reference = (self._read_ms(), portability.kernel_ticks_ms())
         self._last_ms = self._reference[0]  # The latest time that this clock has returned.
         self._next_check_ms = self._last_ms + CHECK_INTERVAL_MS  # When to compare with the tick counter again.
         self._repeated_readings = 0  # Readings since the last comparison that did not advance. Many suggest a freeze.
@@ -57,7 +56,7 @@ class SteadyClock:
         The real time is an earlier reading (``_reference``) plus the kernel ticks that have elapsed since. A correction
         is stored in ``_offset_ms``, so that it also applies to later readings.
         """
-        ticks_ms = _ticks_ms()
+        ticks_ms = portability.kernel_ticks_ms()
         reference_ms, reference_ticks_ms = self._reference
         real_ms = reference_ms + ticks_ms - reference_ticks_ms
         if abs(real_ms - now_ms) > DRIFT_MS_MAX:
@@ -71,8 +70,3 @@ class SteadyClock:
         self._last_ms = now_ms
         self._next_check_ms = self._reference[0] + CHECK_INTERVAL_MS
         return now_ms
-
-
-def _ticks_ms() -> int:
-    """Return the kernel's elapsed time, which libraries that freeze time do not patch."""
-    return round(os.times().elapsed * 1000)

@@ -6,9 +6,10 @@ Objects with locks or connections therefore register here, and are reset before 
 
 from __future__ import annotations
 
-import os
 import weakref
 from typing import Protocol
+
+from tq import portability
 
 
 class ForkAware(Protocol):
@@ -32,4 +33,4 @@ def _reset_all() -> None:
         instance.begin_anew()
 
 
-os.register_at_fork(after_in_child=_reset_all)
+portability.call_in_forked_child(_reset_all)

@@ -7,7 +7,6 @@ the I/O thread. Requests from different threads share one connection and do not 
 from __future__ import annotations
 
 import queue as stdlib_queue
-import select
 from collections.abc import Callable, Iterator, Sequence
 from threading import TIMEOUT_MAX
 from types import TracebackType
@@ -25,7 +24,7 @@ from tq.client.operations.outbox import SUBMIT_METHODS, current_outbox, write_to
 from tq.client.operations.session import SessionOperations
 from tq.client.operations.tasks import ListOf, Operations, TaskPager
 from tq.client.validation import to_ms
-from tq.errors import InvalidState, TqError
+from tq.errors import TqError
 
 __all__ = ["TIMEOUT_DEFAULT", "Client", "Events", "Session", "brokers_default"]
 
@@ -116,11 +115,6 @@ class Client(ClientBase, OperationHost[Operations]):
     """
 
     def _create_driver(self) -> None:
-        if not hasattr(select, "poll"):
-            raise InvalidState(
-                "Client needs `select.poll`, which is not available in this process. Windows does not have it, and "
-                "eventlet's monkey patching removes it (gevent's does not)."
-            )
         self._driver = SyncDriver(self._core, self._connection_options, self._clock, self._new_core)
         self._run = self._driver.run
         self._operations.would_block_loop = is_in_event_loop

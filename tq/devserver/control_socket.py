@@ -1,45 +1,46 @@
 """The socket through which ``tq dev --kill`` and ``--start`` reach a running ``tq dev``: one line each way.
 
-It is an abstract Unix socket that is named after the first broker's port. The kernel removes the name when the process
-exits, so nothing is left behind. It also reports the peer's user ID, and only the same user is accepted.
+It is a Unix socket that is named after the first broker's port, and that only the same user can use.
 """
 
 from __future__ import annotations
 
-import os
 import socket
-import struct
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack
 from typing import Final
 
 import trio
 
+from tq import portability
 from tq.errors import ConfigError
 
 RESPONSE_TIMEOUT_S: Final = 45.0  # A command waits for the node to exit or become ready.
 LINE_BYTES_MAX: Final = 1_000
 SUCCESS_PREFIX: Final = "done "
-_PEER_CREDENTIALS: Final = struct.Struct("3i")  # struct ucred: pid, uid, gid
 
 
 def socket_name(port: str) -> str:
-    """Return the abstract Unix socket name for this user's ``tq dev`` whose first broker listens on ``port``."""
-    return f"\0tq-dev-{os.getuid()}-{port}"
+    """Return the socket address of this user's ``tq dev`` whose first broker listens on ``port``. Raises OSError."""
+    return portability.private_socket_address(f"tq-dev-{port}")
 
 
 async def serve(port: str, handle_command: Callable[[str], Awaitable[str]], print_line: Callable[[str], None]) -> None:
     """Serve commands until cancelled. ``handle_command`` returns a report, or raises ``ConfigError``."""
-    with trio.socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
+    with trio.socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener, ExitStack() as cleanup:
         try:
-            await listener.bind(socket_name(port))
-        except OSError as error:  # Some systems have no abstract sockets. Everything else still works.
+            address = socket_name(port)
+            portability.remove_socket_file(address)  # A killed `tq dev` may have left it behind.
+            await listener.bind(address)
+        except OSError as error:  # Everything else still works.
             print_line(f"cannot open the control socket ({error.strerror}), so `--kill` and `--start` will not work")
             return
+        cleanup.callback(portability.remove_socket_file, address)
         listener.listen(4)
         while True:
             peer, _ = await listener.accept()
             with peer, trio.move_on_after(RESPONSE_TIMEOUT_S):
-                if not _is_same_user(peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)):
+                if not portability.is_peer_same_user(peer.getsockopt):
                     continue
                 command = (await peer.recv(LINE_BYTES_MAX)).decode("utf-8", "replace").strip()
                 try:
@@ -61,7 +62,7 @@ def send_command(ports: Sequence[str], line: str) -> str:
                 connection.connect(socket_name(port))
             except OSError:
                 continue
-            if not _is_same_user(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)):
+            if not portability.is_peer_same_user(connection.getsockopt):
                 continue
             try:
                 connection.sendall(line.encode())
@@ -75,8 +76,3 @@ def send_command(ports: Sequence[str], line: str) -> str:
         "cannot find a running `tq dev` cluster. Start one with `tq dev --nodes 3`, or pass the address of its first "
         "broker in `--listen` or TQ_BROKERS."
     )
-
-
-def _is_same_user(credentials: bytes) -> bool:
-    """Return whether a socket's SO_PEERCRED value (pid, uid, gid) has this process's user ID."""
-    return bool(_PEER_CREDENTIALS.unpack(credentials)[1] == os.getuid())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from subprocess import DEVNULL, PIPE, STDOUT
@@ -11,6 +10,7 @@ from typing import Final
 
 import trio
 
+from tq import portability
 from tq.devserver.parent_watch import bootstrap_code
 
 EXIT_FAILED: Final = 1
@@ -96,10 +96,7 @@ class Subprocess:
         """Kill the process and its process group."""
         self._is_stopping = True
         if self._process is not None:
-            try:
-                os.killpg(self._process.pid, signal.SIGKILL)
-            except ProcessLookupError:
-                pass  # They have all exited already.
+            portability.kill_process_group(self._process.pid)
 
     async def _watch_exit(self, process: trio.Process, pipe_fd: int) -> None:
         """Wait for the child process to exit, and report the exit unless it was requested.

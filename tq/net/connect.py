@@ -11,14 +11,13 @@ from __future__ import annotations
 
 import errno
 import math
-import os
-import select
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from typing import Any, Final, NamedTuple
 
+from tq import portability
 from tq.errors import TqError
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import UNIX, Address
@@ -58,10 +57,12 @@ def resolve(address: Address) -> list[AddressInfo]:
 
 
 def resolve_unix(address: Address) -> list[AddressInfo]:
-    """Return the address info of a Unix socket, or an empty list for any other address."""
+    """Return the address info of a Unix socket, or an empty list for any other address. Raises OSError."""
     if not address[0].startswith(UNIX):
         return []
-    return [(socket.AF_UNIX, socket.SOCK_STREAM, 0, "", address[0].removeprefix(UNIX))]
+    if portability.AF_UNIX is None:
+        raise OSError(errno.EAFNOSUPPORT, "this system has no Unix sockets. Use HOST:PORT instead")
+    return [(portability.AF_UNIX, socket.SOCK_STREAM, 0, "", address[0].removeprefix(UNIX))]
 
 
 def connect_steps(access: ConnectionOptions, address: Address, address_infos: Sequence[AddressInfo]) -> ConnectSteps:
@@ -76,7 +77,7 @@ def connect_steps(access: ConnectionOptions, address: Address, address_infos: Se
     except TqError as error:  # the key file was valid earlier, so it is probably being rewritten
         raise OSError(error.message) from error
     sock = yield from _connect_first(address_infos)
-    if sock.family == socket.AF_UNIX:
+    if sock.family == portability.AF_UNIX:
         return ConnectedSocket(sock, auth)  # a Unix socket needs no TLS
     try:
         if access.tls is not None:
@@ -112,7 +113,7 @@ def _connect_first(address_infos: Sequence[AddressInfo]) -> Generator[Wait, list
                 if code == 0:
                     return sock
                 sock.close()
-                last_error = OSError(code, os.strerror(code))
+                last_error = portability.socket_error(code)
     finally:
         for sock in connecting:
             sock.close()
@@ -124,12 +125,11 @@ def _start_connect(info: AddressInfo) -> socket.socket:
     family, kind, protocol, _name, socket_address = info
     sock = socket.socket(family, kind, protocol)
     sock.setblocking(False)
-    if family != socket.AF_UNIX:
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    portability.send_without_delay(sock)
     code = sock.connect_ex(socket_address)
-    if code not in (0, errno.EINPROGRESS):
+    if code not in (0, *portability.CONNECT_PENDING_ERRNOS):
         sock.close()
-        raise OSError(code, os.strerror(code))
+        raise portability.socket_error(code)
     return sock
 
 
@@ -186,13 +186,13 @@ def run_blocking(
             remaining_ms = deadline_ms - clock.monotonic_ms()
             if remaining_ms <= 0:
                 raise TimeoutError(f"connection timed out after {timeout_ms} ms")
-            poll = select.poll()
+            poll = portability.new_poll()
             for sock in wait.reading:
-                poll.register(sock, select.POLLIN)
+                poll.register(sock.fileno(), portability.POLLIN)
             for sock in wait.writing:
-                poll.register(sock, select.POLLOUT)
+                poll.register(sock.fileno(), portability.POLLOUT)
             if interrupt is not None:
-                poll.register(interrupt[0], select.POLLIN)
+                poll.register(interrupt[0], portability.POLLIN)
             descriptors = [
                 descriptor
                 for descriptor, _ in poll.poll(

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
+from tq import portability
 from tq.auth import api_keys, logins, passwords
 from tq.errors import ConfigError, InvalidRequest
 from tq.protocol.addresses import Address, format_address, is_secure, parse, parse_userinfo
@@ -58,7 +59,7 @@ class ConnectionOptions:
         auth = self.read_auth()  # report an invalid key now, before connecting
         if auth is not None and isinstance(self._key, os.PathLike) and Path(self._key).is_fifo():
             self._key = auth[1]  # a pipe can be read only once
-        if isinstance(self._key, os.PathLike) and _is_exposed(self._key):
+        if isinstance(self._key, os.PathLike) and portability.is_needlessly_exposed(self._key):
             warnings.warn(
                 f"the API key file {os.fspath(self._key)} is accessible to every user of this machine. Restrict it "
                 "with `chmod 600`",
@@ -120,14 +121,6 @@ def _log_replacement(old: bytes, new: bytes, address: Address) -> None:
         format_address(address),
         old.hex(),
     )
-
-
-def _is_exposed(file: os.PathLike[str]) -> bool:
-    """Return whether to warn that a key file is accessible to all users.
-
-    A file on a read-only file system, such as a Kubernetes secret mount, is exempt because its mode cannot be changed.
-    """
-    return bool(os.stat(file).st_mode & 0o007) and not os.statvfs(file).f_flag & os.ST_RDONLY
 
 
 def _validate_key(key: str) -> str:

@@ -27,6 +27,7 @@ from typing import Any, Final, Protocol
 
 import structlog
 
+from tq import portability
 from tq.errors import ConfigError
 from tq.observability.log_format import (
     JsonRenderer,
@@ -203,7 +204,7 @@ class _Logger:
 
 _WRITE_LOCKS: Final[dict[int, threading.RLock]] = {}
 """A lock for each raw stream, by its ``id``. Without it, a pipe would interleave long lines of concurrent threads."""
-os.register_at_fork(after_in_child=_WRITE_LOCKS.clear)
+portability.call_in_forked_child(_WRITE_LOCKS.clear)
 
 
 class LineWriter:

@@ -16,15 +16,15 @@ Rejected alternatives:
 
 from __future__ import annotations
 
-import fcntl
 import os
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import Any, NoReturn
 
 import lmdb
 
+from tq import portability
 from tq.errors import Unsupported
 from tq.limits import MIB
 from tq.store.store import CopyAborted, CopyFailed
@@ -111,11 +111,10 @@ class LmdbCopy:
     def _start(self) -> None:
         """Create the pipe, and start the thread that writes the copy to it."""
         with ExitStack() as cleanup:
-            pipe, write_end = os.pipe2(os.O_CLOEXEC)
+            pipe, write_end = os.pipe()
             cleanup.callback(os.close, pipe)
             cleanup.callback(os.close, write_end)
-            with suppress(OSError):  # best effort, because a larger pipe can require privileges
-                fcntl.fcntl(write_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+            portability.try_resize_pipe(write_end, PIPE_BYTES)
             thread = threading.Thread(target=self._copy, args=(write_end,), name="tq-store-copy", daemon=True)
             try:
                 thread.start()

@@ -37,7 +37,7 @@ from typing import Any, Final, NoReturn
 
 import lmdb
 
-from tq import limits
+from tq import limits, portability
 from tq.errors import Backpressure, DataDamaged, StorageFailed, Unsupported
 from tq.store import lmdb_copy, lmdb_file
 from tq.store.keys import prefix_end
@@ -337,6 +337,10 @@ class LmdbStore:
         start_s = self._clock.monotonic_s()
         try:
             self._inner.commit()
+            # LMDB syncs the data pages with F_FULLFSYNC, but writes the page that commits them with O_DSYNC. On macOS,
+            # that leaves the page in the drive's cache, while the caller may go on to delete the log entries.
+            if portability.IS_MACOS:
+                self._environment.sync(True)
         except lmdb.MapFullError as error:
             self._begin()
             raise StoreFull from error

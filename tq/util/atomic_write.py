@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import shutil
 import stat
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import IO, Final
+
+from tq import portability
 
 READ_ONLY_ERRNOS: Final = (errno.EACCES, errno.EPERM, errno.EROFS)
 """The errors that mean that no file can be created in a directory."""
@@ -23,7 +23,8 @@ def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterato
 
     The content goes to a draft file next to the target, which is then renamed over it. The owner, group, mode and
     access control list are preserved, and so is a symlink to the file. If the draft cannot be created there, given
-    those permissions or renamed, the file is overwritten in place instead, which is not atomic.
+    those permissions or renamed, the file is overwritten in place instead, which is not atomic. On Windows,
+    that applies to every existing file, and on macOS, an access control list is not preserved.
 
     Args:
         mode: The mode to use if the file does not exist yet.
@@ -39,7 +40,7 @@ def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterato
     target = os.path.realpath(path)
     draft_path = f"{target}.new"
     try:
-        draft = _open_draft(draft_path)
+        draft = portability.open_private_file(draft_path)
     except OSError as error:
         if old_stat is None or error.errno not in READ_ONLY_ERRNOS:
             raise
@@ -53,13 +54,17 @@ def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterato
             yield draft
             draft.flush()
             if old_stat is None:
-                os.fchmod(draft.fileno(), mode)
-            has_right_permissions = old_stat is None or _try_copy_permissions(draft.fileno(), target, old_stat)
+                portability.set_mode(draft.fileno(), mode)
+            has_right_permissions = old_stat is None or portability.try_copy_permissions(
+                draft.fileno(), target, old_stat
+            )
             if has_right_permissions and _try_rename(draft, draft_path, target):
                 return
             _overwrite(draft, target)
+            portability.prepare_to_rename_or_remove(draft)
             os.unlink(draft_path)
         except BaseException:
+            portability.prepare_to_rename_or_remove(draft)
             with suppress(FileNotFoundError):
                 os.unlink(draft_path)
             raise
@@ -71,58 +76,17 @@ def replace(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -> Non
         out.write(data)
 
 
-def _open_draft(path: str) -> IO[bytes]:
-    """Open and lock an empty temporary file ("draft") that only its owner can read.
-
-    Raises OSError if another process is writing it.
-
-    A draft that a killed process left behind is reused, so that drafts do not accumulate.
-    """
-    while True:
-        file = os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600), "w+b")
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            file_stat = os.fstat(file.fileno())
-            if file_stat.st_uid != os.geteuid():  # Its owner could read what we write.
-                os.unlink(path)
-            # Use the file only if it is still at this path. Its previous writer may have just renamed it.
-            elif os.path.exists(path) and os.path.samestat(os.stat(path), file_stat):
-                os.fchmod(file.fileno(), 0o600)
-                file.truncate(0)
-                return file
-        except BaseException:
-            file.close()
-            raise
-        file.close()
-
-
-def _try_copy_permissions(draft: int, target: str, old_stat: os.stat_result) -> bool:
-    """Give the draft the target's owner, mode and extended attributes. Return whether that succeeded."""
-    try:
-        os.fchown(draft, old_stat.st_uid, old_stat.st_gid)
-        os.fchmod(draft, stat.S_IMODE(old_stat.st_mode))
-        if sys.platform == "linux":
-            for name in os.listxattr(target):
-                os.setxattr(draft, name, os.getxattr(target, name))
-    except OSError:
-        return False
-    return True
-
-
 def _try_rename(draft: IO[bytes], draft_path: str, target: str) -> bool:
     """Durably rename the draft to the target. Return False if the target is a mount point, as in Docker."""
-    os.fsync(draft.fileno())
+    portability.sync_file(draft.fileno())
+    portability.prepare_to_rename_or_remove(draft)
     try:
         os.replace(draft_path, target)
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise
         return False
-    directory = os.open(os.path.dirname(target), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    portability.sync_directory(os.path.dirname(target))
     return True
 
 
@@ -133,4 +97,4 @@ def _overwrite(draft: IO[bytes], target: str) -> None:
         shutil.copyfileobj(draft, out)
         out.truncate()
         out.flush()
-        os.fsync(out.fileno())
+        portability.sync_file(out.fileno())

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from tq import limits
+from tq import limits, portability
 
 BYTES_MAX: Final = 16 * limits.MIB
 """The maximum file size, which is larger than a bundle of all public CA certificates."""
@@ -68,9 +68,5 @@ def open_pem_path(path: str) -> Iterator[str]:
     if not data.startswith(BOMS):
         yield path
         return
-    descriptor = os.memfd_create("pem", os.MFD_CLOEXEC)  # The converted private key must not be written to disk.
-    try:
-        os.write(descriptor, normalize_pem(data))
-        yield f"/proc/self/fd/{descriptor}"
-    finally:
-        os.close(descriptor)
+    with portability.secret_as_path(normalize_pem(data)) as converted_path:
+        yield converted_path

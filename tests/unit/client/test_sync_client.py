@@ -57,13 +57,6 @@ def _bottom(frame: FrameType) -> FrameType:
     return frame if frame.f_back is None else _bottom(frame.f_back)
 
 
-def test_missing_poll_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
-    """eventlet removes ``select.poll``."""
-    monkeypatch.delattr("select.poll")
-    with pytest.raises(InvalidState, match="eventlet"):
-        Client("127.0.0.1:1")
-
-
 @pytest.mark.parametrize(
     "values",
     [
@@ -109,6 +102,13 @@ def test_rejections_raise_their_error_class() -> None:
         with pytest.raises(Backpressure) as caught:
             client.submit("echo")
         assert caught.value.retry_after == 2
+
+
+def test_client_works_without_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Windows has no ``select.poll``, and eventlet removes it."""
+    monkeypatch.delattr("select.poll")
+    with FakeBroker(reply_created) as broker, Client(broker.address) as client:
+        assert len({client.submit("echo").id for _ in range(3)}) == 3
 
 
 def test_many_threads_share_one_connection() -> None:

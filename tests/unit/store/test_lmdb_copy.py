@@ -159,7 +159,7 @@ def test_pipe_resize_failure_is_ignored(store: LmdbStore, monkeypatch: pytest.Mo
     def refuse(*_args: object) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
-    monkeypatch.setattr("tq.store.lmdb_copy.fcntl.fcntl", refuse)
+    monkeypatch.setattr("fcntl.fcntl", refuse)
     copy = store.copy(60_000)
     assert sum(map(len, iter(copy.read, b""))) > ROWS * 900
     copy.close()

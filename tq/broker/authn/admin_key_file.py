@@ -10,8 +10,9 @@ from collections.abc import Sequence
 
 import structlog
 
+from tq import portability
 from tq.auth.api_keys import ApiKey, parse_file
-from tq.config import Config, is_world_accessible, read_private_file
+from tq.config import Config, read_private_file
 from tq.errors import ConfigError, InvalidRequest
 from tq.util import user_files
 
@@ -28,9 +29,8 @@ class AdminKeyFile:
         self._log = structlog.get_logger("tq.broker").bind(node=config.node.id)
         read_admin_keys(self._file)
         secret_file = config.cluster.secret_file if len(config.cluster.peers) > 1 else ""
-        for file in filter(
-            is_world_accessible, filter(None, (self._file, secret_file))
-        ):  # Such files are accepted only on read-only mounts.
+        # A world-readable file is accepted only on a read-only mount.
+        for file in filter(portability.is_world_accessible, filter(None, (self._file, secret_file))):
             self._log.warning("secret file is readable by every user on this machine", file=file)
 
     def keys(self) -> Sequence[ApiKey]:

@@ -17,7 +17,7 @@ from typing import Final
 import attrs
 import structlog
 
-from tq import limits
+from tq import limits, portability
 from tq.broker.core.connection import Connection
 from tq.errors import Backpressure, ConfigError
 from tq.protocol.connection import State
@@ -49,17 +49,14 @@ class ConnectionBudget:
 
 
 def raise_open_file_limit() -> None:
-    """Raise the open file limit to its hard maximum.
+    """Raise the open file limit as far as the system allows.
 
     The usual soft limit is low only for programs that use select().
     """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == hard:
-        return
     try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    except (OSError, ValueError) as error:  # Some systems allow less than their reported hard limit.
-        structlog.get_logger("tq.broker").warning("could not raise the open file limit", soft=soft, error=str(error))
+        portability.raise_open_file_limit()
+    except OSError as error:
+        structlog.get_logger("tq.broker").warning("could not raise the open file limit", error=str(error))
 
 
 def compute_budget(descriptors: int, clients_max: int, peer_count: int) -> ConnectionBudget:

@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 import structlog
 import trio
 
-from tq import limits
+from tq import limits, portability
 from tq.broker.core import framing
 from tq.broker.core.connection import Connection
 from tq.broker.server.connection_limits import ConnectionLimits
@@ -157,8 +157,7 @@ class _Listener:
             sock.close()
             self._log_warning(peer, "connection rejected", "too many connections are arriving that do not authenticate")
             return False
-        if not self.is_unix:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        portability.send_without_delay(sock)
         transport = SocketTransport(sock, is_plaintext=self.tls is None)
         connection = Connection(transport, peer, self.owner.unflushed, self.owner.release_undelivered)
         connection.is_handshaking = self.tls is not None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import typer
 
+from tq import portability
 from tq.cli.base import reports_errors
 
 
@@ -24,6 +25,7 @@ def run(context: typer.Context) -> None:
 
     Example: tq bench S1 S2
     """
+    portability.require_unix("`tq bench`")
     from tq.bench.run import main
 
     raise typer.Exit(main(list(context.args)))

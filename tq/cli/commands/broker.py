@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from tq import portability
 from tq.cli.base import reports_errors
 from tq.cli.console import print_message
 from tq.cli.options import completion, shared
@@ -60,6 +61,7 @@ def run(
 
     Example: tq broker --config n1.toml
     """
+    portability.require_unix("`tq broker`")
     from tq.config import describe_ignored_variables, load
     from tq.observability import log_setup
 

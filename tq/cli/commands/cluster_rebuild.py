@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from tq import portability
 from tq.cli.base import Brokers, CommonOptions, Timeout, Verbose, Yes, confirm, connect, fail, get_env, reports_errors
 from tq.cli.console import print_message
 from tq.cli.options import completion
@@ -51,6 +52,7 @@ def rebuild(
 
     Example: tq cluster rebuild --config n2.toml
     """
+    portability.require_unix("`tq cluster rebuild`")
     from tq.broker.offline import rebuild as offline_rebuild
     from tq.config import load
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tq import limits
+from tq import limits, portability
 from tq.cli import times
 from tq.cli.base import get_env, new_client, reports_errors
 from tq.cli.commands.events import describe_extra
@@ -129,6 +129,7 @@ def run(
 
     Example: tq dev --kill leader
     """
+    portability.require_unix("`tq dev`")
     from tq.config import expand_home
     from tq.devserver.run import DevOptions, Hooks, control_node, main
     from tq.observability import log_setup

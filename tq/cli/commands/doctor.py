@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import attrs
 import typer
 
+from tq import portability
 from tq.cli.address_check import check_announced_address
 from tq.cli.base import DEFAULT_OPTIONS, EXIT_FAILED, CommonOptions, Format, connect, get_env, reports_errors
 from tq.cli.commands.cluster import HEADLINE_CODES, fetch_problems, format_fix, format_headline
@@ -123,6 +124,7 @@ def _build_finding(
 
 def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
     """Check the node on this machine. Returns its configuration (None if invalid) and the findings."""
+    portability.require_unix("`tq doctor --config`")
     from tq.broker import doctor as broker_doctor
     from tq.config import load
     from tq.system import RealClock

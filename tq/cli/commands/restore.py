@@ -10,6 +10,7 @@ from typing import IO, TYPE_CHECKING, Annotated
 
 import typer
 
+from tq import portability
 from tq.cli import times
 from tq.cli.base import EXIT_USAGE, fail, reports_errors
 from tq.cli.commands.backup import open_backup
@@ -68,6 +69,7 @@ def restore(
 
     Example: tq restore /var/lib/tq /mnt/broker2 --config /etc/tq/broker.toml
     """
+    portability.require_unix("`tq restore`")
     from tq.broker.run import open_disk
     from tq.config import load
 

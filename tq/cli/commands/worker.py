@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from tq import limits
+from tq import limits, portability
 from tq.cli import times
 from tq.cli.base import Brokers, get_env, is_on_command_line, reports_errors
 from tq.cli.numbers import make_integer_parser
@@ -89,6 +89,7 @@ def run(
 
     Example: tq worker mail:app --concurrency 8 --queues urgent,default
     """
+    portability.require_unix("`tq worker`")
     from tq.client.sync_client import brokers_default
     from tq.observability import log_setup
     from tq.protocol.addresses import parse

@@ -32,12 +32,13 @@ from heapq import heappushpop
 
 import attrs
 
+from tq import portability
 from tq.client.core import Call
 from tq.client.io.stream import READ_BYTES
 from tq.client.requests import parse_single_reply
 from tq.protocol.peer import to_request_id
 
-READ_EVENTS = select.POLLIN | select.POLLHUP | select.POLLERR
+READ_EVENTS = portability.POLLIN | portability.POLLHUP | portability.POLLERR
 FAST_PATH_IDLE_MS = 100  # The I/O thread takes over after this long without a call or a reply.
 RECORD_WAIT_MS_MAX = 200  # Longer than a thread normally waits for the GIL. After that, the connection is abandoned.
 
@@ -90,9 +91,9 @@ class FastPath:
         """
         self._descriptors = (descriptor,)  # A tuple, so that it can be passed to `map`.
         self._last_index_heap = last_index_heap
-        self._poll = select.poll()
+        self._poll = portability.new_poll()
         self._poll.register(descriptor, READ_EVENTS)
-        self._poll.register(reclaimed_descriptor, select.POLLIN)
+        self._poll.register(reclaimed_descriptor, portability.POLLIN)
         self.last_round_trip = RoundTrip(finished_call)  # This can briefly lag behind the newest one.
 
     # ---- Callers -------------------------------------------------------------------------------------

@@ -29,7 +29,6 @@ A lock around the core was rejected, because a caller that is interrupted while 
 from __future__ import annotations
 
 import _thread
-import select
 import socket
 import sys
 import threading
@@ -37,6 +36,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from tq import portability
 from tq.client.blocking_warning import CALLER, CallerGone
 from tq.client.core import (
     Call,
@@ -70,8 +70,8 @@ class SyncDriver(Runner):
     """The blocking client's network I/O, which a background I/O thread performs on behalf of the calling threads.
 
     Attributes:
-        is_fast_path_enabled: Whether callers may use an idle socket directly. This applies to all drivers in the
-            process.
+        is_fast_path_enabled: Whether callers may use an idle socket directly. Setting it on the class applies
+            to all drivers in the process.
     """
 
     is_fast_path_enabled = True
@@ -103,6 +103,10 @@ class SyncDriver(Runner):
         self._is_forked = False
         self._reentrant_driver: SyncDriver | None = None  # For calls made on the I/O thread itself.
         self._open_wakeup_sockets()
+        # The fast path cannot work on Windows, where ``os.write`` rejects sockets, or under eventlet, which removes
+        # ``select.poll`` and lets only one green thread wait for a socket.
+        if portability.IS_WINDOWS or isinstance(self._poll, portability.SelectPoll):
+            self.is_fast_path_enabled = False
         self._watched_descriptor: int | None = None  # The socket that `_poll` watches, besides the wakeup socket.
         self._is_watching_writable = False
         self._fast_path: FastPath | None = None  # Set while callers may use the socket directly.
@@ -113,9 +117,10 @@ class SyncDriver(Runner):
         """Create the socket pair through which callers wake the I/O thread."""
         self._wake_read, self._wake_write = socket.socketpair()
         self._wake_write.setblocking(False)
+        portability.send_without_delay(self._wake_write)  # On Windows, the pair is a TCP connection.
         self._wake_descriptor = self._wake_read.fileno()
-        self._poll = select.poll()
-        self._poll.register(self._wake_read, select.POLLIN)
+        self._poll = portability.new_poll()
+        self._poll.register(self._wake_descriptor, portability.POLLIN)
 
     def __del__(self) -> None:
         """Close the wakeup sockets.
@@ -566,7 +571,7 @@ class SyncDriver(Runner):
         if sock is not None:
             self._watched_descriptor = sock.fileno()
             self._is_watching_writable = bool(self._stream.unsent)
-            events = (READ_EVENTS | select.POLLOUT) if self._is_watching_writable else READ_EVENTS
+            events = (READ_EVENTS | portability.POLLOUT) if self._is_watching_writable else READ_EVENTS
             self._poll.register(self._watched_descriptor, events)
 
     def _unwatch_socket(self) -> None:

@@ -14,10 +14,11 @@ import errno
 import json
 import logging
 import os
-import select
 import signal
 import socket
+import struct
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -32,7 +33,7 @@ from celery.concurrency.prefork import process_destructor, process_initializer
 from celery.exceptions import WorkerLostError
 from celery.utils.log import ColorFormatter
 
-from tq import limits
+from tq import portability
 from tq.contrib.celery_transport import scheduled_runs
 from tq.contrib.celery_transport.ping import PingResponder
 from tq.errors import ConfigError
@@ -48,6 +49,8 @@ DRAINING: Final = "drains"
 LOST: Final = "lost"
 """Messages from the worker: fork a process, all processes are ready, shutdown has begun, report a lost task. The worker
 closes the socket when it exits."""
+MESSAGE_LENGTH: Final = struct.Struct("!I")
+"""The prefix of each message on the control socket. It is a byte stream, because macOS has no SOCK_SEQPACKET."""
 REPORTERS_MAX: Final = 16
 """Limit on processes that report lost tasks concurrently."""
 FORK_TIMEOUT_S: Final = 30.0
@@ -115,7 +118,7 @@ class MainProcess:
 
     def __init__(self, create_lifecycle: Callable[[], WorkerLifecycle]) -> None:
         """Fork the main process, which calls ``create_lifecycle``. Raises ConfigError if it fails to start."""
-        parent_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        parent_socket, child_socket = socket.socketpair()
         parent = os.getpid()
         for stream in (sys.stdout, sys.stderr):
             stream.flush()
@@ -125,6 +128,7 @@ class MainProcess:
             _run_main_process(child_socket, parent, create_lifecycle)
         child_socket.close()
         self._socket = parent_socket
+        self._send_lock = threading.Lock()  # Keeps messages from interleaving.
         self._ping_responder: PingResponder | None = None
         if not parent_socket.recv(1):
             os.waitpid(self.pid, 0)
@@ -140,9 +144,7 @@ class MainProcess:
         """
         parent_socket, child_socket = socket.socketpair()
         with child_socket:
-            socket.send_fds(
-                self._socket, [json.dumps([START, *arguments]).encode()], [child_socket.fileno(), *descriptors]
-            )
+            self._write_message([START, *arguments], [child_socket.fileno(), *descriptors])
             response = self._socket.recv(EXIT_CODE.size)
         if not response:
             parent_socket.close()
@@ -156,7 +158,7 @@ class MainProcess:
         self._ping_responder = PingResponder(app, node_name, self._is_alive)
 
     def _is_alive(self) -> bool:
-        return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+        return not portability.has_child_exited(self.pid)
 
     def on_worker_ready(self) -> None:
         self._send(READY)
@@ -172,7 +174,16 @@ class MainProcess:
 
     def _send(self, command: str, *arguments: object) -> None:
         with suppress(OSError):  # The main process has exited.
-            self._socket.send(json.dumps([command, *arguments]).encode())
+            self._write_message([command, *arguments])
+
+    def _write_message(self, message: list[object], descriptors: Sequence[int] = ()) -> None:
+        """Send a length-prefixed JSON message and any file descriptors to the main process. Raises OSError."""
+        body = json.dumps(message).encode()
+        data = MESSAGE_LENGTH.pack(len(body)) + body
+        with self._send_lock:
+            sent = socket.send_fds(self._socket, [data], descriptors) if descriptors else 0
+            if sent < len(data):
+                self._socket.sendall(data[sent:])
 
     def close(self) -> None:
         """Stop responding to pings, make Celery's main process exit, and wait for it.
@@ -181,10 +192,9 @@ class MainProcess:
         """
         if self._ping_responder is not None:
             self._ping_responder.stop()
-        with self._socket:
+        with self._socket, suppress(OSError):  # The main process may have exited already.
             self._socket.shutdown(socket.SHUT_WR)  # The end of the stream tells the main process to exit.
-            with suppress(OSError):
-                self._socket.recv(1)  # This returns when the main process has closed its end.
+            self._socket.recv(1)  # This returns when the main process has closed its end.
         os.waitpid(self.pid, 0)
 
 
@@ -237,6 +247,25 @@ def _log_lost(text: str, monitor: Mapping[str, Any] | None) -> None:
         scheduled_runs.check_in(monitor, "error")
 
 
+def _read_message(control: socket.socket) -> tuple[list[Any] | None, list[int]]:
+    """Return the next length-prefixed JSON message and its file descriptors. The message is None at the end."""
+    start, descriptors, _flags, _address = socket.recv_fds(control, 1, 3)  # Descriptors arrive with the first byte.
+    prefix = start + _read_exactly(control, MESSAGE_LENGTH.size - 1)
+    if len(prefix) < MESSAGE_LENGTH.size:
+        return None, descriptors
+    (length,) = MESSAGE_LENGTH.unpack(prefix)
+    body = _read_exactly(control, length)
+    return json.loads(body) if len(body) == length else None, descriptors
+
+
+def _read_exactly(sock: socket.socket, count: int) -> bytes:
+    """Read ``count`` bytes from a blocking socket, or fewer if the stream ends first."""
+    data = b""
+    while len(data) < count and (part := sock.recv(count - len(data))):
+        data += part
+    return data
+
+
 def _ignore_signal(_number: int, _frame: object) -> None: ...
 
 
@@ -262,9 +291,9 @@ class ForkLoop:
             end.setblocking(False)
         signal.signal(signal.SIGCHLD, _ignore_signal)
         signal.set_wakeup_fd(signal_writer.fileno(), warn_on_full_buffer=False)
-        poll = select.poll()
+        poll = portability.new_poll()
         for end in (signal_reader, self._control):
-            poll.register(end, select.POLLIN)
+            poll.register(end.fileno(), portability.POLLIN)
         while True:
             ready = [descriptor for descriptor, _ in poll.poll()]
             if signal_reader.fileno() in ready:
@@ -281,10 +310,10 @@ class ForkLoop:
         ``START`` forks a task process and responds with its process ID. ``READY`` sends Celery's signal that the worker
         is ready. ``LOST`` reports a task whose process died. The remaining command announces a graceful shutdown.
         """
-        data, descriptors, _flags, _address = socket.recv_fds(self._control, limits.FRAME_BYTES_MAX, 3)
-        if not data:
+        message, descriptors = _read_message(self._control)
+        if message is None:
             return False
-        command, *arguments = json.loads(data)
+        command, *arguments = message
         if command == START:
             exit_code_socket, pipe, *shared_memory_fds = descriptors
             self._fork_count += 1

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import signal
 from collections.abc import Mapping
-from queue import SimpleQueue
+from contextlib import suppress
+from queue import Empty, SimpleQueue
 from typing import Final
 
 import attrs
@@ -23,6 +24,7 @@ SHOWN_MAX: Final = 100
 """The most rejected rows that a report lists."""
 CHANGED_MAX: Final = 1_000
 """The most rows that one transaction retries or drops, which keeps it well within the statement timeout."""
+SIGNAL_POLL_S: Final = 1.0
 ALL: Final = 0
 """Selects all rejected rows. Row numbers start at 1."""
 
@@ -158,4 +160,7 @@ def serve(relay: Relay, log_level: str, log_format: str) -> None:
         signal.signal(number, lambda received, _frame: signals.put(received))
     # Python runs signal handlers only in the main thread, so that thread must never block in a database driver.
     with relay:
-        signals.get()
+        while True:
+            with suppress(Empty):  # On Windows, Ctrl-C cannot interrupt the wait, so it is handled at the timeout.
+                signals.get(timeout=SIGNAL_POLL_S)
+                return

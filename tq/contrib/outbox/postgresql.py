@@ -113,7 +113,7 @@ class Watchdog:
             return
         self._has_fired = True
         # The driver still owns the descriptor. An error means that the connection has just ended anyway.
-        with suppress(OSError, connection.Error), socket.socket(fileno=os.dup(connection.fileno())) as duplicate:
+        with suppress(OSError, connection.Error), socket.socket(fileno=socket.dup(connection.fileno())) as duplicate:
             duplicate.shutdown(socket.SHUT_RDWR)
 
 

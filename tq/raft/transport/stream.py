@@ -13,7 +13,7 @@ from typing import Protocol
 
 import trio
 
-from tq import limits
+from tq import limits, portability
 from tq.model.enums import strip_errno
 from tq.raft.transport.tls_socket import TlsSocket
 
@@ -131,9 +131,8 @@ async def open_stream(
     """
     try:
         sock.setblocking(False)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, limits.PEER_SOCKET_BYTES)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, limits.PEER_SOCKET_BYTES)
+        portability.send_without_delay(sock)
+        portability.request_socket_buffers(sock, limits.PEER_SOCKET_BYTES)
         if tls is None:
             return SocketStream(sock)
         tls_socket = TlsSocket(sock, tls, host)

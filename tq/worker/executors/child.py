@@ -25,7 +25,7 @@ from contextlib import ExitStack, suppress
 from queue import SimpleQueue
 from typing import Any
 
-from tq import limits
+from tq import limits, portability
 from tq.errors import BrokerUnavailable, TqError, from_wire
 from tq.model.positions import OUTCOME_BODY, OUTCOME_KIND
 from tq.protocol.outcomes import AttemptOutcome, build_error, build_failure, replace_surrogates
@@ -48,7 +48,6 @@ from tq.worker.process_state.leak_check import has_too_many_leaks
 from tq.worker.process_state.restore import ChildProcessState, high_fd
 from tq.worker.resources import create_resources, plan_resources
 
-PR_SET_PDEATHSIG = 1
 STEP_POLL_S = 1.0  # How often the running steps are checked for changes.
 EXIT_TIMEOUT_S = 2.0  # How long leaked threads may delay the exit.
 
@@ -96,11 +95,8 @@ def main(
 
 
 def die_with_parent(parent_pid: int) -> None:
-    """Ask the kernel to kill this process when its parent dies, and exit now if the parent is already dead."""
-    if sys.platform == "linux":
-        import ctypes
-
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    """Have this process killed when its parent dies (on Linux), and exit now if the parent is already dead."""
+    portability.kill_when_parent_dies()
     if os.getppid() != parent_pid:
         os._exit(1)
 

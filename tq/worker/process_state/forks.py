@@ -23,10 +23,12 @@ from concurrent.futures import Future
 from types import FrameType
 from typing import Any, Final, Protocol
 
+from tq import portability
+
 SHUTDOWN_SIGNALS: Final = (
     signal.SIGTERM,
     signal.SIGINT,
-    *([] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]),
+    *(number for number in portability.HANGUP_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN),
 )
 """The signals that stop a worker. SIGHUP is sent when its terminal closes, and is left out under ``nohup``."""
 FORKED_LOOP_MESSAGE: Final = (

@@ -12,13 +12,12 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
-from tq import limits
+from tq import limits, portability
 from tq.client.base import brokers_default
 from tq.contrib.django.framework import framework
 from tq.contrib.django.handlers import WORKER_NAME_VARIABLE, DjangoApp
 from tq.errors import TqError
 from tq.worker.lifecycle.reload import is_installed
-from tq.worker.run import WorkerOptions, generate_name, main
 
 
 def build_int_parser(minimum: int, maximum: int = limits.DURATION_MS_MAX // 1000) -> Callable[[str], int]:
@@ -85,6 +84,12 @@ class Command(BaseCommand):  # type: ignore[misc]
         add("--log-format", choices=("text", "json"), default="text", help="Log format (default: %(default)s).")
 
     def handle(self, *args: Any, **options: Any) -> None:
+        try:
+            portability.require_unix("`manage.py tq_worker`")
+        except portability.UnsupportedPlatform as error:
+            raise CommandError(str(error)) from None
+        from tq.worker.run import WorkerOptions, generate_name, main
+
         alias = options["backend"]
         if alias not in framework.task_backends.settings:
             aliases = ", ".join(framework.task_backends.settings)
