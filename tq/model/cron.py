@@ -231,18 +231,15 @@ def _describe_step_mistake(name: str, part: str) -> str | None:
         return None
     size, unit = _SIZES[name]
     first, last, step = (None if text is None else int(text) for text in match.groups())
+    lowest = 1 if name in _ONE_BASED_FIELDS else 0
     if first is None:  # `*/step`
-        span = size
-    elif last is None:  # `first/step`
-        span = size - first
-    else:  # `first-last/step`
-        span = last - first + 1
-    if step is None or step <= span:
+        first = lowest
+    if last is None:  # `*/step` or `first/step`
+        last = lowest + size - 1
+    if step is None or step <= last - first + 1:
         return None
     advice = f'. To run every {step} {name.partition(" ")[0]}s, use "@every {step}{unit}"' if unit else ""
-    lowest_value = 1 if name in _ONE_BASED_FIELDS else 0
-    only_match = (first or 0) + lowest_value
-    return f"{part!r} matches only the {name} {only_match}, because the step exceeds the range{advice}"
+    return f"{part!r} matches only the {name} {first}, because the step exceeds the range{advice}"
 
 
 @lru_cache(maxsize=10_000)

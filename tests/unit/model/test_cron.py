@@ -152,6 +152,8 @@ def test_no_run_is_after_year_9999(expression: str, zone: str) -> None:
         ("*/90 0 0 * * *", "second 0,"),
         ("10-20/30 * * * *", "minute 10,"),
         ("0,5/90 * * * *", "minute 5,"),
+        ("0 0 5/40 * *", "day of the month 5,"),
+        ("0 0 1 3-6/9 *", "month 3,"),
     ],
 )
 def test_oversized_step_is_a_mistake_but_still_runs(expression: str, pattern: str) -> None:
@@ -160,7 +162,8 @@ def test_oversized_step_is_a_mistake_but_still_runs(expression: str, pattern: st
 
 
 @pytest.mark.parametrize(
-    "expression", ["*/60 * * * *", "0 */24 * * *", "*/45 9-17 * * MON-FRI", "0 0 */31 * *", "@daily", "@every 90m"]
+    "expression",
+    ["*/60 * * * *", "0 */24 * * *", "*/45 9-17 * * MON-FRI", "0 0 */31 * *", "0 0 1 1/12 *", "@daily", "@every 90m"],
 )
 def test_correct_schedule_has_no_mistake(expression: str) -> None:
     assert describe_mistake(expression, "UTC", 0, ms(2030, 1, 1)) is None
