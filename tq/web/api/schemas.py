@@ -251,10 +251,13 @@ class StringMap:
 
     def parse(self, field: str, texts: Sequence[str]) -> dict[str, str]:
         """Parse entries of the form NAME=VALUE."""
-        pairs = [text.partition("=") for text in texts]
-        if not all(equals for _name, equals, _value in pairs):
-            raise InvalidRequest.of(field, texts[0], "must have the form NAME=VALUE")
-        return self.validate(field, {name: value for name, _equals, value in pairs})
+        entries = {}
+        for text in texts:
+            name, equals, value = text.partition("=")
+            if not equals:
+                raise InvalidRequest.of(field, text, "must have the form NAME=VALUE")
+            entries[name] = value
+        return self.validate(field, entries)
 
 
 @attrs.frozen

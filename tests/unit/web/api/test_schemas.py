@@ -80,6 +80,11 @@ def test_invalid_query_value_is_rejected(kind: Validator, texts: list[str]) -> N
         kind.parse("x", texts)
 
 
+def test_string_map_error_reports_the_malformed_entry() -> None:
+    with pytest.raises(InvalidRequest, match="malformed"):
+        StringMap(2).parse("headers", ["a=b", "malformed"])
+
+
 def test_a_list_is_counted_before_its_items_are_read() -> None:
     with pytest.raises(InvalidRequest) as raised:
         Array(Integer(), 0, 2).validate("numbers", ["x"] * 3)
