@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from tq.config import Config, PeerEntry
 
 
+DEFAULT_NAME = "tq"
 PORT_MAX = 65_532
 COLUMNS = ("key", "value", "origin", "what")
 
@@ -59,7 +60,10 @@ def init(
             help="Number of nodes to configure on this machine: 1, 3, 5 or 7.",
         ),
     ] = 1,
-    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Human-readable name of the cluster.")] = "tq",
+    name: Annotated[
+        str | None,
+        typer.Option("--name", metavar="NAME", help=f"Human-readable name of the cluster. [default: {DEFAULT_NAME}]"),
+    ] = None,
     host: Annotated[
         list[str] | None,
         typer.Option(
@@ -121,7 +125,8 @@ def init(
         raise typer.BadParameter(
             f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, sizes))}", param_hint="--nodes"
         )
-    completion.check_name("--name", name)
+    if name is not None:
+        completion.check_name("--name", name)
     if host:
         if nodes != 1:
             raise typer.BadParameter(
@@ -148,7 +153,8 @@ def init(
         if nodes > 1:
             node_files.write_secret(folder, RealRandom().bytes(node_files.SECRET_BYTES).hex())
         for node in local_nodes:
-            (folder / node.file).write_text(node_files.render_config(node, local_nodes, name), encoding="utf-8")
+            text = node_files.render_config(node, local_nodes, name or DEFAULT_NAME)
+            (folder / node.file).write_text(text, encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"cannot access {error.filename}: {error.strerror}") from error
     for node in local_nodes:
@@ -186,7 +192,7 @@ def _init_machines(
     context: typer.Context,
     folder: Path,
     hosts: list[str],
-    name: str,
+    requested_name: str | None,
     single_node_file: Path | None,
     future_hosts: list[str],
     *,
@@ -197,7 +203,7 @@ def _init_machines(
     This handles three cases: creating a cluster, adding nodes to a cluster, and expanding a single node into a cluster.
 
     Args:
-        name: The name of a new cluster.
+        requested_name: The value of ``--name``, if any. An existing cluster or single node keeps its name.
         single_node_file: The configuration of an existing single node that becomes the first host.
         future_hosts: Additional host names to include in the certificates.
         is_adding: Add the hosts to the existing cluster whose files are in ``folder``.
@@ -210,6 +216,7 @@ def _init_machines(
     machines = [_parse_machine(host) for host in hosts]
     for future_host in future_hosts:
         certs.check_host(future_host)
+    name = requested_name or DEFAULT_NAME
     first_config = None if single_node_file is None else first_node.load_single_node(single_node_file)
     if first_config is not None:
         machines[0] = attrs.evolve(machines[0], existing_config=first_config)
@@ -246,6 +253,10 @@ def _init_machines(
     for file in written:
         load(file, {})  # Check that the written file is valid without any environment variables.
         echo(str(file))
+    if requested_name not in (None, shared.name):
+        print_message(
+            f"ignored --name {requested_name}, because the new nodes must use the existing cluster's name, {shared.name}"
+        )
     if is_adding:
         _print_added_node_steps(shared.peers, names)
     elif first_config is not None:

@@ -138,6 +138,14 @@ def test_adding_to_a_single_node_asks_to_update_its_peers(tmp_path: Path) -> Non
     assert "broker1 needs the same cluster.peers" in stderr
 
 
+@pytest.mark.parametrize(("options", "is_reported"), [([], False), (["--name=shop"], False), (["--name=tq"], True)])
+def test_add_reports_a_name_that_it_cannot_use(tmp_path: Path, options: list[str], is_reported: bool) -> None:
+    init(tmp_path, "broker1", "--name=shop")
+    code, stderr = init(tmp_path, "broker2", "broker3", "--add", *options)
+    assert (code, "--name" in stderr) == (0, is_reported)
+    assert load(tmp_path / "broker2" / "broker.toml", {}).config.cluster.name == "shop"
+
+
 def test_add_requires_the_ca_key(tmp_path: Path) -> None:
     init(tmp_path, *HOSTS)
     (tmp_path / "ca.key").unlink()
