@@ -963,7 +963,7 @@ class ClientCore:
             # A broker did respond, so advice to check that one is running would mislead.
             if self._has_peer_responded or self._wrong_broker is not None:
                 detail["is_answered"] = True
-            elif not self._last_failure.endswith("?"):  # A closing question already suggests a more specific cause.
+            elif ". Check that " not in self._last_failure:  # A failed TLS handshake has more specific advice.
                 message += ". Check that a broker is running there"
         if call.sent:
             message = message.removesuffix(".") + OUTCOME_UNKNOWN_ADVICE

@@ -73,7 +73,6 @@ def expect_reply(reply: Any, reply_type: type[R]) -> R:
     if not isinstance(reply, reply_type):
         raise ProtocolError(
             f"the broker sent an unexpected response ({type(reply).__name__} instead of {reply_type.__name__}). Check "
-            "that "
-            "it is a tq broker of a compatible version."
+            "that it is a tq broker of a compatible version."
         )
     return reply

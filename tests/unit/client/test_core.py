@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from typing import Any
 
 import pytest
@@ -22,6 +23,7 @@ from tq.errors import (
     Unauthenticated,
     Unsupported,
 )
+from tq.net.tls import translate_handshake_error
 from tq.protocol import messages as m
 from tq.protocol.addresses import DISCOVERED_TIMEOUT_MS
 from tq.protocol.connection import BrokerConnection
@@ -236,6 +238,17 @@ def test_unsent_call_reports_that_it_was_not_sent() -> None:
     assert "Connection refused" in call.error.message
     assert "unknown" not in call.error.message
     assert not rig.core.has_pending_work
+
+
+def test_timeout_after_a_failed_tls_handshake_gives_only_the_tls_advice() -> None:
+    error = ssl.SSLError()
+    error.reason = "UNEXPECTED_EOF_WHILE_READING"
+    reason = str(translate_handshake_error(error, ("a", 1), b""))
+    rig = CoreRig()
+    call = submit(rig)
+    assert isinstance(rig.step(), Connect)
+    rig.core.on_connect_failed(reason)
+    assert rig.core.timeout_error(call).message.endswith(f"{reason})")
 
 
 def test_invalid_data_fails_calls_in_flight_and_the_connection() -> None:

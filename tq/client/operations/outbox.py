@@ -8,7 +8,7 @@ would accept are rejected immediately, while the caller can still roll back.
   (``memory_window_ms``).
 - Relative times count from the submission, so ``send`` subtracts the time spent in the outbox. Brokers compare the
   content of a repeated task, so ``waited_ms`` must be the same on every attempt.
-- A ``keeping_in`` block belongs to its context. Other threads do not see it, and coroutines that outlive it submit
+- A ``use_outbox`` block belongs to its context. Other threads do not see it, and coroutines that outlive it submit
   directly again.
 """
 
@@ -89,7 +89,7 @@ class _Buffer:
 _SCOPE: Final[ContextVar[_OutboxScope | None]] = ContextVar("tq_outbox", default=None)
 _PENDING_WRITES: Final[ContextVar[list[Awaitable[None]] | None]] = ContextVar("tq_outbox_later", default=None)
 OUTBOX_PROVIDERS: Final[list[Callable[[], Outbox | None]]] = []
-"""Framework hooks that return the outbox of the caller's transaction. They apply outside ``keeping_in`` blocks."""
+"""Framework hooks that return the outbox of the caller's transaction. They apply outside ``use_outbox`` blocks."""
 
 
 @contextmanager
