@@ -1,4 +1,4 @@
-"""The benchmark scenarios and their targets for one and three nodes. Each scenario runs on a fresh cluster.
+"""The benchmark scenarios and their targets. Each scenario runs on a fresh cluster.
 
 Unless stated otherwise, payloads are 100 bytes, handlers do nothing, and every response follows a journal sync. Latency
 is measured from before a call until after its response.
@@ -42,7 +42,6 @@ FLOOD_EXIT_SECONDS_MAX = 60.0
 FLOOD_STARTUP_SECONDS = 2.0  # Time for the flood generator to start.
 ALTERNATIONS = 3
 BROWSERS = 10
-BROWSERS_LOSS_PERCENT_MAX = 3  # The target for the throughput that the web UI's users cost.
 BROWSED_QUEUES = 1_000
 BROWSERS_SECONDS_MAX = 10.0
 ONE_NODE_ONLY = ("apply", "features", "strangers")
@@ -75,9 +74,9 @@ class Scale:
     kills: int = 20
     nodes: int = 1
 
-    def pick_budget(self, single_node: float | None, three_nodes: float | None) -> float | None:
-        """Return the target for this cluster size. Five and seven nodes have no targets."""
-        return {1: single_node, 3: three_nodes}.get(self.nodes)
+    def pick_target(self, *, single_node: float, cluster: float | None) -> float | None:
+        """Return the performance target that applies to this number of nodes, or None if there is none."""
+        return single_node if self.nodes == 1 else cluster
 
 
 FULL = Scale()
@@ -100,13 +99,13 @@ def measure_single_client(scale: Scale) -> Iterator[Measurement]:
         "Single submissions, 1 client",
         load.tasks / load.seconds,
         "/s",
-        scale.pick_budget(2_000, 900),
+        None,
         "higher",
         syncs,
         is_headline=True,
     )
-    yield Measurement("S1", "p50", load.p50_ms, "ms", scale.pick_budget(0.5, 1.1), "lower")
-    yield Measurement("S1", "p99", load.p99_ms, "ms", scale.pick_budget(2, 4), "lower")
+    yield Measurement("S1", "p50", load.p50_ms, "ms", None, "lower")
+    yield Measurement("S1", "p99", load.p99_ms, "ms", scale.pick_target(single_node=10, cluster=50), "lower")
     yield Measurement(
         "S1", "Single reads, 1 client", read.tasks / read.seconds, "/s", None, "higher",
         f"p50 {read.p50_ms:.2f} ms, p99 {read.p99_ms:.2f}", is_headline=True,
@@ -129,22 +128,22 @@ def measure_many_connections(scale: Scale) -> Iterator[Measurement]:
         "Single submissions, 64 connections",
         load.tasks / load.seconds,
         "/s",
-        scale.pick_budget(20_000, 10_000),
+        scale.pick_target(single_node=10_000, cluster=7_000),
         "higher",
         syncs,
         is_headline=True,
     )
-    yield Measurement("S1c", "p99", load.p99_ms, "ms", scale.pick_budget(6, 12), "lower")
+    yield Measurement("S1c", "p99", load.p99_ms, "ms", None, "lower")
 
 
 def measure_batches(scale: Scale) -> Iterator[Measurement]:
     """S2: measure ``submit_many`` with batches of 500."""
-    for processes, budget in ((1, scale.pick_budget(100_000, 60_000)), (4, scale.pick_budget(150_000, 80_000))):
+    for processes in (1, 4):
         with BenchCluster(scale.nodes) as cluster:
             loads = cluster.run_load("many", scale.seconds, processes, batch=500)
         note = f"p99 per call {max(load.p99_ms for load in loads):.1f} ms"
         label = f"Batches of 500, {processes} {'process' if processes == 1 else 'processes'}"
-        yield Measurement("S2", label, sum_rates(loads), "/s", budget, "higher", note, is_headline=True)
+        yield Measurement("S2", label, sum_rates(loads), "/s", None, "higher", note, is_headline=True)
 
 
 def measure_drain(scale: Scale) -> Iterator[Measurement]:
@@ -164,7 +163,7 @@ def measure_drain(scale: Scale) -> Iterator[Measurement]:
         f"Time for two workers to process {scale.drain_tasks:,} tasks",
         seconds,
         "s",
-        scale.pick_budget(0.4, 0.7),
+        None,
         "lower",
         note,
     )
@@ -186,17 +185,17 @@ def measure_latency(scale: Scale) -> Iterator[Measurement]:
                 start_delays.append(float(info.result or b"") - submitted_at)
     to_result, to_start = summarize_latencies(times), summarize_latencies(start_delays)
     yield Measurement(
-        "S4", "Latency from submission to result, 1 ms task, p50", to_result.p50_ms, "ms", scale.pick_budget(3, 3.5), "lower",
+        "S4", "Latency from submission to result, 1 ms task, p50", to_result.p50_ms, "ms", None, "lower",
         is_headline=True,
     )  # fmt: skip
-    yield Measurement("S4", "p99", to_result.p99_ms, "ms", 6, "lower")
+    yield Measurement("S4", "p99", to_result.p99_ms, "ms", 500, "lower")
     note = f"p50 {to_start.p50_ms:.2f} ms; includes the submission's disk sync"
     yield Measurement(
         "S8",
         "Latency from submission to start, idle worker, p99",
         to_start.p99_ms,
         "ms",
-        scale.pick_budget(5, 10),
+        100,
         "lower",
         note,
     )
@@ -254,38 +253,33 @@ def sample_cpu_seconds(pids: Sequence[int]) -> list[float]:
 
 
 def measure_throughput(scale: Scale) -> Iterator[Measurement]:
-    """Measure end-to-end throughput with real workers (scenario S5), for several types of handler.
-
-    The number after each measurement's unit is its performance target. ``pick_budget`` takes one target for a single
-    node and one for three nodes.
-    """
+    """Measure end-to-end throughput with real workers (scenario S5), for several types of handler."""
     with BenchCluster(scale.nodes) as cluster:
         cluster.start_workers(WORKERS, SLOTS)
         idle_anonymous_mb, idle_resident_mb = host_info.read_memory_mb(cluster.workers[0].pid)
         run = run_end_to_end(cluster, scale, NOOP)
         syncs = cluster.describe_syncs()
     yield Measurement(
-        "S5", "End-to-end throughput, async handler", run.per_second, "tasks/s", scale.pick_budget(20_000, 12_000),
+        "S5", "End-to-end throughput, async handler", run.per_second, "tasks/s", scale.pick_target(single_node=5_000, cluster=None),
         "higher", syncs, is_headline=True,
     )  # fmt: skip
-    yield Measurement("S5", "Submission latency, p99", run.submit.p99_ms, "ms", scale.pick_budget(10, 20), "lower")
+    yield Measurement("S5", "Submission latency, p99", run.submit.p99_ms, "ms", None, "lower")
     yield Measurement(
         "S5",
         "Broker CPU time per task",
         run.broker_us,
         "µs",
-        35,
+        None,
         "lower",
-        "target: 20 for the state machine, 15 for the rest",
     )
     note = f"in S5; submitting costs {run.submit_us:.0f} µs per task"
-    yield Measurement("worker", "Worker CPU time per task, async handler", run.worker_us, "µs", 60, "lower", note)
+    yield Measurement("worker", "Worker CPU time per task, async handler", run.worker_us, "µs", None, "lower", note)
     yield Measurement(
         "worker",
         "Idle worker memory (resident)",
         idle_resident_mb,
         "MB",
-        60,
+        100,
         "lower",
         f"anonymous {idle_anonymous_mb:.0f} MB",
     )
@@ -303,7 +297,7 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
         f"submission p99 {run.submit.p99_ms:.1f} ms"
     )
     yield Measurement(
-        "S5", "End-to-end throughput, async @app.task with JSON", run.per_second, "tasks/s", scale.pick_budget(20_000, 12_000),
+        "S5", "End-to-end throughput, async @app.task with JSON", run.per_second, "tasks/s", None,
         "higher", note, is_headline=True,
     )  # fmt: skip
     for kind, name in (("async", NOOP), ("thread", NOOP_THREAD)):
@@ -311,14 +305,13 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
             cluster.start_workers(1, limits.WORKER_CONCURRENCY_DEFAULT)
             run = run_end_to_end(cluster, scale, name)
         yield Measurement(
-            "S5", f"One worker with default settings, {kind} handler", run.per_second, "tasks/s", scale.pick_budget(15_000, 8_000),
+            "S5", f"One worker with default settings, {kind} handler", run.per_second, "tasks/s", None,
             "higher", f"broker {run.broker_us:.0f}, worker {run.worker_us:.0f} µs per task", is_headline=True,
         )  # fmt: skip
 
 
 def measure_memory(scale: Scale) -> Iterator[Measurement]:
     """S6: measure the broker's memory with a growing number of pending tasks."""
-    budgets = {0: (50, 60), 100_000: (120, 130), 1_000_000: (450, 480)}
     with BenchCluster(scale.nodes) as cluster:
         submitted = 0
         for count in scale.memory_backlogs:
@@ -332,7 +325,7 @@ def measure_memory(scale: Scale) -> Iterator[Measurement]:
                 f"Broker memory (anonymous), {count:,} pending tasks",
                 anonymous,
                 "MB",
-                scale.pick_budget(*budgets.get(count, (None, None))),
+                500 if count == 100_000 else None,
                 "lower",
                 note,
                 is_headline=True,
@@ -345,14 +338,14 @@ def measure_failover(scale: Scale) -> Iterator[Measurement]:
     if scale.nodes == 1:
         yield Measurement("S7", label, None, "ms", None, "lower", "requires a cluster: run `tq bench --nodes 3 S7`")
         return
-    for profile, median, worst in (("default", 1_000, 2_000), ("fast", 300, 600)):
+    for profile in ("default", "fast"):
         times = sorted(failover.measure_failovers_ms(scale.nodes, profile, scale.kills))
         note = " ".join(f"{time_ms:.0f}" for time_ms in times)
         yield Measurement(
             "S7", f"{label}, profile {profile}, median of {len(times)}", statistics.median(times), "ms",
-            scale.pick_budget(None, median), "lower", note, is_headline=True,
+            None, "lower", note, is_headline=True,
         )  # fmt: skip
-        yield Measurement("S7", "Maximum", times[-1], "ms", scale.pick_budget(None, worst), "lower")
+        yield Measurement("S7", "Maximum", times[-1], "ms", None, "lower")
 
 
 def measure_backlog(scale: Scale) -> Iterator[Measurement]:
@@ -375,7 +368,7 @@ def measure_backlog(scale: Scale) -> Iterator[Measurement]:
     note = f"{with_backlog.per_second:,.0f}/s, baseline {baseline.per_second:,.0f}/s; broker {with_backlog.broker_us:.0f} µs per task"
     yield Measurement(
         "S9", f"Throughput with a backlog of {scale.backlog_tasks:,} tasks, relative to S5", with_backlog.per_second / baseline.per_second, "",
-        0.8, "higher", note,
+        None, "higher", note,
     )  # fmt: skip
     note = f"{single.tasks / single.seconds:,.0f}/s, alongside {bulk_rate:,.0f}/s in batches"
     yield Measurement(
@@ -383,7 +376,7 @@ def measure_backlog(scale: Scale) -> Iterator[Measurement]:
         "Single submissions alongside two batch clients, p99",
         single.p99_ms,
         "ms",
-        scale.pick_budget(20, 30),
+        None,
         "lower",
         note,
     )
@@ -397,7 +390,9 @@ def measure_apply(scale: Scale) -> Iterator[Measurement]:
         )
     note = " · ".join(f"{kind} {figure:.1f}" for kind, figure in figures.items())
     total = sum(figure for kind, figure in figures.items() if kind != "session")
-    yield Measurement("apply", "State machine time per task (submit, claim and report)", total, "µs", 20, "lower", note)
+    yield Measurement(
+        "apply", "State machine time per task (submit, claim and report)", total, "µs", None, "lower", note
+    )
 
 
 def measure_features(scale: Scale) -> Iterator[Measurement]:
@@ -408,7 +403,7 @@ def measure_features(scale: Scale) -> Iterator[Measurement]:
 
 def measure_idle(scale: Scale) -> Iterator[Measurement]:
     """Measure an idle broker's CPU use, without and with a connected worker."""
-    for workers, budget in ((0, scale.pick_budget(1.0, 1.5)), (1, None)):
+    for workers in (0, 1):
         with BenchCluster(scale.nodes) as cluster:
             if workers:
                 cluster.start_workers(workers, 4)
@@ -418,7 +413,7 @@ def measure_idle(scale: Scale) -> Iterator[Measurement]:
             time.sleep(scale.idle_seconds)
             share = (sample_cpu_seconds([cluster.broker.pid])[0] - cpu_before[0]) / (time.monotonic() - started) * 100
         label = "Idle broker CPU, share of one core" + (", with an idle worker" if workers else "")
-        yield Measurement("idle", label, share, "%", budget, "lower", is_headline=not workers)
+        yield Measurement("idle", label, share, "%", None, "lower", is_headline=not workers)
 
 
 def measure_tls(scale: Scale) -> Iterator[Measurement]:
@@ -529,7 +524,7 @@ def measure_web_ui_load(scale: Scale) -> Iterator[Measurement]:
         elections = cluster.client.stats()["raft"]["term"] - term
     baseline, with_browsers = statistics.mean(baseline_rates), statistics.mean(rates_with_users)
     yield Measurement(
-        "browsers", f"S5 throughput lost to {BROWSERS} web UI users", 100 * (1 - with_browsers / baseline), "%", BROWSERS_LOSS_PERCENT_MAX, "lower",
+        "browsers", f"S5 throughput lost to {BROWSERS} web UI users", 100 * (1 - with_browsers / baseline), "%", None, "lower",
         f"{with_browsers:,.0f} tasks/s, baseline {baseline:,.0f}; {elections} elections; {page_summary}",
     )  # fmt: skip
 

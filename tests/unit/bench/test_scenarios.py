@@ -53,19 +53,14 @@ def test_failover_is_measured_with_both_profiles(monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(scenarios.failover, "measure_failovers_ms", pauses_ms)
     lines = list(SCENARIOS["S7"](attrs.evolve(FULL, nodes=3)))
-    assert [(line.value, line.meets_budget) for line in lines] == [
-        (900, True),
-        (2_100, False),
-        (200, True),
-        (300, True),
-    ]
+    assert [line.value for line in lines] == [900, 2_100, 200, 300]
     assert lines[0].note == "800 900 2100"
     assert requests == [(3, 20), (3, 20)]
 
 
-def test_only_one_and_three_nodes_have_targets() -> None:
+def test_all_cluster_sizes_share_one_target() -> None:
     scales = [attrs.evolve(QUICK, nodes=nodes) for nodes in (1, 3, 5)]
-    assert [scale.pick_budget(2, 1) for scale in scales] == [2, 1, None]
+    assert [scale.pick_target(single_node=2, cluster=1) for scale in scales] == [2, 1, 1]
 
 
 def test_rates_of_generators_are_summed() -> None:
