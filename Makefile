@@ -87,7 +87,7 @@ $(DOCS)/.installed: docs/site/requirements.txt
 bench: $(INSTALLED)  ## run the benchmarks and update docs/performance.md [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES) --output docs/performance.md
 
-bench-peers:  ## compare tq with other systems and update docs/performance.md [PART=tasks or steps]; needs redis-server, rabbitmq-server, PostgreSQL, npm
+bench-peers:  ## compare tq with other systems and update docs/performance.md [PART=tasks, steps or calls]; needs redis-server, rabbitmq-server, PostgreSQL, npm
 	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/tools/peers/python.py)"
 	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/tools/peers/requirements.txt
 	npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64

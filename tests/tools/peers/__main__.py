@@ -12,7 +12,7 @@ import sys
 from itertools import chain
 from pathlib import Path
 
-from tests.tools.peers import tasks
+from tests.tools.peers import calls, tasks
 from tests.tools.peers.python import is_optimized
 from tests.tools.peers.steps import measure, restate
 from tq.bench import report
@@ -21,6 +21,7 @@ from tq.bench.processes import interrupt_on_sigterm
 PARTS = {
     "tasks": (tasks.table, "peers", ("redis-server", "rabbitmq-server")),
     "steps": (measure.table, "peers with steps", (str(restate.PROGRAM),)),
+    "calls": (calls.table, "calls", ()),
 }
 
 
@@ -28,9 +29,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.tools.peers", description=(__doc__ or "").partition("\n\n")[2]
     )
-    parser.add_argument("part", nargs="?", choices=PARTS, help="comparison to run (default: both)")
+    parser.add_argument("part", nargs="?", choices=PARTS, help="comparison to run (default: all)")
     parser.add_argument("--output", type=Path, help="write the tables between their markers in this Markdown file")
     parser.add_argument("--only", default="", help="measure only the systems whose name contains this text")
+    parser.add_argument("--rounds", type=int, default=5, help="how often to measure each system (default: 5)")
     options = parser.parse_args()
     interrupt_on_sigterm()
     selected = [PARTS[options.part]] if options.part else list(PARTS.values())
@@ -40,7 +42,7 @@ def main() -> int:
             return 1
     for table, mark, _programs in selected:
         lines = []
-        for line in chain(table(options.only), slow_python()):
+        for line in chain(table(options.only, options.rounds), slow_python()):
             print(line, flush=True)
             lines.append(line)
         if options.output is not None:

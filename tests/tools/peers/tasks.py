@@ -12,12 +12,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from importlib.metadata import version
 from pathlib import Path
 
 import attrs
 
-from tests.tools.peers import rabbitmq
+from tests.tools.peers import rabbitmq, rounds
 from tests.tools.peers.common import ROOT, Runs, tq
 from tq.bench.processes import TQ_COMMAND, Process, ProcessFailed, Sandbox, find_free_ports, pause_while_alive
 
@@ -25,6 +26,7 @@ SECONDS = 4.0
 LATENCY_SAMPLES = 200
 READY_SECONDS_MAX = 30.0
 BIN = Path(sys.executable).parent
+COLUMNS = {"Single submissions (tasks/s)": ",.0f", "Worker throughput (tasks/s)": ",.0f", "Start latency (ms)": ".1f"}
 
 
 @attrs.frozen
@@ -38,95 +40,85 @@ class Peer:
     packages: tuple[str, ...] = ()
 
 
-def peers() -> list[Peer]:
+def comparisons() -> list[list[Peer]]:
+    """Return the groups of systems that are measured alternately. The first system of each group uses tq."""
     tq_worker = [*TQ_COMMAND, "worker", "tests.tools.peers.on_tq"]
+    pika = [sys.executable, "-m", "tests.tools.peers.on_rabbitmq"]
     celery = [str(BIN / "celery"), "-A", "tests.tools.peers.on_celery", "worker", "-l", "ERROR", "-c", "2"]
+    dramatiq = [str(BIN / "dramatiq"), "tests.tools.peers.on_dramatiq", "--processes", "2", "--threads", "4"]
+    huey = [str(BIN / "huey_consumer"), "tests.tools.peers.on_huey.huey", "-w", "4"]
+    rq = [str(BIN / "rq"), "worker-pool", "default", "-n", "2", "--worker-class", "rq.SimpleWorker"]
     return [
-        Peer("tq", "on_tq", tq_worker, lambda sandbox: tq(sandbox, 1)),
-        Peer("tq, three nodes", "on_tq", tq_worker, lambda sandbox: tq(sandbox, 3)),
-        Peer(
-            "RabbitMQ, three nodes", "on_rabbitmq", [sys.executable, "-m", "tests.tools.peers.on_rabbitmq"],
-            lambda sandbox: rabbitmq.start(sandbox, 3), ("pika",),
-        ),
-        Peer("Celery on tq", "on_celery", celery, lambda sandbox: f"tq://{tq(sandbox, 1)}", ("celery",)),
-        Peer("Celery on Redis", "on_celery", celery, redis, ("celery",)),
-        Peer("Celery on RabbitMQ", "on_celery", celery, lambda sandbox: rabbitmq.start(sandbox, 1), ("celery",)),
-        Peer(
-            "Dramatiq on Redis", "on_dramatiq",
-            [str(BIN / "dramatiq"), "tests.tools.peers.on_dramatiq", "--processes", "2", "--threads", "4"], redis, ("dramatiq",),
-        ),
-        Peer(
-            "Huey on Redis", "on_huey", [str(BIN / "huey_consumer"), "tests.tools.peers.on_huey.huey", "-w", "4"], redis, ("huey",),
-        ),
-        Peer(
-            "RQ on Redis", "on_rq",
-            [str(BIN / "rq"), "worker-pool", "default", "-n", "2", "--worker-class", "rq.SimpleWorker"], redis, ("rq",),
-        ),
-    ]  # fmt: skip
+        [
+            Peer("tq, three nodes", "on_tq", tq_worker, lambda sandbox: tq(sandbox, 3)),
+            Peer("RabbitMQ, three nodes", "on_rabbitmq", pika, lambda sandbox: rabbitmq.start(sandbox, 3), ("pika",)),
+        ],
+        [
+            Peer("Celery on tq", "on_celery", celery, lambda sandbox: f"tq://{tq(sandbox, 1)}"),
+            Peer("Celery on Redis", "on_celery", celery, redis, ("celery",)),
+            Peer("Celery on RabbitMQ", "on_celery", celery, lambda sandbox: rabbitmq.start(sandbox, 1), ("celery",)),
+        ],
+        [
+            Peer("tq, one node", "on_tq", tq_worker, lambda sandbox: tq(sandbox, 1)),
+            Peer("Dramatiq on Redis", "on_dramatiq", dramatiq, redis, ("dramatiq",)),
+            Peer("Huey on Redis", "on_huey", huey, redis, ("huey",)),
+            Peer("RQ on Redis", "on_rq", rq, redis, ("rq",)),
+        ],
+    ]
 
 
-@attrs.frozen
-class Figures:
-    """The results for one system.
+class Testbed:
+    """One system's running broker, on which each round starts its own workers and submitters."""
 
-    Attributes:
-        submits: Sequential submissions per second.
-        runs: Tasks per second through one worker.
-        start_latency_ms: The time from a submission until the task runs.
-    """
-
-    submits: float
-    runs: float
-    start_latency_ms: float
-
-
-def measure(peer: Peer) -> Figures:
-    with Sandbox("tq-peers-") as sandbox:
-        address = peer.broker(sandbox)
-        runs = Runs(sandbox.folder)
-        environ = {
-            "PEERS_PIPE": str(runs.path),
-            "PEERS_BROKER": address,
-            "TQ_BROKERS": address,
+    def __init__(self, peer: Peer, sandbox: Sandbox) -> None:
+        self._peer = peer
+        self._sandbox = sandbox
+        self._address = peer.broker(sandbox)
+        self._runs = Runs(sandbox.folder)
+        self._environ = {
+            "PEERS_PIPE": str(self._runs.path),
+            "PEERS_BROKER": self._address,
+            "TQ_BROKERS": self._address,
+            "RQ_REDIS_URL": self._address,
             "PYTHONPATH": str(ROOT),
         }
 
-        def worker(name: str) -> Process:
-            argv = peer.worker + (["--url", address] if peer.module == "on_rq" else [])
-            process = sandbox.process(name, argv, [ROOT], {**environ, "RQ_REDIS_URL": address})
-            process.start()
-            return process
-
-        def submitter(seconds: float) -> subprocess.Popen[str]:
-            argv = [
-                sys.executable,
-                "-m",
-                "tests.tools.peers.submitting",
-                f"tests.tools.peers.{peer.module}",
-                str(seconds),
-            ]
-            process = subprocess.Popen(
-                argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env={**os.environ, **environ}, cwd=ROOT
-            )
-            assert process.stdout is not None
-            assert process.stdout.readline() == "ready\n"
-            return process
-
-        first = worker("first")
-        with submitter(0) as single_submitter:
-            runs.wait(1, first)  # The worker is now ready.
-            start_latency_ms = statistics.median(
-                [measure_start_latency(single_submitter, runs, first) for _ in range(LATENCY_SAMPLES)]
-            )
-            single_submitter.communicate()
-        first.stop()
-        with submitter(SECONDS) as bulk_submitter:
-            count = int(bulk_submitter.communicate()[0])
-        second = worker("second")
-        runs.wait(1, second)
+    def measure(self) -> tuple[float, float, float]:
+        """Run one round, and return its figures in the order of ``COLUMNS``. The queue is empty again afterwards."""
+        runs = self._runs
+        worker = self._start_worker()
+        with self._start_submitter(0) as submitter:
+            runs.wait(1, worker)  # The worker has run the submitter's warm-up task, so it is ready.
+            latencies_ms = [measure_start_latency(submitter, runs, worker) for _ in range(LATENCY_SAMPLES)]
+            submitter.communicate()
+        worker.stop()
+        with self._start_submitter(SECONDS) as submitter:
+            count = int(submitter.communicate()[0])
+        worker = self._start_worker()
+        runs.wait(1, worker)
         started_s = time.perf_counter()
-        runs.wait(count, second)  # The submitter's warm-up task was the one counted above.
-        return Figures(count / SECONDS, count / (time.perf_counter() - started_s), start_latency_ms)
+        runs.wait(count, worker)  # The submitter's warm-up task was the one counted above.
+        drain_s = time.perf_counter() - started_s
+        worker.stop()
+        return count / SECONDS, count / drain_s, statistics.median(latencies_ms)
+
+    def _start_worker(self) -> Process:
+        argv = self._peer.worker + (["--url", self._address] if self._peer.module == "on_rq" else [])
+        worker = self._sandbox.process("worker", argv, [ROOT], self._environ)
+        worker.start()
+        return worker
+
+    def _start_submitter(self, seconds: float) -> subprocess.Popen[str]:
+        """Start a process that submits for ``seconds``, or once per input line if that is 0. Wait until it is ready."""
+        module = f"tests.tools.peers.{self._peer.module}"
+        argv = [sys.executable, "-m", "tests.tools.peers.submitting", module, str(seconds)]
+        environ = {**os.environ, **self._environ}
+        process = subprocess.Popen(
+            argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environ, cwd=ROOT
+        )
+        assert process.stdout is not None
+        assert process.stdout.readline() == "ready\n"
+        return process
 
 
 def measure_start_latency(submitter: subprocess.Popen[str], runs: Runs, worker: Process) -> float:
@@ -155,17 +147,24 @@ def output(*argv: str) -> str:
     return subprocess.run(argv, capture_output=True, text=True, check=True).stdout
 
 
-def table(only: str) -> Iterator[str]:
-    """Yield the result table for the systems whose name contains ``only``."""
-    yield "| System | Single submissions (tasks/s) | Worker throughput (tasks/s) | Start latency (ms) |"
-    yield "|---|---|---|---|"
-    selected = [peer for peer in peers() if only in peer.name]
-    for peer in selected:
-        figures = measure(peer)
-        yield f"| {peer.name} | {figures.submits:,.0f} | {figures.runs:,.0f} | {figures.start_latency_ms:.1f} |"
-    names = sorted({name for peer in selected for name in peer.packages})
-    servers = (
-        f"Redis {output('redis-server', '--version').split()[2].removeprefix('v=')} · RabbitMQ {rabbitmq.version()}"
-    )
+def table(only: str, round_count: int) -> Iterator[str]:
+    """Yield the result tables for the comparisons that include a system whose name contains ``only``."""
+    results: rounds.Results = {}
+    pairs: list[tuple[str, str]] = []
+    packages: set[str] = set()
+    for ours, *others in comparisons():
+        others = [peer for peer in others if only in peer.name or only in ours.name]
+        if not others:
+            continue
+        with ExitStack() as stack:
+            testbeds = {peer.name: Testbed(peer, stack.enter_context(Sandbox("tq-peers-"))) for peer in (ours, *others)}
+            results |= rounds.alternate({name: testbed.measure for name, testbed in testbeds.items()}, round_count)
+        pairs += [(ours.name, peer.name) for peer in others]
+        packages.update(name for peer in others for name in peer.packages)
+    yield from rounds.format_medians(results, COLUMNS)
     yield ""
-    yield " · ".join([*(f"{name} {version(name)}" for name in names), servers])
+    yield from rounds.format_ratios(results, pairs, ("Submissions", "Throughput", "Start latency (lower is better)"))
+    redis_version = output("redis-server", "--version").split()[2].removeprefix("v=")
+    versions = [f"{name} {version(name)}" for name in ("tq", *sorted(packages))]
+    yield ""
+    yield " · ".join([f"{round_count} rounds", *versions, f"Redis {redis_version}", f"RabbitMQ {rabbitmq.version()}"])

@@ -6,12 +6,12 @@ In every system, each step writes one byte to a pipe, and its result is on disk 
 from __future__ import annotations
 
 import os
-import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import IO
@@ -20,6 +20,7 @@ import attrs
 import psutil
 
 from tests.support import postgresql
+from tests.tools.peers import rounds
 from tests.tools.peers.common import ROOT, Runs, tq
 from tests.tools.peers.steps import FUNCTIONS, restate
 from tq.bench.processes import TQ_COMMAND, Process, Sandbox
@@ -28,8 +29,11 @@ STEPS = 5
 SECONDS = 5.0
 WARM_SECONDS = 1.5
 LONG_STEPS = 500
-ROUNDS = 3
-WRITE_SECONDS = 1.0
+COLUMNS = {
+    "Throughput with 50 concurrent functions (steps/s)": ",.0f",
+    "CPU time per step (ms)": ".2f",
+    "Latency per step (ms)": ".2f",
+}
 POSTGRESQL = "-c max_connections=300 -c shared_buffers=1GB -c max_wal_size=8GB"
 
 
@@ -56,26 +60,9 @@ class Peer:
     queued: int = 0
 
 
-@attrs.frozen
-class Figures:
-    """The results for one system.
-
-    Attributes:
-        steps: Steps per second with 50 concurrent functions.
-        cpu_ms: The CPU time of all processes per step.
-        step_latency_ms: The latency per step of a single function.
-        write_ms: The latency of a single submission in tq, or 0 for other systems.
-    """
-
-    steps: float
-    cpu_ms: float
-    step_latency_ms: float
-    write_ms: float
-
-
 def peers() -> list[Peer]:
     return [
-        Peer("tq", "on_tq", lambda sandbox, environ: on_tq(sandbox, environ, 1), queued=FUNCTIONS),
+        Peer("tq, one node", "on_tq", lambda sandbox, environ: on_tq(sandbox, environ, 1), queued=FUNCTIONS),
         Peer("tq, three nodes", "on_tq", lambda sandbox, environ: on_tq(sandbox, environ, 3), queued=FUNCTIONS),
         Peer("Absurd", "on_absurd", on_absurd, queued=FUNCTIONS),
         Peer("DBOS", "on_dbos", on_dbos),
@@ -156,28 +143,23 @@ class Functions:
         return (time.perf_counter() - started_s) / (LONG_STEPS - 1) * 1000
 
 
-def table(only: str) -> Iterator[str]:
-    """Yield the result table for the systems whose name contains ``only``."""
-    yield (
-        "| System | Throughput with 50 concurrent functions (steps/s) | CPU time per step (ms) | Latency per step "
-        "(ms) |"
-    )
-    yield "|---|---|---|---|"
-    writes = []
-    for peer in (peer for peer in peers() if only in peer.name):
-        figures = measure(peer)
-        yield f"| {peer.name} | {figures.steps:,.0f} | {figures.cpu_ms:.2f} | {figures.step_latency_ms:.2f} |"
-        if figures.write_ms:
-            writes.append(f"{figures.write_ms:.2f} ms ({peer.name})")
+def table(only: str, round_count: int) -> Iterator[str]:
+    """Yield the result tables for tq on one node and for the systems whose name contains ``only``."""
+    ours, *others = peers()
+    others = [peer for peer in others if only in peer.name]
+    results = rounds.alternate({peer.name: partial(measure, peer) for peer in (ours, *others)}, round_count)
+    yield from rounds.format_medians(results, COLUMNS)
     yield ""
-    if writes:
-        yield f"A single submission took {', '.join(writes)}."
-        yield ""
-    packages = " · ".join(f"{name} {version(name)}" for name in ("absurd-sdk", "dbos", "restate-sdk"))
-    yield f"{packages} · PostgreSQL {postgresql.version()} · Restate {restate.version()}"
+    pairs = [(ours.name, peer.name) for peer in others if peer.module != ours.module]
+    headings = ("Throughput", "CPU time (lower is better)", "Latency (lower is better)")
+    yield from rounds.format_ratios(results, pairs, headings)
+    yield ""
+    packages = " · ".join(f"{name} {version(name)}" for name in ("tq", "absurd-sdk", "dbos", "restate-sdk"))
+    yield f"{round_count} rounds · {packages} · PostgreSQL {postgresql.version()} · Restate {restate.version()}"
 
 
-def measure(peer: Peer) -> Figures:
+def measure(peer: Peer) -> tuple[float, float, float]:
+    """Start a system, run one round, and return its figures in the order of ``COLUMNS``."""
     with Sandbox("tq-peers-") as sandbox:
         runs = Runs(sandbox.folder)
         calls = sandbox.folder / "calls"
@@ -197,17 +179,7 @@ def measure(peer: Peer) -> Figures:
             functions = Functions(pipe, runs, starter)
             pids = [*(process.pid for process in sandbox.processes), *server.pids]
             steps, cpu_ms = functions.measure_throughput(peer.queued, pids)
-            rounds = [
-                (functions.measure_latency(), write_ms(environ) if peer.module == "on_tq" else 0) for _ in range(ROUNDS)
-            ]
-            return Figures(steps, cpu_ms, *map(statistics.median, zip(*rounds, strict=True)))
-
-
-def write_ms(environ: dict[str, str]) -> float:
-    """Return the latency of a single submission, which is one log write."""
-    argv = [sys.executable, "-m", "tests.tools.peers.submitting", "tests.tools.peers.on_tq", str(WRITE_SECONDS)]
-    process = subprocess.run(argv, env={**os.environ, **environ}, stdout=subprocess.PIPE, text=True, check=True)
-    return WRITE_SECONDS / int(process.stdout.split()[-1]) * 1000
+            return steps, cpu_ms, functions.measure_latency()
 
 
 def cpu_seconds(pids: Sequence[int]) -> float:

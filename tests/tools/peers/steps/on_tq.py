@@ -11,7 +11,7 @@ async def ran() -> None:
     mark.ran()
 
 
-@app.task
+@app.durable_task
 async def steps(count: int) -> None:
     for _ in range(count):
         await ran()
