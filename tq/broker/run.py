@@ -46,7 +46,7 @@ from tq.errors import ConfigError, DataDamaged, StorageFailed, TqError
 from tq.model.enums import join_names
 from tq.model.status import ListenerStatus
 from tq.observability import log_setup
-from tq.observability.metrics import CONTENT_TYPE
+from tq.observability.metrics import Encoder
 from tq.raft import driver
 from tq.raft.log.damage_messages import describe_peer_conflict
 from tq.raft.log.recovery import has_journal
@@ -593,8 +593,8 @@ def _bootstrap_routes(identity: Identity) -> health.Routes:
     The readiness response lists the cluster's initial members that this node is still waiting for.
     """
     return {
-        "/health/live": lambda _visible_queues: health.json_response(200, {"live": True}),
-        "/health/ready": lambda _visible_queues: health.json_response(
+        "/health/live": lambda _request: health.json_response(200, {"live": True}),
+        "/health/ready": lambda _request: health.json_response(
             503, {"ready": False, "waits_for": identity.awaited_peers}
         ),
     }
@@ -603,14 +603,12 @@ def _bootstrap_routes(identity: Identity) -> health.Routes:
 def _broker_routes(broker: Broker) -> health.Routes:
     """Return the HTTP handlers for ``/metrics`` and the liveness and readiness probes of a running broker."""
 
-    def metrics(visible: QueueScope) -> Generator[None, None, health.HttpResponse]:
-        return (
-            200,
-            CONTENT_TYPE,
-            (yield from render_metrics(broker.statistics, broker.status, broker.leadership, visible)),
-        )
+    def metrics(request: health.HttpRequest) -> Generator[None, None, health.HttpResponse]:
+        encoder = Encoder(request.accept)
+        body = yield from render_metrics(encoder, broker.statistics, broker.status, broker.leadership, request.visible)
+        return 200, encoder.content_type, body
 
-    def ready(_visible: QueueScope) -> health.HttpResponse:
+    def ready(_request: health.HttpRequest) -> health.HttpResponse:
         status = 200 if broker.is_ready else 503
         return health.json_response(
             status, {"ready": status == 200, "role": broker.node.role.name.lower(), "leader": broker.node.leader_id}
@@ -618,6 +616,6 @@ def _broker_routes(broker: Broker) -> health.Routes:
 
     return {
         "/metrics": metrics,
-        "/health/live": lambda _visible: health.json_response(200, {"live": True}),
+        "/health/live": lambda _request: health.json_response(200, {"live": True}),
         "/health/ready": ready,
     }

@@ -2,95 +2,124 @@
 
 Metric names are public. Labels are queues, events and problems, which are all bounded, and never task IDs.
 
-The text is rendered on the broker's event loop, and there may be many queues. It is therefore rendered one page of
-queues at a time, by the classes below. The registries of prometheus_client were rejected because they took ten times as
-long.
+The text is rendered on the broker's event loop, and there may be many queues. prometheus_client therefore encodes one
+page of queues at a time. A registry was rejected because it encodes everything in one call, which blocks the loop for
+almost a second at 10,000 queues.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, Final
+
+from prometheus_client import GC_COLLECTOR, PLATFORM_COLLECTOR, PROCESS_COLLECTOR, Metric
+from prometheus_client.core import CounterMetricFamily as Counter
+from prometheus_client.core import GaugeMetricFamily as Gauge
+from prometheus_client.core import HistogramMetricFamily
+from prometheus_client.exposition import choose_encoder
 
 from tq.model.status import HistogramValues, NodeStats
 
-CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+OPENMETRICS_TYPE: Final = "application/openmetrics-text"
+OPENMETRICS_END: Final = b"# EOF\n"
+ROWS_PER_CHUNK: Final = 25
 
 Rows = Iterable[Sequence[Any]]
-"""Pages of rows. Rendering one page takes about a millisecond."""
-_ESCAPED: Final = str.maketrans({"\\": "\\\\", "\n": "\\n", '"': '\\"'})
+"""Pages of rows."""
 
 
-class Gauge:
-    """A metric family, with one line for each combination of label values."""
+class Encoder:
+    """Encodes metric families one at a time, as OpenMetrics or in the Prometheus text format.
 
-    KIND = "gauge"
+    Attributes:
+        content_type: The Content-Type header of the response.
+        end: The bytes that must follow the last family.
+    """
 
-    def __init__(self, name: str, text: str, value: float | None = None, *, labels: Sequence[str] = ()) -> None:
-        """``text`` is the help text. ``value`` is the only sample of a metric that has no labels."""
-        self.name = name
-        self.lines = [f"# HELP {name} {text}\n# TYPE {name} {self.KIND}\n"]
-        placeholders = ",".join([f'{label}="%s"' for label in labels])
-        self._line = f"{name}{{{placeholders}}} %s\n"
-        if value is not None:
-            self.lines.append(f"{name} {float(value)}\n")
+    def __init__(self, accept: str = "") -> None:
+        """Use OpenMetrics if the Accept header lists it.
 
-    def add(self, values: Sequence[str], number: float) -> None:
-        """Add a sample with these label ``values``."""
-        self.lines.append(self._line % (*[value.translate(_ESCAPED) for value in values], float(number)))
+        The header is not passed on to ``choose_encoder``, because only these two versions are known to allow paging.
+        """
+        is_openmetrics = OPENMETRICS_TYPE in accept
+        self._encode: Callable[[Any], bytes]
+        self._encode, self.content_type = choose_encoder(f"{OPENMETRICS_TYPE};version=1.0.0" if is_openmetrics else "")
+        self.end = OPENMETRICS_END if is_openmetrics else b""
+
+    def encode(self, family: Metric) -> bytes:
+        """Return a family's HELP line, TYPE line and samples."""
+        return self._encode(_FamilyCollector(family)).removesuffix(self.end)
+
+    def encode_samples(self, family: Metric) -> bytes:
+        """Return only a family's samples, to continue a family that an earlier page has started."""
+        _help, _type, samples = self.encode(family).split(b"\n", 2)
+        return samples
 
 
-class Counter(Gauge):
-    KIND = "counter"
+class _FamilyCollector:
+    """A collector of one existing family. prometheus_client's encoders accept only collectors."""
 
-    def __init__(self, name: str, text: str, value: float | None = None, *, labels: Sequence[str] = ()) -> None:
-        super().__init__(f"{name}_total", text, value, labels=labels)
+    def __init__(self, family: Metric) -> None:
+        self._family = family
 
-
-class Histogram(Gauge):
-    KIND = "histogram"
-
-    def __init__(self, name: str, text: str, histogram: HistogramValues) -> None:
-        """``histogram`` has the form that ``tq/broker/core/histogram.py`` produces."""
-        super().__init__(name, text)
-        self.lines += [
-            f'{name}_bucket{{le="{bound or "+Inf"}"}} {float(count)}\n' for bound, count in histogram["buckets"]
-        ]
-        self.lines.append(f"{name}_count {float(histogram['count'])}\n{name}_sum {histogram['sum']}\n")
+    def collect(self) -> Iterable[Metric]:
+        return [self._family]
 
 
 def render(
-    stats: NodeStats | None, events: Rows, queues: Rows, problems: Mapping[str, int], may_fail: int | None
+    encoder: Encoder,
+    stats: NodeStats | None,
+    events: Rows,
+    queues: Rows,
+    problems: Mapping[str, int],
+    may_fail: int | None,
 ) -> Generator[None, None, bytes]:
-    """Return the text that Prometheus scrapes. This generator yields after each page, so that the event loop can run.
+    """Return the text that Prometheus scrapes. This generator yields regularly, so that the event loop can run.
 
     Args:
-        stats: The node's statistics, as in a STATS response. If None, the node's metrics are omitted.
+        stats: The node's statistics, as in a STATS response. If None, the node's and the process's metrics are omitted.
         events: Pages of ``[queue, event, count]``.
         queues: Pages of queues, as in a QUEUES response.
         problems: The number of problems by code.
         may_fail: How many more node failures the cluster tolerates, or None until all nodes have reported.
     """
-    parts: list[str] = []
-    for pages, build_families in ((events, _event_metrics), (queues, _queue_metrics)):
-        # Prometheus requires each metric family's lines to be contiguous. An empty page yields only the HELP and TYPE
-        # headers, so every family is listed even if there are no queues.
-        lines_by_name = {family.name: family.lines for family in build_families(())}
-        for page in pages:
-            for family in build_families(page):
-                lines_by_name[family.name] += family.lines[1:]  # The first line is the header.
-            yield
-        parts += [line for lines in lines_by_name.values() for line in lines]
+    parts = yield from _encode_pages(encoder, events, _event_metrics)
+    parts += yield from _encode_pages(encoder, queues, _queue_metrics)
     if stats is not None:
         for families in (_lease_metrics, _latency_metrics, _node_metrics, _listener_metrics, _peer_metrics):
-            parts += [line for family in families(stats) for line in family.lines]
-    parts += _problem_metrics(problems).lines
+            parts += map(encoder.encode, families(stats))
+        yield
+        for collector in (PROCESS_COLLECTOR, PLATFORM_COLLECTOR, GC_COLLECTOR):
+            parts += map(encoder.encode, collector.collect())
+    parts.append(encoder.encode(_problem_metrics(problems)))
     if may_fail is not None:
-        parts += Gauge(
-            "tq_nodes_may_fail", "Number of further node failures that the cluster tolerates", may_fail
-        ).lines
+        text = "Number of further node failures that the cluster tolerates"
+        parts.append(encoder.encode(Gauge("tq_nodes_may_fail", text, may_fail)))
     yield
-    return "".join(parts).encode("utf-8")
+    return b"".join([*parts, encoder.end])
+
+
+def _encode_pages(
+    encoder: Encoder, pages: Rows, build_families: Callable[[Sequence[Any]], Iterable[Metric]]
+) -> Generator[None, None, list[bytes]]:
+    """Encode the families that ``build_families`` makes from rows, and yield after every ``ROWS_PER_CHUNK`` rows.
+
+    Prometheus requires each family's lines to be contiguous, so the parts are grouped by family. Each group starts with
+    the HELP and TYPE lines, even if there are no rows.
+    """
+    parts_by_name = {family.name: [encoder.encode(family)] for family in build_families(())}
+    for page in pages:
+        for start in range(0, len(page) or 1, ROWS_PER_CHUNK):  # Also yield after a page whose rows are all hidden.
+            for family in build_families(page[start : start + ROWS_PER_CHUNK]):
+                parts_by_name[family.name].append(encoder.encode_samples(family))
+            yield
+    return [part for parts in parts_by_name.values() for part in parts]
+
+
+def _build_histogram(name: str, text: str, histogram: HistogramValues) -> Metric:
+    """Convert a histogram from the form that ``tq/broker/core/histogram.py`` produces."""
+    buckets = [(str(bound or "+Inf"), count or 0) for bound, count in histogram["buckets"]]
+    return HistogramMetricFamily(name, text, buckets, histogram["sum"])
 
 
 def _problem_metrics(counts: Mapping[str, int]) -> Gauge:
@@ -100,18 +129,18 @@ def _problem_metrics(counts: Mapping[str, int]) -> Gauge:
         labels=["code"],
     )
     for code, count in counts.items():
-        gauge.add([code], count)
+        gauge.add_metric([code], count)
     return gauge
 
 
-def _event_metrics(rows: Sequence[Any]) -> Iterable[Gauge]:
+def _event_metrics(rows: Sequence[Any]) -> Iterable[Metric]:
     total = Counter("tq_tasks", "Task state changes, by queue and event", labels=["queue", "event"])
     for queue, event, count in rows:
-        total.add([queue, event], count)
+        total.add_metric([queue, event], count)
     yield total
 
 
-def _queue_metrics(queues: Sequence[Any]) -> Iterable[Gauge]:
+def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
     pending = Gauge("tq_tasks_pending", "Tasks ready to run", labels=["queue", "band"])
     running = Gauge("tq_tasks_running", "Tasks that are leased to a worker", labels=["queue"])
     scheduled = Gauge("tq_tasks_scheduled", "Tasks that are scheduled to run later", labels=["queue"])
@@ -122,28 +151,28 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Gauge]:
     for queue in queues:
         name = queue["name"]
         for band, count in queue["pending"].items():
-            pending.add([name, band], count)
-        running.add([name], queue["running"])
-        scheduled.add([name], queue["scheduled"])
-        diverged.add([name], queue["diverged"])
-        oldest.add([name], queue["oldest_ready_age_ms"] / 1000)
+            pending.add_metric([name, band], count)
+        running.add_metric([name], queue["running"])
+        scheduled.add_metric([name], queue["scheduled"])
+        diverged.add_metric([name], queue["diverged"])
+        oldest.add_metric([name], queue["oldest_ready_age_ms"] / 1000)
         settings = queue["settings"]
-        paused.add([name], int(settings["paused"] is not None))
+        paused.add_metric([name], int(settings["paused"] is not None))
         if settings["max_length"] is not None:
-            bound.add([name], settings["max_length"])
+            bound.add_metric([name], settings["max_length"])
     yield from (pending, running, scheduled, diverged, oldest, paused, bound)
 
 
-def _lease_metrics(stats: NodeStats) -> Iterable[Gauge]:
+def _lease_metrics(stats: NodeStats) -> Iterable[Metric]:
     yield Counter("tq_leases_expired", "Leases that expired", stats["leases_expired"])
     yield Counter("tq_stale_results", "Outcomes rejected because of a stale fencing token", stats["stale_results"])
 
 
-def _node_metrics(stats: NodeStats) -> Iterable[Gauge]:
+def _node_metrics(stats: NodeStats) -> Iterable[Metric]:
     raft, applier, store, proposer = stats["raft"], stats["applier"], stats["store"], stats["proposer"]
     names = Gauge("tq_names", "Queue names or task type names in use. The limit is 65,536 of each", labels=["kind"])
     for kind, count in stats["names"].items():
-        names.add([kind], count)
+        names.add_metric([kind], count)
     yield names
     yield Gauge("tq_workers", "Worker sessions", stats["workers"])
     yield Gauge("tq_connections", "Open client and worker connections", stats["connections"])
@@ -173,7 +202,7 @@ def _node_metrics(stats: NodeStats) -> Iterable[Gauge]:
     yield Gauge("tq_disk_is_low", "1 if free disk space is too low to accept submissions", int(stats["disk_is_low"]))
 
 
-def _listener_metrics(stats: NodeStats) -> Iterable[Gauge]:
+def _listener_metrics(stats: NodeStats) -> Iterable[Metric]:
     """Yield the security metrics of the node's listeners: missing TLS, the use of API keys, and certificate expiry.
 
     The keys of ``stats`` are part of the protocol. The help text of each metric says what its key means.
@@ -192,20 +221,20 @@ def _listener_metrics(stats: NodeStats) -> Iterable[Gauge]:
         labels=["key"],
     )
     for key, ends_s in listeners.get("certificate_ends_s", {}).items():
-        ends.add([key], ends_s)
+        ends.add_metric([key], ends_s)
     yield ends
 
 
-def _latency_metrics(stats: NodeStats) -> Iterable[Gauge]:
-    yield Histogram("tq_submit_seconds", "Time from reading a submission to responding", stats["submit_seconds"])
-    yield Histogram(
+def _latency_metrics(stats: NodeStats) -> Iterable[Metric]:
+    yield _build_histogram("tq_submit_seconds", "Time from reading a submission to responding", stats["submit_seconds"])
+    yield _build_histogram(
         "tq_claim_wait_seconds",
         "Time from a claim to its response, for claims that received tasks",
         stats["claim_wait_seconds"],
     )
 
 
-def _peer_metrics(stats: NodeStats) -> Iterable[Gauge]:
+def _peer_metrics(stats: NodeStats) -> Iterable[Metric]:
     yield Counter(
         "tq_raft_elections", "Elections that this node started", stats["raft"]["terms_begun"]
     )  # fmt: skip
@@ -219,7 +248,7 @@ def _peer_metrics(stats: NodeStats) -> Iterable[Gauge]:
         "tq_relayed_connections", "Client connections relayed to the leader (outgoing) or from other nodes (incoming)", labels=["direction"]
     )  # fmt: skip
     for direction, count in stats["relay"].items():
-        relayed.add([direction], count)
+        relayed.add_metric([direction], count)
     yield relayed
     reachable = Gauge("tq_raft_peer_reachable", "1 if this node can send messages to the peer", labels=["peer"])
     waiting = Gauge("tq_raft_peer_waiting_bytes", "Bytes queued for the peer and not yet sent", labels=["peer"])
@@ -228,9 +257,9 @@ def _peer_metrics(stats: NodeStats) -> Iterable[Gauge]:
     )
     refused = Gauge("tq_raft_peer_refused", "1 if this node is rejecting the peer's connections", labels=["peer"])
     for peer, peer_stats in stats["peers"].items():
-        refused.add([peer], int(peer_stats["refused"] is not None))
+        refused.add_metric([peer], int(peer_stats["refused"] is not None))
         if "reachable" in peer_stats:  # Otherwise the peer is not a member.
-            reachable.add([peer], int(peer_stats["reachable"]))
-            waiting.add([peer], peer_stats["waiting_bytes"])
-            dropped.add([peer], peer_stats["dropped"])
+            reachable.add_metric([peer], int(peer_stats["reachable"]))
+            waiting.add_metric([peer], peer_stats["waiting_bytes"])
+            dropped.add_metric([peer], peer_stats["dropped"])
     yield from (reachable, waiting, dropped, refused)

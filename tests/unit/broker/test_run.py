@@ -180,6 +180,10 @@ async def test_health_and_metrics(settings):
         metrics = await exchange(port, get("/metrics"))
         for name in (b"tq_tasks_total", b"tq_tasks_pending", b"tq_raft_is_leader 1.0", b"tq_raft_fsync_seconds"):
             assert name in metrics
+        request = b"GET /metrics HTTP/1.1\r\nHost: x\r\nAccept: application/openmetrics-text\r\n\r\n"
+        openmetrics = await exchange(port, request)
+        assert b"content-type: application/openmetrics-text" in openmetrics
+        assert openmetrics.endswith(b"\n# EOF\n")
 
 
 async def test_garbage_does_not_stop_the_broker(settings):

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from prometheus_client.metrics_core import Metric
+from prometheus_client.openmetrics import parser as openmetrics
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.unit.broker.cost import count_bytecodes
@@ -20,6 +21,7 @@ from tq.broker.stats.prometheus import render_metrics
 from tq.config import Config
 from tq.model.enums import COMPLETE
 from tq.model.task_spec import Spec, encode
+from tq.observability.metrics import OPENMETRICS_TYPE, Encoder
 from tq.raft.driver import PassRunner
 from tq.sim.clock import VirtualClock
 from tq.sim.disk import SimDisk
@@ -66,11 +68,13 @@ class Rig:
         return self.do(c.Claim(SESSION, seq, ["default"], max_n))
 
     def collect(self) -> list[Metric]:
-        return list(text_string_to_metric_families(self.text()))
+        """Return tq's own metrics, without those of the process."""
+        families = text_string_to_metric_families(self.text())
+        return [family for family in families if not family.name.startswith(("process_", "python_"))]
 
-    def text(self, seen: QueueScope = ALL_QUEUES) -> str:
+    def text(self, seen: QueueScope = ALL_QUEUES, accept: str = "") -> str:
         broker = self.broker
-        rendering = render_metrics(broker.statistics, broker.status, broker.leadership, seen)
+        rendering = render_metrics(Encoder(accept), broker.statistics, broker.status, broker.leadership, seen)
         while True:
             try:
                 next(rendering)
@@ -215,7 +219,7 @@ def test_many_queues_are_rendered_in_small_pages(rig: Rig) -> None:
         specs = [encode(Spec(id_of(n), "echo", b"", queue=f"queue-{n:04}")) for n in range(start, start + 500)]
         rig.do(c.Submit(specs, False))
     broker = rig.broker
-    rendering = render_metrics(broker.statistics, broker.status, broker.leadership)
+    rendering = render_metrics(Encoder(), broker.statistics, broker.status, broker.leadership)
     costs = []
     text: list[bytes] = []
 
@@ -236,10 +240,30 @@ def test_many_queues_are_rendered_in_small_pages(rig: Rig) -> None:
     assert text[0].count(b"# TYPE tq_tasks_running") == 1
 
 
+def test_openmetrics_has_the_same_samples_across_pages(rig: Rig) -> None:
+    """The OpenMetrics parser rejects repeated headers, interleaved families and a misplaced end marker."""
+    rig.do(c.Submit([encode(Spec(id_of(n), "echo", b"", queue=f'queue"{n}')) for n in range(60)], False))
+    families = openmetrics.text_string_to_metric_families(rig.text(accept=f"{OPENMETRICS_TYPE};version=1.0.0,*/*"))
+    samples = [sample for family in families if family.name.startswith("tq_") for sample in family.samples]
+    assert samples == [sample for family in rig.collect() for sample in family.samples]
+
+
+@pytest.mark.parametrize("accept", ["", "*/*", "text/plain;version=x.y", "application/vnd.google.protobuf"])
+def test_text_format_is_the_default(accept: str) -> None:
+    assert Encoder(accept).content_type == "text/plain; version=0.0.4; charset=utf-8"
+
+
+def test_process_metrics_need_an_unrestricted_scope(rig: Rig) -> None:
+    restricted = rig.text(QueueScope(("shop*",)))
+    for name in ("process_resident_memory_bytes", "python_info", "python_gc_collections_total"):
+        assert f"\n{name}" in rig.text()
+        assert name not in restricted
+
+
 def test_restricted_scope_sees_only_its_queues(rig: Rig) -> None:
     rig.submit(1, queue="shop")
     before = rig.text(QueueScope(("shop*",)))
-    assert 'tq_tasks_pending{queue="shop",band="normal"} 1.0' in before
+    assert 'tq_tasks_pending{band="normal",queue="shop"} 1.0' in before
     assert 'tq_problems{code="no_worker"} 1.0' in before
     for number in (2, 3):
         rig.submit(number, queue=f"salaries-{number}")
@@ -283,7 +307,7 @@ def test_queue_names_are_escaped(rig: Rig) -> None:
 
 def test_rendering_is_repeatable(rig: Rig) -> None:
     rig.submit(1)
-    assert rig.text() == rig.text()
+    assert rig.collect() == rig.collect()
 
 
 def test_every_metric_has_help_and_a_base_unit(rig: Rig) -> None:

@@ -47,10 +47,19 @@ WRONG_PORT_REPLY = encode(
     )
 )
 
+
+@attrs.frozen
+class HttpRequest:
+    """The parts of an authorized request that a route needs: the caller's visible queues and the Accept header."""
+
+    visible: QueueScope
+    accept: str = ""
+
+
 HttpResponse = tuple[int, str, bytes]
 """The status code, content type and body."""
-Routes = dict[str, Callable[[QueueScope], HttpResponse | Generator[None, None, HttpResponse]]]
-"""The handler for each path. It receives the caller's visible queues, and returns a response directly or in chunks."""
+Routes = dict[str, Callable[[HttpRequest], HttpResponse | Generator[None, None, HttpResponse]]]
+"""The handler for each path. It returns a response directly or in chunks."""
 
 
 @attrs.define
@@ -198,9 +207,10 @@ def _route_request(
         return json_response(404, {"error": f"path not found. Available paths: {', '.join(sorted(endpoints.routes))}"})
     visible = endpoints.visible_queues(_bearer_key(request))
     if visible is not None:
-        return route(visible)
+        accepted = b",".join(value for name, value in request.headers if name == b"accept")
+        return route(HttpRequest(visible, accepted.decode("latin-1")))
     if path.startswith(HEALTH_PREFIX):
-        response = route(ALL_QUEUES)
+        response = route(HttpRequest(ALL_QUEUES))
         assert isinstance(response, tuple), "health routes must respond immediately"
         return json_response(response[0], {path.removeprefix(HEALTH_PREFIX): response[0] == 200})
     return json_response(

@@ -14,13 +14,17 @@ from tq.broker.stats.node_status import StatusReporter
 from tq.broker.stats.queue_summary import QueueSummary, Row
 from tq.model.status import ClusterStatus
 from tq.observability.diagnostics import CODES, scan_problems
-from tq.observability.metrics import render
+from tq.observability.metrics import Encoder, render
 
 QUEUES_PER_CHUNK: Final = 200
 
 
 def render_metrics(
-    statistics: Statistics, status: StatusReporter, leadership: Leadership, visible: QueueScope = ALL_QUEUES
+    encoder: Encoder,
+    statistics: Statistics,
+    status: StatusReporter,
+    leadership: Leadership,
+    visible: QueueScope = ALL_QUEUES,
 ) -> Generator[None, None, bytes]:
     """Render the metrics, yielding after each chunk of work.
 
@@ -31,15 +35,15 @@ def render_metrics(
     problems = yield from _count_problems(cluster, leadership, summary, visible)
     if problems.get("removed"):  # A removed node's queue and task counts never change again.
         only_removal = dict.fromkeys(CODES, 0) | {"removed": 1}
-        return (yield from render(None, [], [], only_removal, None))  # Report that problem and no other metric.
+        return (yield from render(encoder, None, [], [], only_removal, None))  # Report only that problem.
     failures_tolerated = None if cluster is None else cluster["may_lose"]
     # Both are iterators over pages of rows, so that rendering can yield after each page.
     events, queues = statistics.counters.pages(), summary.pages()
     if visible.is_unrestricted:
-        return (yield from render(status.node_stats(), events, queues, problems, failures_tolerated))
+        return (yield from render(encoder, status.node_stats(), events, queues, problems, failures_tolerated))
     visible_events = ([[queue, *rest] for queue, *rest in page if str(queue) in visible] for page in events)
     visible_queues = ([row for row in page if row["name"] in visible] for page in queues)
-    return (yield from render(None, visible_events, visible_queues, problems, failures_tolerated))
+    return (yield from render(encoder, None, visible_events, visible_queues, problems, failures_tolerated))
 
 
 def _count_problems(
