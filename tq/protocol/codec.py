@@ -178,7 +178,7 @@ def _build_encoder(cls: type[Message]) -> tuple[int, Callable[[Message], Any]]:
     """Return a message class's type number, and a function that returns the field values to send for a message.
 
     ``cls.LATER`` is the number of trailing fields that were added in later versions. They are omitted while all of them
-    have their defaults.
+    have their defaults. The last ``cls.LATEST`` of them are also omitted if only they have their defaults.
     """
     fields = attrs.fields(cls)
     names = [field.name for field in fields]
@@ -187,12 +187,18 @@ def _build_encoder(cls: type[Message]) -> tuple[int, Callable[[Message], Any]]:
         original_count = len(names) - cls.LATER
         defaults = tuple([field.default for field in fields[original_count:]])
 
+        latest = cls.LATEST
+
         def get_fields(message: Message) -> Any:
             values = get(message)
             has_only_defaults = all(
                 map(operator.is_, values[original_count:], defaults)
             )  # == could call a user's __eq__, which may raise
-            return values[:original_count] if has_only_defaults else values
+            if has_only_defaults:
+                return values[:original_count]
+            if latest and all(map(operator.is_, values[-latest:], defaults[-latest:])):
+                return values[:-latest]
+            return values
 
         return cls.TYPE, get_fields
     return cls.TYPE, get if len(names) > 1 else lambda message: (get(message),)

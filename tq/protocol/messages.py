@@ -87,10 +87,15 @@ PlainMaps = Annotated[list[dict[str, Any]], f.array(f.plain_map, limits.NAMES_MA
 
 @attrs.frozen
 class Message:
-    """The base class of all messages. ``LATER`` is the number of trailing fields added after the first release."""
+    """The base class of all messages.
+
+    ``LATER`` is the number of trailing fields added after the first release. ``LATEST`` is how many of those were added
+    in a later release than the others.
+    """
 
     TYPE: ClassVar[int]
     LATER: ClassVar[int] = 0
+    LATEST: ClassVar[int] = 0
 
 
 # ---- connection setup ------------------------------------------------------------------------------
@@ -699,11 +704,13 @@ class ClaimTask(Message):
     """A request to claim tasks. It waits for up to ``wait_ms`` if no task is ready.
 
     queues: if empty, the session's queues. slots: how many of the ``max_n`` tasks can start immediately, or None for
-    all. The rest are prefetched.
+    all. The rest are prefetched. with_waits: whether the reply should have ``waits_ms``. Only for brokers with the
+    feature ``durable``.
     """
 
     TYPE = 0x03
-    LATER = 1
+    LATER = 2
+    LATEST = 1
     rid: Rid
     session: Id
     seq: Count
@@ -711,14 +718,19 @@ class ClaimTask(Message):
     max_n: Annotated[int, f.integer(1, limits.CLAIM_TASKS_MAX)]
     wait_ms: Annotated[int, f.integer(0, limits.CLAIM_WAIT_MS_MAX)]
     slots: Annotated[int | None, f.nullable(f.integer(0, limits.CLAIM_TASKS_MAX))] = None
+    with_waits: Annotated[bool, f.flag] = False
 
 
 @attrs.frozen
 class ClaimReply(Message):
+    """The granted tasks. waits_ms: how long each of them had been ready, if the claim asked for that."""
+
     TYPE = 0x83
+    LATER = 1
     rid: Rid
     index: Index
     grants: Annotated[list[Any], f.grants]
+    waits_ms: Annotated[list[int] | None, f.nullable(f.array(f.integer(), limits.CLAIM_TASKS_MAX))] = None
 
 
 @attrs.frozen

@@ -363,6 +363,14 @@ CASES: list[tuple[Message, str]] = [
         "00000017 83 83030e818841730100193800197530f6f64468616c66",
     ),
     (
+        m.ClaimTask(11, SESSION, 3, [], 20, 0, None, True),
+        "0000001a 03 880b50aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa03801400f6f5",
+    ),
+    (
+        m.ClaimReply(3, 14, [[b"s", 1, 0, 14336, 30000, None, None]], [20]),
+        "00000014 83 84030e818741730100193800197530f6f68114",
+    ),
+    (
         m.ClaimReply(11, 44, []),
         "00000006 83 830b182c80",
     ),

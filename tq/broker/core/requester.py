@@ -68,6 +68,8 @@ class Requester(Protocol):
         """
         ...
 
-    def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any]) -> None:
+    def send_grants(
+        self, rid: int, index: int, session: bytes, grants: list[Any], waits_ms: list[int] | None = None
+    ) -> None:
         """Reply to a claim. If the reply never leaves this node, the grants are released."""
         ...

@@ -155,7 +155,9 @@ class WorkerHandlers:
         fields, slots = (session, message.seq, list(queues), message.max_n), message.slots
         # A worker that prefetches also reports how many tasks it can start now (``slots``), which needs ``ClaimAhead``.
         claim = commands.Claim(*fields) if slots is None else commands.ClaimAhead(*fields, slots)
-        self._leadership.claims.claim(requester, message.rid, claim, queues, worker.types, message.wait_ms)
+        self._leadership.claims.claim(
+            requester, message.rid, claim, queues, worker.types, message.wait_ms, with_waits=message.with_waits
+        )
 
     def give_up(self, requester: Requester, message: m.GiveUp) -> None:
         """Handle a client's notice that it no longer wants the response to an earlier request.

@@ -102,12 +102,21 @@ class ClaimManager:
         self._is_stopped = False
 
     def claim(
-        self, requester: Requester, rid: int, claim: Claim, queues: tuple[str, ...], types: Iterable[str], wait_ms: int
+        self,
+        requester: Requester,
+        rid: int,
+        claim: Claim,
+        queues: tuple[str, ...],
+        types: Iterable[str],
+        wait_ms: int,
+        *,
+        with_waits: bool = False,
     ) -> None:
         """Handle a worker's request for tasks (a claim).
 
         If a matching task is ready, the claim is proposed to the Raft log. If none is ready, the claim waits (is
-        parked) for up to ``wait_ms``, and then gets an empty reply.
+        parked) for up to ``wait_ms``, and then gets an empty reply. ``with_waits`` adds the tasks' queue waits to the
+        reply.
 
         Raises:
             InvalidRequest: The claim's sequence number is lower than that of the session's last grant.
@@ -130,7 +139,7 @@ class ClaimManager:
         now_ms = self._clock.monotonic_ms()
         types_and_features = frozenset(types)
         request = ParkedClaim(
-            requester, rid, claim, queues, types_and_features - FEATURES, types_and_features & FEATURES, now_ms + wait_ms, now_ms
+            requester, rid, claim, queues, types_and_features - FEATURES, types_and_features & FEATURES, now_ms + wait_ms, now_ms, with_waits
         )  # fmt: skip
         # A session has at most one waiting claim, so an older one gets an empty reply.
         previous_claim = self._parked.get(claim.session)
@@ -402,10 +411,13 @@ class ClaimManager:
 
     def _reply(self, request: ParkedClaim, grants: list[Any], index: int) -> None:
         """Send a worker the tasks that its claim was granted, with their inputs, and record how long it waited."""
+        waits_ms = None
         if grants:
+            if request.with_waits:
+                waits_ms = queries.queue_waits_ms(self._applier.txn, grants)
             grants = queries.attach_inputs(self._applier.txn, grants)
             self.wait_times.observe((self._clock.monotonic_ms() - request.started_ms) / 1000)
-        request.requester.send_grants(request.rid, index, request.claim.session, grants)
+        request.requester.send_grants(request.rid, index, request.claim.session, grants, waits_ms)
 
 
 assert limits.SESSION_CLAIMS_PARKED_MAX == 1  # ``_parked`` holds one claim per session.

@@ -34,6 +34,7 @@ class ParkedClaim:
     """A claim that has no response yet.
 
     Attributes:
+        with_waits: Whether the response reports how long each granted task had been ready.
         position: The claim's rank among all parked claims, or None if it was never parked. The lowest goes first.
         proposed_count: The maximum number of tasks that it could take when it was last proposed.
     """
@@ -46,6 +47,7 @@ class ParkedClaim:
     features: frozenset[str]
     deadline_ms: int
     started_ms: int
+    with_waits: bool = False
     position: int | None = None
     proposed_count: int = 0
     is_abandoned: bool = False

@@ -11,7 +11,8 @@ from typing import Any, Final
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import STATE_NAMES, State
-from tq.model.task_spec import Spec, parse
+from tq.model.positions import GRANT_SPEC
+from tq.model.task_spec import Spec, parse, parse_each
 from tq.statemachine.attempts import feature_queues
 from tq.statemachine.attempts.session_state import read_leases
 from tq.statemachine.commands import Timer
@@ -120,6 +121,17 @@ def unique_holder(txn: ReadTxn, spec: Spec, now_ms: int) -> bytes | None:
 def id_of_spec(spec: bytes) -> bytes:
     """Return the task ID from an encoded spec that the state machine has accepted."""
     return parse(spec).id
+
+
+def queue_waits_ms(txn: ReadTxn, grants: list[Any]) -> list[int]:
+    """Return for each grant how long its task had been ready when it was granted, or 0 if the task is gone."""
+    waits_ms = []
+    for spec in parse_each([grant[GRANT_SPEC] for grant in grants]):
+        assert isinstance(spec, Spec), "the state machine has accepted this spec"
+        raw = txn.get(Table.TASKS, spec.id)
+        task = None if raw is None else t.unpack(spec.id, raw)
+        waits_ms.append(0 if task is None else max(0, task.started_ms - task.due_ms))
+    return waits_ms
 
 
 def filter_to_command(fields: dict[str, Any]) -> list[object]:

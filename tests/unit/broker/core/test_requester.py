@@ -45,8 +45,10 @@ class Plain:
     def send_items(self, reply: m.Message, items: Sequence[bytes]) -> None:
         self.send(reply)
 
-    def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any]) -> None:
-        self.send(m.ClaimReply(rid, index, grants))
+    def send_grants(
+        self, rid: int, index: int, session: bytes, grants: list[Any], waits_ms: list[int] | None = None
+    ) -> None:
+        self.send(m.ClaimReply(rid, index, grants, waits_ms))
 
 
 def test_every_request_gets_a_response() -> None:

@@ -45,6 +45,18 @@ def test_ready_task_is_granted_immediately(rig):
     assert grants[1][3] == fence + 1
 
 
+def test_claim_reports_queue_waits_on_request(rig):
+    """A wait starts when the task becomes ready, so it excludes the task's delay."""
+    peer = rig.connect()
+    peer.submit(task(1), task(2, delay_ms=600), task(3, delay_ms=700))
+    rig.advance_ms(1_000)
+    session = peer.register()
+    undelayed_ms, delayed_ms = peer.call(m.ClaimTask, session, 1, [], 2, 0, None, True).waits_ms
+    assert (undelayed_ms, delayed_ms) == (pytest.approx(1_000, abs=50), pytest.approx(400, abs=50))
+    reply = peer.call(m.ClaimTask, session, 2, [], 1, 0)
+    assert (len(reply.grants), reply.waits_ms) == (1, None)
+
+
 def test_claim_without_a_wait_gets_an_immediate_empty_reply(rig):
     peer = rig.connect()
     assert peer.claim(peer.register(), 1) == []
