@@ -63,7 +63,7 @@ services:
 
   worker:
     <<: *tq
-    command: [worker, tq.samples]
+    command: [worker, tq.samples, --metrics, "0.0.0.0:9191"]
     healthcheck: {disable: true} # the image's health check works only for brokers
     stop_grace_period: 40s
     environment:

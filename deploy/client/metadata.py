@@ -23,5 +23,6 @@ class OfTq(MetadataHookInterface):
         metadata["dependencies"] = [needs[name] for name in CLIENT]
         metadata["optional-dependencies"] = {
             "worker": [needs[name] for name in WORKER],
+            "metrics": [needs["prometheus-client"]],  # for `tq worker --metrics`
             **{name: extras[name] for name in EXTRAS},
         }

@@ -20,7 +20,9 @@ spec:
         - name: worker
           image: shop # FROM tq, with your code in /srv/tq
           workingDir: /srv/tq
-          args: [worker, "shop.tasks:app"]
+          args: [worker, "shop.tasks:app", --metrics, "0.0.0.0:9191"]
+          ports:
+            - {name: metrics, containerPort: 9191}
           env:
             - {name: TQ_BROKERS, value: "tq-0.tq:7379,tq-1.tq:7379,tq-2.tq:7379"}
             - {name: TQ_CA_FILE, value: /run/secrets/tq/ca.pem}

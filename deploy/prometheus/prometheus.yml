@@ -12,3 +12,7 @@ scrape_configs:
     authorization: {credentials_file: /etc/tq/prometheus.key} # tq keys create --name prometheus --role viewer
     static_configs:
       - targets: ["broker1:9091", "broker2:9091", "broker3:9091"]
+
+  - job_name: tq-workers # the rules recognize workers by the word "worker" in the job's name
+    static_configs:
+      - targets: ["worker:9191"] # tq worker --metrics 0.0.0.0:9191

@@ -1,9 +1,10 @@
-# Each job is one cluster. See docs/backup.md and docs/operations.md for how to respond to an alert.
+# Each job is one cluster, or a group of workers if its name contains "worker".
+# See docs/backup.md and docs/operations.md for how to respond to an alert.
 groups:
   - name: tq
     rules:
       - alert: TqNoLeader
-        expr: sum by (job) (tq_raft_is_leader) == 0 or sum by (job) (up{job=~"tq.*"}) == 0
+        expr: sum by (job) (tq_raft_is_leader) == 0 or sum by (job) (up{job=~"tq.*", job!~".*worker.*"}) == 0
         for: 30s
         labels: {severity: page}
         annotations:
@@ -11,7 +12,7 @@ groups:
           description: Restart nodes with their original disks until a majority is running. `tq cluster-status` lists the missing nodes.
 
       - alert: TqNodeDown
-        expr: up{job=~"tq.*"} == 0
+        expr: up{job=~"tq.*", job!~".*worker.*"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -105,3 +106,39 @@ groups:
         annotations:
           summary: "Tasks in {{ $labels.queue }} have failed permanently"
           description: Run `tq list --state dead --queue {{ $labels.queue }}`, fix the cause, then run `tq retry`.
+
+  - name: tq-workers # these need `tq worker --metrics`
+    rules:
+      - alert: TqWorkerDown
+        expr: up{job=~"tq.*worker.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Worker {{ $labels.instance }} is not responding"
+          description: Read the worker's log. If the worker was removed on purpose, remove it from the scrape configuration.
+
+      - alert: TqWorkerDisconnected
+        expr: tq_worker_connected == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Worker {{ $labels.instance }} is not connected to a broker"
+          description: The worker's log has the reason. Check its broker addresses, its API key and the network.
+
+      - alert: TqWorkerStuck
+        expr: tq_worker_slots_stuck > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} slots of worker {{ $labels.instance }} are occupied by handlers that did not stop"
+          description: Restart the worker. Give the task's blocking calls a timeout, or run it with `executor="process"`.
+
+      - alert: TqAttemptsFail
+        expr: >
+          sum by (job, queue, type) (rate(tq_worker_attempts_total{outcome=~"failed|crashed|timed_out"}[5m]))
+          / sum by (job, queue, type) (rate(tq_worker_attempts_total[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the attempts of {{ $labels.type }} fail"
+          description: Run `tq failures` to see the errors.

@@ -148,6 +148,8 @@ ALLOWED_IO: dict[str, set[str]] = {
     "util.atomic_write": {"builtins.open", "os", "shutil", "stat", "tempfile"},
     "util.user_files": {"builtins.open", "os"},
     "observability.log_setup": {"contextvars", "io", "logging", "os", "structlog", "sys", "threading", "warnings"},
+    "observability.metrics": {"prometheus_client"},
+    "worker.metrics": {"pathlib", "prometheus_client", "shutil", "socketserver", "tempfile"},
     "observability.log_format": {"logging", "structlog", "sys", "traceback"},
     "observability.log_bridge": {"inspect", "io", "logging", "signal", "structlog", "sys", "threading", "traceback", "weakref"},
     "model.cbor": {"cbor2"},

@@ -145,6 +145,7 @@ class WorkerCore:
 
     def __init__(self, settings: WorkerSettings, handlers: Handlers, clock: Clock, random: Random) -> None:
         self.state = WorkerState.RUNNING
+        self._asks_for_waits = False  # Whether claims ask how long their tasks have waited.
         # Detects a broker that has stopped responding. A claim is always outstanding, so a response is always expected.
         self._keepalive = Keepalive(MULTI_BROKER_SILENCE_MS if settings.has_multiple_brokers else PING_AFTER_MS)
         self.statistics = Statistics()
@@ -209,6 +210,7 @@ class WorkerCore:
         self.attempts.last_lines.is_supported = LAST_LINES_FEATURE in hello.features
         self.side_channel.supports_steps = STEPS_FEATURE in hello.features
         self.attempts.supports_durable = DURABLE_FEATURE in hello.features
+        self._asks_for_waits = self.attempts.observer is not None and DURABLE_FEATURE in hello.features
         self.attempts.is_waiting_for_upgrade = False
         self._connected_ms = now_ms
         self.statistics.connections += 1
@@ -408,7 +410,9 @@ class WorkerCore:
             claim.max_n = claim.slots = max(1, claim.slots)
         wait_ms = limits.CLAIM_WAIT_MS_MAX if claim.slots else 0
         slots = claim.slots if claim.is_prefetching else None  # None means that every claimed task has a free slot.
-        messages.append(m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots))
+        messages.append(
+            m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots, self._asks_for_waits)
+        )
 
     def _add_reports(self, messages: list[m.Message], now_ms: int, linger_ms: int = 0) -> None:
         """Append the requests that report unsent attempt outcomes to the broker.
@@ -513,6 +517,8 @@ class WorkerCore:
             self.attempts.release_grants(grants)
             return
         self.attempts.accept_grants(grants)
+        if reply.waits_ms is not None:
+            self.attempts.observe_waits(grants, reply.waits_ms)
 
     def _on_empty_claim(self, claim: PendingClaim) -> None:
         """Handle a request for tasks (a claim) that returned none, and delay the next claim if this keeps happening
@@ -669,7 +675,9 @@ class WorkerCore:
             self._back_off(error)
         elif self._claim is not None and rid == self._claim.rid:
             self._claim.rid = None
-            if isinstance(error, Unsupported) and self._claim.is_prefetching and self.attempts.supports_prefetch:
+            if isinstance(error, Unsupported) and self._asks_for_waits:
+                self._asks_for_waits = False  # This broker relays claims to a leader that does not report waits.
+            elif isinstance(error, Unsupported) and self._claim.is_prefetching and self.attempts.supports_prefetch:
                 # This broker relays claims to a leader with an older version.
                 self.attempts.supports_prefetch = False
             elif isinstance(error, SessionLost):
@@ -751,6 +759,11 @@ class WorkerCore:
         self.log_events.append((event, fields))
 
     # ---- statistics -----------------------------------------------------------------------------------
+
+    @property
+    def is_online(self) -> bool:
+        """Whether the worker has a session and is connected to a broker."""
+        return self._is_connected and self.session is not None
 
     def stats(self) -> Statistics:
         """Return the statistics, with their gauges brought up to date."""

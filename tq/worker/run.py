@@ -8,9 +8,9 @@ import platform
 import sys
 import threading
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import attrs
 import trio
@@ -31,6 +31,9 @@ from tq.worker.log import configure_logging, get_log, pinned_logger
 from tq.worker.process_state.usage import child_pids, versions
 from tq.worker.worker import CLOSE_TIMEOUT_S, RESTART, STOP_TIMEOUT_S, Worker
 
+if TYPE_CHECKING:
+    from tq.worker.metrics.server import MetricsServer
+
 QUEUE_DEFAULT: Final = "default"
 
 
@@ -47,6 +50,7 @@ class WorkerOptions:
         should_reload: Whether to restart when the code changes.
         access: Keyword arguments of ``ConnectionOptions``, which override the app's.
         prefetch_max: The maximum number of prefetched tasks.
+        metrics_address: The ``HOST:PORT`` on which to serve Prometheus metrics, or None.
     """
 
     module: str
@@ -63,6 +67,7 @@ class WorkerOptions:
     should_reload: bool = False
     access: Mapping[str, Any] = attrs.field(factory=dict, repr=False)
     prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
+    metrics_address: str | None = None
 
 
 def main(options: WorkerOptions) -> int:
@@ -81,17 +86,27 @@ def main(options: WorkerOptions) -> int:
     revision.begin()  # Start looking up tq's source revision in the background, because heartbeats report it.
     directory = os.getcwd()
     with pinned_logger():  # The app must not be able to reconfigure the worker's own logger.
-        if options.should_reload:
-            now_ms = RealClock().wall_ms()
-            sleep = threading.Event().wait
-            # If the user's code does not load, wait until it changes and then restart.
-            code = reload.run_or_wait_for_change(lambda: run_once(options, directory, now_ms), now_ms, sleep, RESTART)
-        else:
-            code = run_once(options, directory)
+        with _open_metrics(options.metrics_address) as metrics:
+            if options.should_reload:
+                now_ms = RealClock().wall_ms()
+                run = partial(run_once, options, directory, now_ms, metrics)
+                # If the user's code does not load, wait until it changes and then restart.
+                code = reload.run_or_wait_for_change(run, now_ms, threading.Event().wait, RESTART)
+            else:
+                code = run_once(options, directory, metrics=metrics)
         if code == RESTART:  # The code has changed, or the worker has reached a recycling limit.
             reload.restart_process(directory)
         _arm_exit_timer(code)  # Threads that handlers left running must not keep the process alive.
     return code
+
+
+def _open_metrics(address: str | None) -> AbstractContextManager[MetricsServer | None]:
+    """Open the metrics endpoint if there is an address for it. Only then is prometheus_client imported."""
+    if address is None:
+        return nullcontext()
+    from tq.worker.metrics.endpoint import open_endpoint
+
+    return open_endpoint(address)
 
 
 def _duplicate_stderr() -> log_setup.RawStream | None:
@@ -121,10 +136,13 @@ def default_queues(app: object | None) -> list[str]:
     return list(getattr(app, "queues", ())) or [QUEUE_DEFAULT]
 
 
-def run_once(options: WorkerOptions, directory: str, reload_since_ms: int | None = None) -> int:
+def run_once(
+    options: WorkerOptions, directory: str, reload_since_ms: int | None = None, metrics: MetricsServer | None = None
+) -> int:
     """Load the app and run a worker. Return its exit code, or ``RESTART``.
 
     If ``reload_since_ms`` is set, the worker restarts when a source file is modified after that Unix time.
+    ``metrics`` is the server that exports the metrics, if any.
     """
     # With `--reload`, the caller handles import errors. Otherwise they become a `ConfigError` with the traceback.
     loaded = load(options.module) if options.should_reload else load_or_explain(options.module)
@@ -142,6 +160,7 @@ def run_once(options: WorkerOptions, directory: str, reload_since_ms: int | None
             "python": platform.python_version(),
             "slots": options.concurrency,
             "module": options.module[:200],
+            **({} if metrics is None else {"metrics": metrics.address}),
         },
         explicit_queues=tuple(options.queues or ()),
         app_queues=tuple(app_queues),
@@ -157,6 +176,7 @@ def run_once(options: WorkerOptions, directory: str, reload_since_ms: int | None
         recycling=RecyclingLimits(options.tasks_max, options.memory_bytes_max),
         reload_since_ms=reload_since_ms,
         exit_timer=partial(ExitTimer, end=partial(_exit_or_restart, directory)),
+        metrics=metrics,
     )
     keep_app_open(loaded.app)  # A handler's own `with app:` must not close the shared connection.
     _freeze_garbage()

@@ -54,6 +54,7 @@ from tq.worker.session.registration import validate_settings
 
 if TYPE_CHECKING:
     from tq.worker.executors.asyncio_loop import AsyncioExecutor
+    from tq.worker.metrics.server import MetricsServer
 
 EXIT_OK: Final = 0
 EXIT_INTERRUPTED: Final = 130
@@ -77,6 +78,7 @@ class Worker:
         recycling: RecyclingLimits = NO_RECYCLING,
         reload_since_ms: int | None = None,
         exit_timer: Callable[[float], ExitTimer] = ExitTimer,
+        metrics: MetricsServer | None = None,
     ) -> None:
         """Validate the app and the settings.
 
@@ -84,6 +86,7 @@ class Worker:
             module: The module that child processes import.
             reload_since_ms: The Unix time at which the code started loading, if the worker should restart when it
                 changes.
+            metrics: The server that exports metrics, if any. The worker starts it.
 
         Raises:
             ConfigError: The resources or middleware do not match the handlers, or the settings are invalid.
@@ -97,6 +100,7 @@ class Worker:
         self._module = module
         self._access = access
         self._recycling = recycling
+        self._metrics = metrics
         self._reload_since_ms = reload_since_ms
         self._stop_timer = exit_timer(STOP_TIMEOUT_S)  # Forces an exit if handlers do not stop.
         self._close_timer = exit_timer(CLOSE_TIMEOUT_S)  # Forces an exit if resources do not close.
@@ -334,6 +338,8 @@ class Worker:
         handlers = prepare_handlers(self._loaded.handlers, self._loaded.middleware, resource_values, child=False)
         core = self._core = WorkerCore(self._settings, handlers, clock, random)
         core.attempts.on_failure = create_failure_notifier(self._loaded.middleware)
+        if self._metrics is not None:
+            self._metrics.start(core, self._settings.concurrency)
         driver = self._driver = WorkerDriver(core, self._access, self._client_name, clock, random)
         core.side_channel.wake = driver.create_threadsafe_wake(call_soon)
         # A shutdown signal may have arrived before the driver existed.

@@ -179,3 +179,34 @@ tests:
         expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
         exp_samples:
           - {labels: '{alertname="TqTasksPaused", queue="billing"}', value: 1}
+
+  - name: workers that are down, disconnected or stuck raise no broker alerts
+    interval: 15s
+    input_series:
+      - {series: 'up{job="tq-workers", instance="down"}', values: "0x60"}
+      - {series: 'tq_worker_connected{job="tq-workers", instance="cut"}', values: "0x60"}
+      - {series: 'tq_worker_connected{job="tq-workers", instance="failover"}', values: "1x50 0x2 1x8"}
+      - {series: 'tq_worker_slots_stuck{job="tq-workers", instance="hung"}', values: "1x60"}
+      - {series: 'tq_worker_slots_stuck{job="tq-workers", instance="slow"}', values: "1x8 0x52"}
+    promql_expr_test:
+      - {eval_time: 1m, expr: 'ALERTS{alertstate="firing"}', exp_samples: []}
+      - eval_time: 13m
+        expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="TqWorkerDown", instance="down"}', value: 1}
+          - {labels: '{alertname="TqWorkerDisconnected", instance="cut"}', value: 1}
+          - {labels: '{alertname="TqWorkerStuck", instance="hung"}', value: 1}
+
+  - name: one task type fails often and another rarely
+    interval: 15s
+    input_series:
+      - {series: 'tq_worker_attempts_total{job="tq-workers", queue="q", type="often", outcome="completed"}', values: "0+4x60"}
+      - {series: 'tq_worker_attempts_total{job="tq-workers", queue="q", type="often", outcome="failed"}', values: "0+1x60"}
+      - {series: 'tq_worker_attempts_total{job="tq-workers", queue="q", type="often", outcome="timed_out"}', values: "0+1x60"}
+      - {series: 'tq_worker_attempts_total{job="tq-workers", queue="q", type="rarely", outcome="completed"}', values: "0+9x60"}
+      - {series: 'tq_worker_attempts_total{job="tq-workers", queue="q", type="rarely", outcome="failed"}', values: "0+1x60"}
+    promql_expr_test:
+      - eval_time: 13m
+        expr: count by (alertname, type) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="TqAttemptsFail", type="often"}', value: 1}

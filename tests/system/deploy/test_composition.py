@@ -124,6 +124,6 @@ def test_web_ui_requires_api_key(composition: Composition) -> None:
 def test_prometheus_sees_all_nodes(composition: Composition) -> None:
     program = "import urllib.request as r; print(r.urlopen('http://prometheus:9090/api/v1/query?query=sum(up)').read().decode())"
     composition.eventually(
-        "three are up",
-        lambda: json.loads(composition.run("worker", "python3", "-c", program))["data"]["result"][0]["value"][1] == "3",
+        "three brokers and the worker are up",
+        lambda: json.loads(composition.run("worker", "python3", "-c", program))["data"]["result"][0]["value"][1] == "4",
     )

@@ -30,7 +30,7 @@ RULES = [
     for group in yaml.safe_load((DEPLOY / "prometheus" / "rules.yml").read_text())["groups"]
     for rule in group["rules"]
 ]
-VARIABLES = {"$job": "tq", "$queue": ".*", "$__rate_interval": "5m"}
+VARIABLES = {"$job": "tq", "$workers": "tq-workers", "$queue": ".*", "$__rate_interval": "5m"}
 
 pytestmark = pytest.mark.skipif(shutil.which("promtool") is None, reason="needs Prometheus (Debian: prometheus)")
 
@@ -84,7 +84,7 @@ class Prometheus:
 
 @pytest.fixture(scope="module")
 def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
-    """Return a Prometheus that scrapes three brokers, whose workload produces every kind of metric."""
+    """Return a Prometheus that scrapes three brokers and a worker, whose workload produces every kind of metric."""
     if reason := why_not():
         pytest.skip(reason)
     folder = tmp_path_factory.mktemp("prometheus")
@@ -100,7 +100,8 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]
         def work(client: Client) -> None:
             pending = client.submit("nobody.does.it", b"")
             client.submit("echo", b"", delay=3_600)
-            query = "sum(tq_workers) > 0 and sum(tq_raft_is_leader) > 0"
+            client.wait(client.submit("echo", b"").id)  # A rate needs a sample from before the second task.
+            query = "sum(tq_workers) > 0 and sum(tq_raft_is_leader) > 0 and sum(tq_worker_attempts_total) > 0"
             eventually(
                 "Prometheus sees the leader and the worker",
                 lambda: bool(prometheus.get("query", query=query).get("result")),

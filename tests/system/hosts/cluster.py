@@ -40,7 +40,9 @@ class Cluster:
             disk.mkdir()
             self._set_up(name)
         self.client, worker = network.host("client"), network.host("worker")
-        self._worker = worker.process("worker", [*TQ_COMMAND, "worker", "tq.samples"], self._access())
+        self._worker = worker.process(
+            "worker", [*TQ_COMMAND, "worker", "tq.samples", "--metrics", "0.0.0.0:9191"], self._access()
+        )
 
     def _access(self) -> dict[str, str]:
         """Return the environment variables that a client needs."""

@@ -80,6 +80,17 @@ def run(
     celery: Annotated[
         bool, typer.Option("--celery", help="Treat MODULE[:APP] as a Celery app that uses tq as its broker.")
     ] = False,
+    metrics: Annotated[
+        str | None,
+        typer.Option(
+            "--metrics",
+            metavar="HOST:PORT",
+            envvar="TQ_WORKER_METRICS",
+            show_envvar=False,
+            help="Serve Prometheus metrics, including your app's own, on this address. Port 0 selects a free port. "
+            "Defaults to TQ_WORKER_METRICS.",
+        ),
+    ] = None,
     log_level: shared.LogLevel = "info",
     log_format: shared.LogFormat = "text",
 ) -> None:
@@ -123,6 +134,7 @@ def run(
         should_reload=reload,
         access=access,
         prefetch_max=ahead,
+        metrics_address=metrics or None,
     )
     raise typer.Exit(main(options))
 

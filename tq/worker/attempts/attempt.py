@@ -99,6 +99,16 @@ class FinishCallback(Protocol):
     def __call__(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None: ...
 
 
+class AttemptObserver(Protocol):
+    """Receives measurements of a worker's attempts on the loop's thread. The methods must not block or raise."""
+
+    def on_granted(self, attempt: RunningAttempt, wait_ms: int) -> None:
+        """Record how long the attempt's task had been ready when the broker granted it."""
+
+    def on_finished(self, attempt: RunningAttempt, kind: int, duration_ms: int) -> None:
+        """Record the kind of outcome that the attempt's handler produced, and how long it occupied its slot."""
+
+
 TakeSuccessor = Callable[[RunningAttempt], RunningAttempt | None]
 """Gives a finishing attempt's slot to the next prefetched attempt, and returns that attempt or None.
 

@@ -46,7 +46,7 @@ from tq.model.positions import (
 from tq.model.task_spec import Spec, parse_each
 from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, build_failure, split_log
 from tq.system import Clock
-from tq.worker.attempts.attempt import RunningAttempt, StopReason
+from tq.worker.attempts.attempt import AttemptObserver, RunningAttempt, StopReason
 from tq.worker.attempts.failure import PAST_DEADLINE, TIMED_OUT, Failure, FailureCallback
 from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.last_log_lines import SEND_EARLY_MS, LastLinesSender
@@ -122,6 +122,7 @@ class AttemptTracker:
         self.to_kill: list[RunningAttempt] = []  # Handlers to terminate by force.
         self.last_lines = LastLinesSender()  # Sends the last log lines of attempts that time out or crash.
         self.on_failure: FailureCallback | None = None
+        self.observer: AttemptObserver | None = None
         self._handlers = handlers
         self._clock = clock
         self._reports = reports
@@ -256,6 +257,13 @@ class AttemptTracker:
             if timeout_ms is not None or deadline_ms is not None:
                 self._schedule_time_limit(attempt, timeout_ms, deadline_ms)
 
+    def observe_waits(self, grants: list[Any], waits_ms: list[int]) -> None:
+        """Pass the queue wait of each accepted grant to the observer."""
+        for grant, wait_ms in zip(grants, waits_ms, strict=False):
+            attempt = self.leased.get(grant[GRANT_FENCE])
+            if attempt is not None and self.observer is not None:
+                self.observer.on_granted(attempt, wait_ms)
+
     def release_grants(self, grants: list[Any]) -> None:
         """Release granted tasks without running them."""
         for spec, grant in zip(parse_each([grant[GRANT_SPEC] for grant in grants]), grants, strict=True):
@@ -361,6 +369,8 @@ class AttemptTracker:
         kind, body = outcome
         if kind == MISMATCHED:  # The arguments do not fit this version of the function.
             kind, body = self._postpone_mismatch(attempt, body)
+        if self.observer is not None:
+            self.observer.on_finished(attempt, kind, now_ms - attempt.started_ms)
         if attempt.stop_reason is not None:
             self._notify_if_overdue(attempt)
         # No outcome will carry this attempt's last log lines, so they are sent separately.

@@ -1,0 +1,1 @@
+"""The Prometheus endpoint of ``tq worker --metrics``. A worker without that option never imports this package."""

@@ -1,0 +1,80 @@
+"""Reads the application's Prometheus metrics from the files that each of a worker's processes writes.
+
+prometheus_client names these files ``KIND_PID.db``, and never deletes them. A worker that recycles its children would
+accumulate files, and gauges would accumulate ``pid`` labels. The values of an exited process are therefore moved into
+one file per kind, ``KIND_exited.db``. The files are memory-mapped, so the values of a killed process are complete too.
+"""
+
+from __future__ import annotations
+
+import operator
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+from prometheus_client import Metric
+from prometheus_client.mmap_dict import MmapedDict
+from prometheus_client.multiprocess import MultiProcessCollector
+
+EXITED: Final = "exited"
+MOST_RECENT: Final = "gauge_mostrecent"
+COMBINE_BY_KIND: Final[dict[str, Callable[[float, float], float]]] = {
+    "counter": operator.add,
+    "histogram": operator.add,
+    "summary": operator.add,
+    "gauge_sum": operator.add,
+    "gauge_min": min,
+    "gauge_max": max,
+    MOST_RECENT: lambda _older, newer: newer,
+}
+"""How to combine the values of exited processes. Gauges in the modes ``all`` and ``live...`` end with their process."""
+
+
+class ProcessFiles:
+    """The metric files in one directory. The methods are thread-safe."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._lock = threading.Lock()  # A scrape must not see a value both in its old file and in the combined one.
+
+    def collect(self) -> Iterable[Metric]:
+        """Return the metrics of all running and exited processes, combined."""
+        self.compact()
+        with self._lock:
+            paths = [str(path) for path in self._directory.glob("*.db") if _has_content(path)]
+            return list(MultiProcessCollector.merge(paths))  # type: ignore[no-untyped-call]
+
+    def compact(self) -> None:
+        """Move the values of exited processes into the combined files, and delete those processes' files."""
+        with self._lock:
+            for path in list(self._directory.glob("*.db")):
+                kind, _, pid = path.stem.rpartition("_")
+                if pid.isdigit() and not psutil.pid_exists(int(pid)):
+                    if kind in COMBINE_BY_KIND and _has_content(path):
+                        _add_values(path, self._directory / f"{kind}_{EXITED}.db", kind)
+                    path.unlink(missing_ok=True)
+
+
+def _has_content(path: Path) -> bool:
+    """Return whether a file can be parsed. A new file is briefly empty, and stays empty if its process is killed."""
+    try:
+        return path.stat().st_size > 0
+    except FileNotFoundError:  # The application has called ``mark_process_dead``.
+        return False
+
+
+def _add_values(source: Path, combined: Path, kind: str) -> None:
+    """Add the values in the file ``source`` to the file ``combined``, by the rule for their kind of metric."""
+    file: Any = MmapedDict(str(combined))  # type: ignore[no-untyped-call]
+    with closing(file):
+        stored = {key: (value, set_at) for key, value, set_at in file.read_all_values()}
+        for key, value, set_at, _position in file.read_all_values_from_file(str(source)):
+            if key in stored:
+                stored_value, stored_at = stored[key]
+                if kind == MOST_RECENT and set_at <= stored_at:
+                    continue
+                value = COMBINE_BY_KIND[kind](stored_value, value)
+            file.write_value(key, value, set_at)

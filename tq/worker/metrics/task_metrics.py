@@ -1,0 +1,134 @@
+"""The worker's own Prometheus metrics: attempts by outcome, run times, queue waits and slot use.
+
+Metric names are public. Only the event loop's thread records values, also for tasks in child processes, so plain
+numbers suffice and an attempt takes no lock. A scrape copies them on another thread.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
+from typing import Final
+
+from prometheus_client import Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+
+from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, SNOOZE, UNSTARTED, WAIT
+from tq.worker.attempts.attempt import RunningAttempt, StopReason
+from tq.worker.attempts.outcomes import CRASHED, STOPPED
+from tq.worker.core import WorkerCore
+
+BOUNDS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
+LABEL_SETS_MAX: Final = 500
+"""The limit on combinations of queue and task type. Further combinations are recorded as ``OTHER_LABELS``."""
+OTHER_LABELS: Final = ("(other)", "(other)")
+
+OUTCOME_BY_KIND: Final = {
+    COMPLETE: "completed",
+    FAIL: "failed",
+    STOPPED: "failed",  # The handler raised Stopped although the worker had not asked it to stop.
+    CRASHED: "crashed",
+    CANCELLED: "cancelled",
+    SNOOZE: "snoozed",
+    WAIT: "suspended",
+    FOLLOW: "suspended",
+    CONTINUE: "continued",
+    PAUSE: "paused",
+}
+OUTCOME_BY_STOP_REASON: Final = {
+    StopReason.CANCEL: "cancelled",
+    StopReason.TIMEOUT: "timed_out",
+    StopReason.DEADLINE: "timed_out",
+    StopReason.LOST: "lease_lost",
+    StopReason.QUIT: "released",
+    StopReason.SUSPENDED: "suspended",
+}
+OVERRIDING_STOP_REASONS: Final = (StopReason.TIMEOUT, StopReason.DEADLINE, StopReason.LOST)
+"""After these, the broker rejects whatever the handler returns."""
+
+Labels = tuple[str, ...]
+
+
+class Durations:
+    """A histogram of durations, with the buckets in ``BOUNDS_S``."""
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(BOUNDS_S) + 1)
+        self.sum_ms = 0
+
+    def observe(self, duration_ms: int) -> None:
+        self.counts[bisect_left(BOUNDS_S, duration_ms / 1000)] += 1
+        self.sum_ms += duration_ms
+
+
+class TaskMetrics:
+    """Records a worker's attempts as an ``AttemptObserver``, and reports them as a Prometheus collector."""
+
+    def __init__(self, core: WorkerCore, slots: int) -> None:
+        self._core = core
+        self._slots = slots
+        self._attempts: Counter[Labels] = Counter()  # By queue, type and outcome.
+        self._run_times: defaultdict[Labels, Durations] = defaultdict(Durations)  # By queue and type.
+        self._waits: defaultdict[Labels, Durations] = defaultdict(Durations)  # By queue.
+
+    def on_granted(self, attempt: RunningAttempt, wait_ms: int) -> None:
+        self._waits[attempt.context.queue,].observe(wait_ms)
+
+    def on_finished(self, attempt: RunningAttempt, kind: int, duration_ms: int) -> None:
+        """Count an attempt and record its run time, unless its handler never started."""
+        if kind == UNSTARTED:
+            return
+        labels = attempt.context.queue, attempt.context.type
+        if labels not in self._run_times and len(self._run_times) >= LABEL_SETS_MAX:
+            labels = OTHER_LABELS
+        self._run_times[labels].observe(duration_ms)
+        self._attempts[*labels, _name_outcome(attempt, kind)] += 1
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics. Any thread may call this, because the dictionaries are copied atomically."""
+        attempts = CounterMetricFamily(
+            "tq_worker_attempts", "Attempts that finished on this worker", labels=["queue", "type", "outcome"]
+        )
+        for labels, count in dict(self._attempts).items():
+            attempts.add_metric(labels, count)
+        yield attempts
+        yield _build_histogram(
+            "tq_worker_run_seconds", "Time for which an attempt occupied a slot", ["queue", "type"], self._run_times
+        )
+        yield _build_histogram(
+            "tq_worker_queue_wait_seconds",
+            "Time from a task becoming ready until the broker assigned it to this worker",
+            ["queue"],
+            self._waits,
+        )
+        running = list(self._core.attempts.running.values())
+        yield GaugeMetricFamily("tq_worker_slots", "Tasks that this worker can run concurrently", self._slots)
+        yield GaugeMetricFamily("tq_worker_slots_busy", "Slots that a handler occupies", len(running))
+        yield GaugeMetricFamily(
+            "tq_worker_slots_stuck",
+            "Busy slots whose handler keeps running although its attempt has ended",
+            sum(attempt.is_abandoned for attempt in running),
+        )
+        yield GaugeMetricFamily(
+            "tq_worker_connected", "1 if this worker has a session and is connected to a broker", self._core.is_online
+        )
+
+
+def _name_outcome(attempt: RunningAttempt, kind: int) -> str:
+    """Return the ``outcome`` label of a finished attempt. ``kind`` is the outcome that its handler produced."""
+    reason = attempt.stop_reason
+    if reason is not None and (kind == STOPPED or attempt.is_abandoned or reason in OVERRIDING_STOP_REASONS):
+        return OUTCOME_BY_STOP_REASON[reason]
+    return OUTCOME_BY_KIND.get(kind, "released")
+
+
+def _build_histogram(name: str, text: str, labels: Sequence[str], histograms: Mapping[Labels, Durations]) -> Metric:
+    """Convert histograms, which are keyed by their label values, to a metric family with cumulative buckets."""
+    family = HistogramMetricFamily(name, text, labels=labels)
+    bounds = [*map(str, BOUNDS_S), "+Inf"]
+    for values, durations in dict(histograms).items():
+        buckets = list(zip(bounds, accumulate(durations.counts), strict=True))
+        family.add_metric(values, buckets, durations.sum_ms / 1000)
+    return family
