@@ -43,6 +43,7 @@ from tq.worker.durable.branches import (
     current_branch,
     is_cancellation,
     reachable_frames,
+    waiting_asyncio_tasks,
 )
 from tq.worker.durable.expiry import expired_timeout_depth
 from tq.worker.durable.matching import Call, RecordTest
@@ -508,6 +509,7 @@ class DurableOperation(Call):
                     is_cancellation(error),
                     reachable_frames(error),
                     errors.snapshot_tasks(),
+                    waiting_asyncio_tasks(),
                 )
             )
 

@@ -14,7 +14,7 @@ parent. A step therefore does not record a sibling's error, which may be about t
 - Trio reports which task started which. A nursery propagates its tasks' errors after all of its tasks have finished.
 - An asyncio task starts with a copy of its parent's context variables, which identifies the parent. Its error
   propagates only after something retrieves the exception. A task that started other tasks before its own first step is
-  identified by the stack frames that the error has passed through.
+  identified by the stack frames that the error has passed through, or because it was waiting for the error's task.
 - An error that was raised in a thread has been seen once it is raised again outside that thread.
 
 A branch that was cancelled has also seen the cause, which may be a sibling's failure. If such a branch continues, all
@@ -35,6 +35,7 @@ import attrs
 
 from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.verdicts import Stopped, parts_of
+from tq.worker.durable.asyncio_waiters import futures_waiting_for
 
 PREVIOUS_STEP_KEY: Final[ContextVar[bytes]] = ContextVar("tq_before", default=b"")
 """The key of this branch's previous step. A new branch inherits the value that its parent had when it started."""
@@ -78,6 +79,7 @@ class PendingError:
         frames: The stack frames that the error can pass through within that branch.
         existing_tasks: The asyncio tasks that existed when the error was raised. Some of them get their ``Branch`` only
             later, at their first step, so ``sequence`` cannot order them.
+        waiting_tasks: The asyncio tasks that were waiting for ``branch`` when the error was raised, nearest first.
     """
 
     key: bytes
@@ -90,6 +92,7 @@ class PendingError:
     is_cancelled: bool
     frames: frozenset[FrameType]
     existing_tasks: frozenset[Any]
+    waiting_tasks: tuple[Any, ...]
     sequence: int = attrs.field(factory=lambda: next(_sequence))
 
 
@@ -201,14 +204,17 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
         holder = holder.parent
     if holder is branch:
         return True
-    # Before its first step, a branch is unknown to tq, so only the traceback can show that it received the error.
+    # Before its first step, a branch is unknown to tq, so the tasks that it started do not list it as a parent.
+    # It has received the error if it was waiting for the origin, or if the traceback shows that.
+    if holder is not origin and _is_nearest_waiter(branch, pending):
+        return True
     if not branch.has_called_step and _has_reached_current_stack(pending.error):
         return True
-    # The error has left all known branches. If it came from a thread, the code that waited for it has seen it.
-    if holder is None:
-        return origin.task is None
+    # An error from a thread has left all known branches, so the code that waited for the thread has seen it.
+    if holder is None and origin.task is None:
+        return True
     # Find the nearest ancestor that existed when the error was raised. If that is the holder, then the holder started
-    # this branch after the error.
+    # this branch after the error. Both are None if the holder has not called a step.
     existing_ancestor = next(
         (
             ancestor
@@ -219,6 +225,19 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
     )
     # A holder other than the origin must also have received the error, which its traceback shows.
     return existing_ancestor is holder and (holder is origin or _was_reraised_elsewhere(pending))
+
+
+def _is_nearest_waiter(branch: Branch, pending: PendingError) -> bool:
+    """Return whether ``branch`` is the nearest unfinished asyncio task that was waiting for the error's branch."""
+    return branch.task is not None and branch.task is next((t for t in pending.waiting_tasks if not t.done()), None)
+
+
+def waiting_asyncio_tasks() -> tuple[Any, ...]:
+    """Return the asyncio tasks that wait for the calling one, nearest first. Outside asyncio, there are none."""
+    if current_loop_library() != "asyncio":
+        return ()
+    _caller, *futures = futures_waiting_for(current_loop_task())
+    return tuple(future for future in futures if hasattr(future, "get_coro"))
 
 
 def is_concurrent(branch: Branch, other: Branch) -> bool:

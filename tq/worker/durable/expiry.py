@@ -9,12 +9,12 @@ from __future__ import annotations
 import enum
 import math
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable
 from typing import Any, Final
 
 from tq.model.step_record import NOT_A_TIMEOUT, StepRecord
 from tq.util.event_loop import current_loop_library, current_loop_task
+from tq.worker.durable.asyncio_waiters import futures_waiting_for
 from tq.worker.durable.branches import PREVIOUS_STEP_KEY
 from tq.worker.durable.loops import attempt_context_of
 
@@ -103,7 +103,7 @@ def _expire_on_asyncio(
     scheduled = getattr(loop, "_scheduled", None)
     if scheduled is None:
         return Expiry.UNKNOWN
-    waiters, now = _futures_waiting_for(task), loop.time()
+    waiters, now = futures_waiting_for(task), loop.time()
     timers = [timer for timer in scheduled if not timer.cancelled() and attempt_context_of(timer._context) is context]
     timeouts = [timer for timer in timers if _target_of(timer) in waiters and not _is_sleep(timer)]
     # The code may cancel the call after an ordinary sleep.
@@ -141,30 +141,3 @@ def _target_of(timer: Any) -> Any:
     if isinstance(owner, sys.modules["asyncio"].Timeout):
         return owner._task
     return getattr(owner, "_host_task", None)  # An anyio cancel scope stores its task there.
-
-
-def _futures_waiting_for(task: Any) -> set[Any]:
-    """Return the task, and the futures and tasks that wait for it, directly or indirectly."""
-    is_future = sys.modules["asyncio"].isfuture
-    found, to_visit = {task}, [task]
-    while to_visit:
-        for callback, _variables in getattr(to_visit.pop(), "_callbacks", None) or ():
-            for value in _referents(callback):
-                if is_future(value) and value not in found:
-                    found.add(value)
-                    to_visit.append(value)
-    return found
-
-
-def _referents(callback: Any) -> Iterator[Any]:
-    """Yield the objects that a future's callback may wake: its owner, its arguments and its closure variables."""
-    values = [getattr(callback, "__self__", None), *getattr(callback, "args", ())]
-    for cell in getattr(callback, "__closure__", None) or ():
-        with suppress(ValueError):  # The variable is not assigned.
-            values.append(cell.cell_contents)
-    for value in values:
-        yield value
-        # A task group of asyncio or anyio wakes the task that entered it, which each library stores differently.
-        if type(value).__name__ == "TaskGroup":
-            yield getattr(value, "_parent_task", None)
-            yield getattr(getattr(value, "cancel_scope", None), "_host_task", None)

@@ -137,6 +137,12 @@ async def flaky(name: str, seconds: float = 0) -> str:
     return name
 
 
+@step
+async def slow_at_first() -> str:
+    await anyio.sleep(0 if effects else 2)
+    return "quote"
+
+
 async def concurrently(*branches: Callable[[], Any]) -> None:
     async with anyio.create_task_group() as group:
         for branch in branches:
@@ -165,6 +171,43 @@ def test_replay_delivers_outcomes_in_recorded_order(loop: Loop, is_durable: bool
 
     task = Deployment(loop, is_durable=is_durable)
     assert task.completes(race) == task.completes(race) == effects == ["fast", "medium", "slow"]
+
+
+@both_loops
+def test_plain_task_replays_a_timeout_that_a_branch_handled_before_the_first_step(loop: Loop) -> None:
+    async def order() -> str:
+        quotes = ["none"]
+
+        async def ask() -> None:
+            with anyio.move_on_after(1):
+                quotes.append(await slow_at_first())
+
+        await concurrently(ask)
+        return await work(f"buy {quotes[-1]}")
+
+    task = Deployment(loop, is_durable=False)
+    assert task.completes(order) == task.completes(order) == "buy none"
+    assert effects == ["buy none"]
+
+
+def test_plain_task_replays_a_timeout_that_it_handled_before_starting_its_first_branches() -> None:
+    async def ask() -> str:
+        return await slow_at_first()
+
+    async def order() -> None:
+        async def buy(quote: str) -> None:
+            await work(f"buy {quote}")
+
+        try:
+            quote = await asyncio.wait_for(ask(), 1)
+        except TimeoutError:
+            quote = "none"
+        await asyncio.gather(buy(quote))
+
+    task = Deployment("asyncio", is_durable=False)
+    task.completes(order)
+    task.completes(order)
+    assert effects == ["buy none"]
 
 
 @both_loops
