@@ -126,4 +126,24 @@ MUTANTS = (
             "deadline_ms = step_log.log_ms + 20_000 if is_resumed else None",
         ),
     ),
+    _steps(
+        "a received signal stays in the mailbox",
+        ("statemachine/durable/step_log.py", "mailbox.remove(txn, id, *received_signal)", "pass"),
+    ),
+    _steps(
+        "a replay forgets a step's failed tries",
+        ("app/durable/step_retry.py", "if call.kind is Kind.TRY else (0, 0)", "if False else (0, 0)"),
+    ),
+    _steps(
+        "continue-as-new reuses step IDs",
+        ("worker/context.py", 'self.id_bytes + self.headers.get(RUN_HEADER, "").encode()', "self.id_bytes"),
+    ),
+    _steps(
+        "the winner of first() is not recorded",
+        ("app/durable/first.py", "winner: int = operation.record_result(", "winner: int = int("),
+    ),
+    _steps(
+        "an asyncio task does not see the errors of the branches that it waited for",
+        ("worker/durable/branches.py", "holder is not origin and _is_nearest_waiter(branch, pending)", "False"),
+    ),
 )

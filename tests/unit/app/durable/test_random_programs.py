@@ -1,23 +1,26 @@
-"""Random durable programs survive a crash at every write, and careless changes. See ``random_programs.py``."""
+"""Random durable programs survive crashes and careless deployments. See ``random_programs/checks.py``."""
 
 from __future__ import annotations
 
 import os
 from collections import Counter
 
-import pytest
+from tests.unit.app.durable.random_programs.case import Case, Counts
 
-from tests.unit.app.durable.random_programs import LOOPS, Case
-from tests.unit.app.steps_rig import Loop
-
-PROGRAMS = 200 if os.environ.get("TQ_LONG") else 6
+SCALE = 20 if os.environ.get("TQ_LONG") else 1
+VARIANTS = 12  # This many consecutive seeds cover each loop with each decorator.
 
 
-@pytest.mark.parametrize("is_durable", [True, False], ids=["durable", "plain"])
-@pytest.mark.parametrize("loop", LOOPS)
-def test_random_programs_never_repeat_a_stored_step(loop: Loop, is_durable: bool) -> None:
-    counts: Counter[str] = Counter()
-    for seed in range(PROGRAMS if is_durable else PROGRAMS // 2):
-        Case(seed, loop, counts, is_durable=is_durable).check()
-    assert counts["crashes"]
-    assert bool(counts["mutations that paused"]) is is_durable
+def test_random_programs_survive_a_crash_at_every_write() -> None:
+    counts: Counts = Counter()
+    for seed in range(VARIANTS * SCALE):
+        Case(seed, counts).check(crashes_at_every_write=True)
+    assert counts["runs", "crashed"]
+
+
+def test_random_programs_survive_random_crashes_and_deployments() -> None:
+    counts: Counts = Counter()
+    for seed in range(10 * VARIANTS * SCALE):
+        Case(seed, counts).check(crashes_at_every_write=False)
+    assert all(counts["runs", end] for end in ("continued", "crashed", "failed", "paused", "suspended"))
+    assert all(counts["rows", kind] for kind in ("cut", "retry", "signal", "sleep", "tasks", "try"))

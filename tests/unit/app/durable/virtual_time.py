@@ -13,7 +13,6 @@ import trio.testing
 
 from tests.unit.app.steps_rig import Loop
 from tq.protocol.outcomes import AttemptOutcome
-from tq.worker.durable import sequencer
 from tq.worker.executors.trio_order import fifo_scheduling
 
 RUN_S_MAX = 3_600
@@ -82,8 +81,4 @@ def run_in_virtual_time(loop: Loop, function: Callable[[], Coroutine[Any, Any, A
     if loop == "asyncio":
         with asyncio.Runner(loop_factory=_VirtualLoop) as runner:
             return runner.run(function())
-    poll_s = sequencer.POLL_S
-    try:
-        return copy_context().run(run_without_loop, function())
-    finally:
-        sequencer.POLL_S = poll_s  # type: ignore[misc]
+    return copy_context().run(run_without_loop, function())
