@@ -37,7 +37,8 @@ class Feed:
         self.total_count = 0  # All events received, including those no longer in the buffer.
         self.changed = anyio.Event()  # Set, and then replaced, when an event arrives or the subscription ends.
         self.error: TqError | None = None  # Why the subscription failed.
-        self.has_gap = False  # Whether the broker has reported that the subscription missed events.
+        # The index of the first event that arrived after the broker reported lost events, if it has.
+        self.gap_index: int | None = None
         self.readers = 0  # The number of HTTP responses that are streaming from this feed.
         self.scope = anyio.CancelScope()  # Cancelling it ends the subscription.
 
@@ -56,14 +57,19 @@ class Feed:
                     is_started = True
                     task_status.started()
                     async for event in events:
-                        self.has_gap |= not events.complete
-                        self.buffer.append(event)
-                        self.total_count += 1
-                        self._notify_readers()
+                        self.add(event, is_complete=events.complete)
         except TqError as error:
             self.error = error
         if not is_started:
             task_status.started()
+        self._notify_readers()
+
+    def add(self, event: TaskEvent, *, is_complete: bool) -> None:
+        """Buffer an event and wake the readers. ``is_complete`` is false once the subscription has missed events."""
+        if not is_complete and self.gap_index is None:
+            self.gap_index = self.total_count
+        self.buffer.append(event)
+        self.total_count += 1
         self._notify_readers()
 
     def _notify_readers(self) -> None:
@@ -125,23 +131,25 @@ class FeedRegistry:
         """
         try:
             yield KEEPALIVE  # Send something immediately, so that the caller knows that it is connected.
-            if feed.has_gap:
-                yield GAP_EVENT
             while True:
-                changed = feed.changed
-                if next_index < feed.total_count - len(feed.buffer):
-                    next_index = feed.total_count - len(feed.buffer)
-                    yield GAP_EVENT
-                while next_index < feed.total_count:
-                    yield encode_event(feed.buffer[max(0, next_index - feed.total_count + len(feed.buffer))])
+                # The feed can advance during every yield, so each iteration checks the buffer's position again.
+                oldest_index = feed.total_count - len(feed.buffer)
+                if next_index < feed.total_count:
+                    has_lost_events = next_index < oldest_index or next_index == feed.gap_index
+                    next_index = max(next_index, oldest_index)
+                    event = feed.buffer[next_index - oldest_index]
+                    if has_lost_events:
+                        yield GAP_EVENT
+                    yield encode_event(event)
                     next_index += 1
-                if feed.error is not None:
+                elif feed.error is not None:
                     yield encode_error_event(feed.error)
                     return
-                with anyio.move_on_after(KEEPALIVE_S) as timeout:
-                    await changed.wait()
-                if timeout.cancelled_caught:
-                    yield KEEPALIVE
+                else:
+                    with anyio.move_on_after(KEEPALIVE_S) as timeout:
+                        await feed.changed.wait()
+                    if timeout.cancelled_caught:
+                        yield KEEPALIVE
         finally:
             feed.readers -= 1
             if not feed.readers:
