@@ -11,6 +11,7 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
+from tq.auth.permissions import Permission
 from tq.broker.authz import queue_filter, scoped_ids, secret_scan
 from tq.broker.authz.auditing import Auditor
 from tq.broker.core.deferred_replies import make_responder
@@ -207,11 +208,17 @@ class WriteHandlers:
         """Propose the cancellation of tasks by ID, and reply with a result for each task.
 
         Tasks in queues that the caller's API key may not see are reported as not found.
+
+        Only an operator's cancellation is audited. Applications cancel their own tasks routinely, which would push all
+        other changes out of the audit log.
         """
-        rid = message.rid
+        rid, principal = message.rid, requester.principal
         check_range("ids", len(message.ids), 1, limits.BATCH_TASKS_MAX)
         check_range("grace_ms", message.grace_ms, 0, limits.DAY_MS)
         ids, hidden = self._split_hidden(requester, message.ids)
+        if ids and principal.name and Permission.OPERATE in principal.permissions:
+            # The record and the cancellation are proposed together, so the cancellation does not wait for the record.
+            self._auditor.record(requester, "tasks.cancel", {"tasks": len(ids)}, proceed=lambda: None)
         self._leadership.propose(
             commands.Cancel(ids, message.grace_ms),
             len(ids),

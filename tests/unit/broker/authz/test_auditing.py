@@ -23,13 +23,15 @@ def admin() -> Peer:
 
 
 def changes(admin: Peer) -> list[tuple[str, Any, str]]:
+    """Return the audit log's entries, newest first, without the cancellation that the fixture made."""
     actual, before = [], None
     while True:
         page = admin.call(m.Audit, before=before)
         actual += [(row["what"], row["facts"], row["outcome"]) for row in page.rows]
         before = page.before
         if before is None:
-            return actual
+            assert actual[-1] == ("tasks.cancel", {"tasks": 1}, "")
+            return actual[:-1]
 
 
 @pytest.mark.parametrize("page_rows", [1, limits.AUDIT_PAGE_MAX])
