@@ -55,6 +55,7 @@ if TYPE_CHECKING:
         Submitted,
         TaskEvent,
         TaskInfo,
+        Timings,
         WorkerInfo,
     )
     from tq.client.operations.api_keys import Change, KeyInfo, Visitor
@@ -209,6 +210,7 @@ __all__ = [
     "TaskOptions",
     "TaskSkipped",
     "TaskSpec",
+    "Timings",
     "TqError",
     "Unauthenticated",
     "Unique",
@@ -270,6 +272,7 @@ _NAMES_BY_MODULE = {
         "Submitted",
         "TaskEvent",
         "TaskInfo",
+        "Timings",
         "WorkerInfo",
     ),
     "tq.client.operations.api_keys": ("Change", "KeyInfo", "Visitor"),

@@ -24,6 +24,7 @@ from tq.client.models import (
     QueueSettings,
     RunTimes,
     TaskInfo,
+    Timings,
     WorkerInfo,
     state_name,
     to_seconds,
@@ -202,6 +203,8 @@ def history(row: dict[str, Any]) -> History:
     return History(
         row["step_ms"] / 1000, row["first_ms"] / 1000, **series, marks=tuple(marks), lately=last_minute_rates, oldest=oldest_pending_ages_s,
         run_times=tuple(map(_run_times, row.get("run_times", ()))),
+        timings=tuple(map(_timings, row.get("timings", ()))),
+        timing_totals=tuple(map(_timings, row.get("timing_totals", ()))),
     )  # fmt: skip
 
 
@@ -211,7 +214,16 @@ def _run_times(row: dict[str, Any]) -> RunTimes:
     ``slow_ms`` is the 95th percentile.
     """
     trend = tuple(None if value is None else value / 1000 for value in row["trend_ms"])
-    return RunTimes(row["queue"], row["type"], row["median_ms"] / 1000, row["slow_ms"] / 1000, trend)
+    waits = [None if row.get(name) is None else row[name] / 1000 for name in ("wait_median_ms", "wait_slow_ms")]
+    return RunTimes(row["queue"], row["type"], row["median_ms"] / 1000, row["slow_ms"] / 1000, trend, *waits)
+
+
+def _timings(row: dict[str, Any]) -> Timings:
+    """Decode the wait and run time percentiles of one period, converting milliseconds to seconds."""
+    wait, run = (
+        None if row[name] is None else tuple(value / 1000 for value in row[name]) for name in ("wait_ms", "run_ms")
+    )
+    return Timings(row["since_ms"] / 1000, row["length_ms"] / 1000, row["tasks"], row["samples"], wait, run)
 
 
 def worker_info(row: dict[str, Any]) -> WorkerInfo:

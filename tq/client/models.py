@@ -481,14 +481,16 @@ class Mark:
 
 @attrs.frozen
 class RunTimes:
-    """Sampled run times of the tasks of one type that completed in the last hour.
+    """Sampled wait and run times of the tasks of one type that completed in the last hour. See ``Timings``.
 
     Attributes:
         queue: The queue name.
         type: The task type.
         median: The median run time in seconds.
         slow: The 95th percentile run time in seconds.
-        trend: The median for each five-minute interval, or None for an interval in which no task completed.
+        trend: The median run time for each five-minute interval, or None for an interval in which no task completed.
+        wait_median: The median wait time in seconds, or None if it is unknown, as with brokers before 0.4.0.
+        wait_slow: The 95th percentile wait time in seconds, or None if it is unknown.
     """
 
     queue: str
@@ -496,6 +498,33 @@ class RunTimes:
     median: float
     slow: float
     trend: tuple[float | None, ...]
+    wait_median: float | None = None
+    wait_slow: float | None = None
+
+
+@attrs.frozen
+class Timings:
+    """Wait and run time percentiles of the tasks that completed in one period.
+
+    The brokers measure a sample of the tasks when many complete. The percentiles come from histograms whose buckets are
+    accurate to about 10%. For a task that ran several times, they describe the last run.
+
+    Attributes:
+        since: The start of the period, as a Unix timestamp.
+        length: The length of the period in seconds. The period may still be in progress.
+        tasks: The number of completed tasks. It is an estimate if it exceeds ``samples``.
+        samples: The number of tasks that were measured.
+        wait: The 50th, 95th and 99th percentile of the seconds from becoming pending to being assigned to a worker, or
+            None if nothing was measured.
+        run: The same percentiles of the seconds from that assignment until the result was stored, or None.
+    """
+
+    since: float
+    length: float
+    tasks: int
+    samples: int
+    wait: tuple[float, ...] | None
+    run: tuple[float, ...] | None
 
 
 @attrs.frozen
@@ -519,7 +548,11 @@ class History:
             available in the history of a single queue.
         oldest: How many seconds the oldest pending task had been ready at the end of each interval. Not available in
             the history of a single queue.
-        run_times: Run times for the last hour, by queue and task type.
+        run_times: Wait and run times for the last hour, by queue and task type.
+        timings: Wait and run time percentiles for each minute of the hour, or each 15 minutes of the day, in which
+            tasks completed.
+        timing_totals: The same percentiles over the last 5, 15 and 60 minutes of the hour, or the last 6 and 24 hours
+            of the day. Empty if the responding broker is older than 0.4.0.
     """
 
     step: float
@@ -533,6 +566,8 @@ class History:
     lately: dict[str, tuple[float, float, float]] = attrs.field(factory=dict)
     oldest: tuple[float | None, ...] = ()
     run_times: tuple[RunTimes, ...] = ()
+    timings: tuple[Timings, ...] = ()
+    timing_totals: tuple[Timings, ...] = ()
 
 
 @attrs.frozen

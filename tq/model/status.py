@@ -177,6 +177,8 @@ class ClusterStatus(TypedDict):
     cluster: ClusterInfo
     may_lose: int  # The number of further node failures that the cluster tolerates.
     nodes: list[NodeStatus]
+    # The default ``finished_keep_ms`` and ``dead_keep_ms``. Older nodes and clusters that are forming omit them.
+    retention: NotRequired[dict[str, int]]
 
 
 class HistogramValues(TypedDict):

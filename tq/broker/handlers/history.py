@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import attrs
 
-from tq.auth.permissions import QueueScope
+from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.broker.cluster.remote_nodes import RemoteNodes
 from tq.broker.core.deferred_replies import run_or_send_error
 from tq.broker.core.requester import Requester
@@ -39,7 +39,9 @@ class HistoryHandlers:
 
         def send_merged(histories: list[NodeHistory]) -> None:
             history = merge_histories(time_span, histories)
-            history["run_times"] = run_times.merge_run_times(histories, self._statistics.now_ms())
+            now_ms = self._statistics.now_ms()
+            history["run_times"] = run_times.merge_run_times(histories, now_ms)
+            history |= run_times.merge_timings(histories, time_span, now_ms)
             history["marks"] = [mark for mark in history["marks"] if _is_mark_visible(mark, visible)]
             run_or_send_error(requester, rid, lambda: requester.send(m.HistoryReply(rid, history)))
 
@@ -71,13 +73,12 @@ class HistoryHandlers:
         if name is None:
             return self._statistics.timeseries.history_of(time_span, TOTAL) | {
                 "lately": self._last_minute_counts(),
-                "run_times": self._run_times(),
+                **self._durations(time_span, [TOTAL], ALL_QUEUES),
             }
         queue = self._replica.machine.queue_number(name)
         if queue is None:
             return _NO_HISTORY
-        times = [[queue_name, *rest] for queue_name, *rest in self._run_times() if queue_name == name]
-        return self._statistics.timeseries.history_of(time_span, queue) | {"run_times": times}
+        return self._statistics.timeseries.history_of(time_span, queue) | self._durations(time_span, [queue], {name})
 
     def _local_history_for(self, time_span: int, visible: QueueScope) -> NodeHistory:
         """Return this node's chart data for the last ``HOUR`` or ``DAY``, summed over the queues that the caller may
@@ -93,16 +94,23 @@ class HistoryHandlers:
             for number in self._statistics.timeseries.last_minute_counts()
             if self._replica.machine.queue_name(number) in visible
         }
-        times = [[queue_name, *rest] for queue_name, *rest in self._run_times() if queue_name in visible]
         return self._statistics.timeseries.combined_history(time_span, queue_numbers) | {
             "lately": last_minute,
-            "run_times": times,
+            **self._durations(time_span, queue_numbers, visible),
         }
 
-    def _run_times(self) -> list[list[Any]]:
-        """Return this node's run time histograms, in rows that start with the queue name and the task type name."""
-        machine = self._replica.machine
-        return self._statistics.run_times.export(lambda kind: (machine.queue_name(kind[0]), machine.type_name(kind[1])))
+    def _durations(
+        self, time_span: int, queue_numbers: Iterable[int], queue_names: QueueScope | set[str]
+    ) -> NodeHistory:
+        """Return this node's wait and run time histograms for some queues, both combined and by task type.
+
+        ``queue_numbers`` and ``queue_names`` select the same queues.
+        """
+        machine, times = self._replica.machine, self._statistics.run_times
+        by_type = times.export_types(
+            lambda key: (machine.queue_name(key[0]), machine.type_name(key[1])), lambda name: name in queue_names
+        )
+        return by_type | times.export_queues(time_span, queue_numbers)
 
     def _last_minute_counts(self) -> dict[str, list[int]]:
         """Return this node's event counts for the last minute, by queue name."""

@@ -76,7 +76,7 @@ class Statistics:
         self._log_time = replica.log_time
         self.counters = Counters()
         self.timeseries = TimeSeries(lambda: applier.machine.task_counts["pending"])
-        self.run_times = RunTimes()
+        self.run_times = RunTimes(self.timeseries.is_tracked)
         self.queue_summary = QueueSummaryCache(replica, context.clock)
         self._next_refresh_ms = 0
         self._refresh_job: Iterator[None] = iter(())
@@ -92,7 +92,7 @@ class Statistics:
             self._refresh_job = self._refresh()
 
     def _refresh(self) -> Iterator[None]:
-        """Measure task run times and the age of the oldest ready task for the charts.
+        """Measure wait and run times, and the age of the oldest ready task for the charts.
 
         This reads every changed queue, so it yields regularly. The age excludes paused queues, because their tasks are
         waiting for an operator and not for workers.

@@ -216,10 +216,13 @@ class StatusReporter:
         context = self._context
         node_id, nodes = context.id, context.router.address_book.nodes
         reports = {**peer_reports, node_id: self.node_status()}
-        return cluster_view(
+        status = cluster_view(
             context.cluster_id, context.config.cluster.name, node_id, nodes, reports, self.peer_statistics(), context.node.membership.voters,
             context.node.membership.get_statuses(),
         )  # fmt: skip
+        settings = self._replica.machine.settings
+        status["retention"] = {"finished_keep_ms": settings.finished_keep_ms, "dead_keep_ms": settings.dead_keep_ms}
+        return status
 
 
 def _earliest_expiry_ms(expiry_times_s: Mapping[str, float]) -> int | None:

@@ -1,22 +1,27 @@
-"""Run time percentiles for each task type over the last hour.
+"""Wait and run time percentiles of completed tasks, for each task type and each queue.
 
-When an entry completes tasks, only their IDs are recorded, up to ``SAMPLES`` per type between two measurements. Every
-few seconds, their start and end times are read from the store. A single request therefore pays almost nothing, and a
-busy type costs no more than a rare one.
+The *wait time* lasts from when a task became pending until it was assigned to a worker. The *run time* lasts from then
+until its result was stored. Both describe the task's last run.
 
-Durations are kept as histograms in steps of five minutes. Each node samples independently. For each step, a query uses
-the node with the most samples.
+When an entry completes tasks, only a bounded sample of their IDs is recorded (``task_sample.py``). Every few seconds,
+the times of those tasks are read from the store and added to histograms, weighted by the number of tasks that each
+represents. A single request therefore pays almost nothing, and a busy type costs no more than a rare one.
+
+Every node measures the same tasks. For each time step, a query uses the node that has counted the most tasks.
 """
 
 from __future__ import annotations
 
-import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from tq.model.enums import EventKind
+import attrs
+
+from tq.broker.stats.duration_histogram import DurationHistogram, add_up, bucket_of, from_pairs, percentile_ms, to_pairs
+from tq.broker.stats.task_sample import TaskSample
+from tq.broker.stats.timeseries import DAY, HOUR, TOTAL
+from tq.model.enums import EventKind, State
 from tq.statemachine.event_batch import EventRun
 from tq.statemachine.tasks import task as t
 from tq.store.tables import Table
@@ -24,134 +29,235 @@ from tq.store.txn import ReadTxn
 
 TYPES_MAX: Final = 100
 """The limit on tracked combinations of queue and type."""
-SAMPLES: Final = 20
-STEP_MS: Final = 300_000
-STEPS: Final = 12
-BUCKETS_PER_DOUBLING: Final = 4
-"""The number of histogram buckets for each doubling of the duration."""
-SLOW_QUANTILE: Final = 0.95
+PERCENTS: Final = (50, 95, 99)
 
 _COMPLETED: Final = int(EventKind.COMPLETED)
 
 QueueAndType = tuple[int, int]
 """The numbers of a queue and a type."""
-StepHistograms = dict[int, dict[int, int]]
-"""For each time step, the number of samples in each duration bucket."""
+_OTHER_TYPES: Final[QueueAndType] = (-1, -1)
+"""The key of the sample that all types beyond ``TYPES_MAX`` share. Their tasks count only towards their queues."""
+
+
+@attrs.frozen
+class Resolution:
+    """The length and number of the time steps that are kept. ``total_steps`` lists the periods that are summarized."""
+
+    step_ms: int
+    step_count: int
+    total_steps: tuple[int, ...] = ()
+
+    def recent_steps(self, now_ms: int) -> range:
+        """Return the numbers of the time steps that are kept, ending with the one that is in progress."""
+        current_step = now_ms // self.step_ms
+        return range(current_step - self.step_count + 1, current_step + 1)
+
+
+TYPE_RESOLUTION: Final = Resolution(300_000, 12)
+"""The resolution for task types. Older nodes send and expect these steps."""
+QUEUE_RESOLUTIONS: Final = {HOUR: Resolution(60_000, 60, (5, 15, 60)), DAY: Resolution(900_000, 96, (24, 96))}
+
+
+@attrs.define
+class Measurements:
+    """The histograms of the tasks that completed in one time step. ``samples`` of those tasks were measured."""
+
+    samples: int = 0
+    wait: DurationHistogram = attrs.field(factory=Counter)
+    run: DurationHistogram = attrs.field(factory=Counter)
+
+
+Steps = dict[int, Measurements]
+"""Measurements by the number of their time step, which is the log time divided by the step's length."""
 
 
 class RunTimes:
-    """Histograms of sampled task run times over the last hour, for each queue and task type."""
+    """This node's wait and run time histograms: one hour for each task type, and one day for each tracked queue."""
 
-    def __init__(self) -> None:
-        self._sampled_ids: dict[QueueAndType, list[bytes]] = {}
-        self._steps: dict[QueueAndType, StepHistograms] = {}
+    def __init__(self, is_queue_tracked: Callable[[int], bool]) -> None:
+        """``is_queue_tracked`` returns whether a queue is one of the few that have their own charts."""
+        self._is_queue_tracked = is_queue_tracked
+        self._samples: dict[QueueAndType, TaskSample] = {}
+        self._by_type: dict[QueueAndType, Steps] = {}
+        # By queue number or ``TOTAL``, and then by ``HOUR`` or ``DAY``.
+        self._by_queue: dict[int, dict[int, Steps]] = {}
 
     def sample(self, runs: Sequence[EventRun]) -> None:
         """Record the IDs of some of the tasks that an entry has completed."""
         for kind, queue, type_, _extra, ids, _fences in runs:
             if kind == _COMPLETED:
-                sampled = self._sampled_ids.get((queue, type_))
-                if sampled is None:
-                    if len(self._sampled_ids) == TYPES_MAX:
-                        continue
-                    sampled = self._sampled_ids[queue, type_] = []
-                if len(sampled) < SAMPLES:
-                    sampled.extend(islice(ids, SAMPLES - len(sampled)))
+                sample = self._samples.get((queue, type_))
+                if sample is None:
+                    key = (queue, type_) if len(self._samples) < TYPES_MAX else _OTHER_TYPES
+                    sample = self._samples.setdefault(key, TaskSample())
+                sample.add(ids)
 
     def measure_samples(self, get_txn: Callable[[], ReadTxn]) -> Iterator[None]:
-        """Read the run times of the sampled tasks from the store, and add them to the histograms.
+        """Read the times of the sampled tasks from the store, and add them to the histograms.
 
-        The generator yields after each queue and task type, so that other work can run. The store's transaction may be
-        replaced in the meantime, so ``get_txn`` returns the current one.
+        The generator yields after each queue and task type, so that other work can run. Tasks that complete in the
+        meantime are left for the next call. The store's transaction may be replaced, so ``get_txn`` returns the current
+        one.
         """
-        while self._sampled_ids:
-            queue_and_type, ids = self._sampled_ids.popitem()
-            for id in ids:
+        samples, self._samples = self._samples, {}
+        for key, sample in samples.items():
+            for id in sample.ids:
                 raw = get_txn().get(Table.TASKS, id)
                 task = None if raw is None else t.unpack(id, raw)
-                if task is not None and task.started_ms and task.ended_ms >= task.started_ms:
-                    period = task.ended_ms // STEP_MS  # The five-minute period in which the task ended.
-                    self._add(queue_and_type, period, task.ended_ms - task.started_ms)
+                # A promise completes without ever starting.
+                if task is not None and task.state is State.COMPLETED and task.started_ms:
+                    self._add(task, sample.weight, has_type_row=key != _OTHER_TYPES)
             yield
+        for queue in [queue for queue in self._by_queue if queue != TOTAL and not self._is_queue_tracked(queue)]:
+            del self._by_queue[queue]
 
-    def _add(self, kind: QueueAndType, step: int, duration_ms: int) -> None:
-        """Add a run time to the histogram of one queue and task type (``kind``) for the five-minute period ``step``.
+    def _add(self, task: t.Task, weight: int, *, has_type_row: bool) -> None:
+        """Count a completed task as ``weight`` tasks in the histograms of its type, its queue and all queues."""
+        series = [(self._get_type_steps((task.queue, task.type)), TYPE_RESOLUTION)] if has_type_row else []
+        for queue in (TOTAL, task.queue) if self._is_queue_tracked(task.queue) else (TOTAL,):
+            by_time_span = self._by_queue.setdefault(queue, {HOUR: {}, DAY: {}})
+            series += [(steps, QUEUE_RESOLUTIONS[time_span]) for time_span, steps in by_time_span.items()]
+        # ``due_ms`` is when the task became pending. Delegating to other tasks overwrites it, so the wait is unknown.
+        wait_bucket = bucket_of(task.started_ms - task.due_ms) if 0 < task.due_ms <= task.started_ms else None
+        run_bucket = bucket_of(task.ended_ms - task.started_ms)
+        for steps, resolution in series:
+            step = task.ended_ms // resolution.step_ms
+            measurements = steps.get(step)
+            if measurements is None:
+                measurements = steps[step] = Measurements()
+                if len(steps) > resolution.step_count:
+                    del steps[min(steps)]
+            measurements.samples += 1
+            measurements.run[run_bucket] += weight
+            if wait_bucket is not None:
+                measurements.wait[wait_bucket] += weight
 
-        If too many kinds are tracked, the least recently active one is dropped. Only the newest ``STEPS`` periods are
-        kept.
-        """
-        steps = self._steps.get(kind)
-        if steps is None:
-            if len(self._steps) == TYPES_MAX:
-                del self._steps[min(self._steps, key=lambda other: max(self._steps[other]))]
-            steps = self._steps[kind] = {}
-        counts = steps.setdefault(step, {})
-        counts[_bucket_of(duration_ms)] = counts.get(_bucket_of(duration_ms), 0) + 1
-        if len(steps) > STEPS:
-            del steps[min(steps)]
+    def _get_type_steps(self, key: QueueAndType) -> Steps:
+        """Return a type's measurements. If too many types are tracked, a new one replaces the least recently active."""
+        if key not in self._by_type and len(self._by_type) == TYPES_MAX:
+            del self._by_type[min(self._by_type, key=lambda other: max(self._by_type[other]))]
+        return self._by_type.setdefault(key, {})
 
     def on_state_replaced(self) -> None:
         """Discard all data, because queue and type numbers may have other meanings in the snapshot."""
-        self._sampled_ids.clear()
-        self._steps.clear()
+        self._samples.clear()
+        self._by_type.clear()
+        self._by_queue.clear()
 
-    def export(self, names_of: Callable[[QueueAndType], tuple[str, str]]) -> list[list[Any]]:
-        """Return the histograms as ``[queue, type, [[step, [[bucket, count], ...]], ...]]`` rows.
+    def export_types(
+        self, names_of: Callable[[QueueAndType], tuple[str, str]], is_included: Callable[[str], bool]
+    ) -> dict[str, list[list[Any]]]:
+        """Return the ``run_times`` and ``wait_times`` of each task type, for ``merge_run_times``.
 
-        The rows use lists because messages between nodes cannot contain maps with integer keys. ``names_of`` returns
-        the names of a queue and a type.
+        Each row is ``[queue, type, [[step, histogram], ...]]``. ``names_of`` returns the names of a queue and a type,
+        and ``is_included`` selects queues by name.
         """
-        return [
-            [*names_of(kind), [[step, [[*pair] for pair in counts.items()]] for step, counts in steps.items()]]
-            for kind, steps in self._steps.items()
-        ]
+        run_rows, wait_rows = [], []
+        for key, steps in self._by_type.items():
+            queue, type_ = names_of(key)
+            if is_included(queue):
+                run_rows.append([queue, type_, [[step, to_pairs(value.run)] for step, value in steps.items()]])
+                wait_rows.append([queue, type_, [[step, to_pairs(value.wait)] for step, value in steps.items()]])
+        return {"run_times": run_rows, "wait_times": wait_rows}
+
+    def export_queues(self, time_span: int, queues: Iterable[int]) -> dict[str, list[list[Any]]]:
+        """Return the combined ``timings`` of these queues over the last ``HOUR`` or ``DAY``, for ``merge_timings``.
+
+        Each row is ``[step, samples, wait histogram, run histogram]``. The queue number ``TOTAL`` means all queues.
+        """
+        by_step: dict[int, list[Measurements]] = {}
+        for queue in queues:
+            for step, measurements in self._by_queue.get(queue, {}).get(time_span, {}).items():
+                by_step.setdefault(step, []).append(measurements)
+        combined = {step: _combine(parts) for step, parts in by_step.items()}
+        return {
+            "timings": [
+                [step, value.samples, to_pairs(value.wait), to_pairs(value.run)] for step, value in combined.items()
+            ]
+        }
+
+
+def _combine(parts: Sequence[Measurements]) -> Measurements:
+    """Add up the measurements of several queues or time steps."""
+    if len(parts) == 1:
+        return parts[0]
+    return Measurements(
+        sum(part.samples for part in parts), add_up(part.wait for part in parts), add_up(part.run for part in parts)
+    )
+
+
+# ---- Merging the nodes' data ----
+
+
+def merge_timings(nodes: Sequence[Mapping[str, Any]], time_span: int, now_ms: int) -> dict[str, list[dict[str, Any]]]:
+    """Merge the nodes' ``timings`` over the last ``HOUR`` or ``DAY`` into percentiles.
+
+    The result's ``timings`` has a row for each time step in which tasks completed. Percentiles cannot be averaged, so
+    ``timing_totals`` has rows for several longer periods that end now. Older nodes report no timings.
+    """
+    resolution = QUEUE_RESOLUTIONS[time_span]
+    recent_steps = resolution.recent_steps(now_ms)
+    steps: Steps = {}
+    for node in nodes:
+        for step, samples, wait_pairs, run_pairs in node.get("timings", ()):
+            task_count = sum(count for _bucket, count in run_pairs)
+            if step in recent_steps and (step not in steps or task_count > steps[step].run.total()):
+                steps[step] = Measurements(samples, from_pairs(wait_pairs), from_pairs(run_pairs))
+
+    def summarize(period: range) -> dict[str, Any]:
+        total = _combine([steps[step] for step in period if step in steps])
+        return {
+            "since_ms": period.start * resolution.step_ms,
+            "length_ms": len(period) * resolution.step_ms,
+            "tasks": total.run.total(),
+            "samples": total.samples,
+            "wait_ms": [percentile_ms(total.wait, percent) for percent in PERCENTS] if total.wait else None,
+            "run_ms": [percentile_ms(total.run, percent) for percent in PERCENTS] if total.run else None,
+        }
+
+    return {
+        "timings": [summarize(range(step, step + 1)) for step in sorted(steps)],
+        "timing_totals": [summarize(recent_steps[-count:]) for count in resolution.total_steps],
+    }
 
 
 def merge_run_times(nodes: Sequence[Mapping[str, Any]], now_ms: int) -> list[dict[str, Any]]:
-    """Merge the run time histograms of several nodes into one summary row for each queue and task type.
+    """Merge the nodes' histograms into one row of percentiles for each queue and task type, over the last hour.
 
-    All nodes sample the same tasks, so their counts are not added. For each five-minute period of the last hour, the
-    histogram with the most samples is used. Nodes that run an older version report no histograms.
+    ``slow`` means the 95th percentile. The wait times are None if only older nodes have measured the type.
     """
-    merged: dict[tuple[str, str], StepHistograms] = {}
-    current_step = now_ms // STEP_MS
+    recent_steps = TYPE_RESOLUTION.recent_steps(now_ms)
+    wait_times = _select_fullest(nodes, "wait_times", recent_steps)
+    rows = []
+    for (queue, type_), steps in sorted(_select_fullest(nodes, "run_times", recent_steps).items()):
+        run, wait = add_up(steps.values()), add_up(wait_times.get((queue, type_), {}).values())
+        rows.append(
+            {
+                "queue": queue,
+                "type": type_,
+                "median_ms": percentile_ms(run, 50),
+                "slow_ms": percentile_ms(run, 95),
+                "trend_ms": [percentile_ms(steps[step], 50) if step in steps else None for step in recent_steps],
+                "wait_median_ms": percentile_ms(wait, 50) if wait else None,
+                "wait_slow_ms": percentile_ms(wait, 95) if wait else None,
+            }
+        )
+    return rows
+
+
+def _select_fullest(
+    nodes: Sequence[Mapping[str, Any]], field: str, recent_steps: range
+) -> dict[tuple[str, str], dict[int, DurationHistogram]]:
+    """Return the histogram with the most tasks that any node reports in ``field``, by queue and type and then by step.
+
+    All nodes measure the same tasks, so their counts must not be added.
+    """
+    fullest: dict[tuple[str, str], dict[int, DurationHistogram]] = {}
     for node in nodes:
-        for queue, type_, steps in node.get("run_times", ()):
-            histograms = merged.setdefault((queue, type_), {})
+        for queue, type_, steps in node.get(field, ()):
             for step, pairs in steps:
-                counts = dict(pairs)
-                if current_step - STEPS < step <= current_step and sum(counts.values()) > sum(
-                    histograms.get(step, {}).values()
-                ):
-                    histograms[step] = counts
-    return [_summarize(*kind, merged[kind], current_step) for kind in sorted(merged) if merged[kind]]
-
-
-def _summarize(queue: str, type_: str, steps: StepHistograms, last: int) -> dict[str, Any]:
-    """Return a task type's median and p95 run time over the last hour, and its median for each five-minute period.
-
-    ``steps`` maps the number of each period to its histogram. ``last`` is the current period.
-    """
-    total: Counter[int] = Counter()
-    for counts in steps.values():
-        total.update(counts)
-    trend = [_quantile(steps[step], 0.5) if step in steps else None for step in range(last - STEPS + 1, last + 1)]
-    return {
-        "queue": queue, "type": type_, "median_ms": _quantile(total, 0.5), "slow_ms": _quantile(total, SLOW_QUANTILE),
-        "trend_ms": trend,
-    }  # fmt: skip
-
-
-def _quantile(counts: Mapping[int, int], quantile: float) -> int:
-    """Return a quantile of a histogram in milliseconds, at the precision of its buckets."""
-    remaining = quantile * sum(counts.values())
-    for bucket in sorted(counts):
-        remaining -= counts[bucket]
-        if remaining <= 0:
-            return round(2 ** ((bucket - 1) / BUCKETS_PER_DOUBLING)) if bucket else 0
-    return 0
-
-
-def _bucket_of(duration_ms: int) -> int:
-    """Return a duration's bucket in the logarithmic histogram. Bucket 0 is for durations below one millisecond."""
-    return 0 if duration_ms < 1 else 1 + round(math.log2(duration_ms) * BUCKETS_PER_DOUBLING)
+                if step in recent_steps:
+                    histograms = fullest.setdefault((queue, type_), {})
+                    if step not in histograms or sum(count for _bucket, count in pairs) > histograms[step].total():
+                        histograms[step] = from_pairs(pairs)
+    return fullest

@@ -204,6 +204,11 @@ class TimeSeries:
         """Return the current number of pending tasks and the age of the oldest ready task, as 32-bit values."""
         return array("I", (self._pending_count(), min(self.oldest_ms, GAUGE_MAX)))
 
+    def is_tracked(self, queue: int) -> bool:
+        """Return whether a queue is one of the ``QUEUES_MAX`` queues that have their own time series."""
+        self._flush()
+        return queue in self._resolutions[HOUR].rings
+
     def add_marker(self, time_ms: int, kind: str, **facts: str | int | None) -> None:
         """Record an event that may explain a change in the charts, such as a new leader."""
         self._marks.append([time_ms, kind, facts])

@@ -7,9 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from tests.simulation.cluster.three_brokers import Brokers
-from tests.unit.broker.rig import BrokerRig, complete, connect_with_task, fail
+from tests.unit.broker.rig import BrokerRig, complete, connect_with_task, fail, task
 from tq.broker.stats import run_times
+from tq.broker.stats.task_sample import SAMPLES_MAX
 from tq.broker.stats.timeseries import DAY, HOUR, LEVELS, QUEUES_MAX, TOTAL, TimeSeries, merge_histories
+from tq.client import decode
 from tq.model import cbor
 from tq.model.enums import EventKind
 from tq.protocol import messages as m
@@ -92,20 +94,62 @@ def test_run_times_of_several_nodes_are_merged():
     """A node that was down, or is too old to record run times, contributes nothing."""
     much = {"run_times": [["mail", "send", [[11, [[0, 10], [41, 90]]], [3, [[21, 4]]]]]]}
     little = {"run_times": [["mail", "send", [[11, [[0, 1]]]]]]}
-    (row,) = run_times.merge_run_times([{}, little, much], 11 * run_times.STEP_MS)
+    (row,) = run_times.merge_run_times([{}, little, much], 11 * run_times.TYPE_RESOLUTION.step_ms)
     assert (row["median_ms"], row["slow_ms"]) == (1_024, 1_024)
+    assert row["wait_median_ms"] is None
     assert [value for value in row["trend_ms"] if value is not None] == [32, 1_024]
 
 
 def test_run_time_types_are_limited():
-    times = run_times.RunTimes()
+    times = run_times.RunTimes(lambda _queue: True)
     for type_ in range(run_times.TYPES_MAX + 5):
         times.sample([EventRun(int(EventKind.COMPLETED), 0, type_, None, [bytes(16)] * 1_000, None)])
     lookups = []
     txn = SimpleNamespace(get=lambda _table, id: lookups.append(id))
-    assert len(list(times.measure_samples(lambda: txn))) == run_times.TYPES_MAX
-    assert len(lookups) == run_times.TYPES_MAX * run_times.SAMPLES
-    assert times.export(str) == [], "they are deleted by now"
+    assert len(list(times.measure_samples(lambda: txn))) == run_times.TYPES_MAX + 1, "the other types share a sample"
+    assert len(lookups) < (run_times.TYPES_MAX + 1) * SAMPLES_MAX
+    assert times.export_types(str, bool)["run_times"] == [], "they are deleted by now"
+
+
+def test_measurement_ends_while_tasks_keep_completing():
+    times = run_times.RunTimes(lambda _queue: True)
+    completed = [EventRun(int(EventKind.COMPLETED), 0, 0, None, [bytes(16)], None)]
+    times.sample(completed)
+    for chunk_number, _ in enumerate(times.measure_samples(lambda: SimpleNamespace(get=lambda _table, _id: None))):
+        assert chunk_number == 0
+        times.sample(completed)
+
+
+def test_wait_percentiles_represent_a_whole_burst():
+    """The first tasks of a burst start immediately, so a sample of only those would report no wait."""
+    rig = BrokerRig()
+    peer = connect_with_task(rig)
+    session = peer.register()
+    peer.submit(*[task(number) for number in range(2, 1_001)])
+    for seq in range(10):
+        grants = peer.claim(session, seq + 1, 100)
+        rig.advance_ms(500)
+        peer.report(session, *map(complete, grants))
+    rig.advance_ms(20_000)
+    for is_day in (False, True):
+        history = decode.history(peer.call(m.History, is_day).history)
+        total = history.timing_totals[0]
+        assert total.samples < total.tasks == pytest.approx(1_000, rel=0.05)
+        assert total.wait == pytest.approx((2.25, 4.5, 4.5), rel=0.2)
+        assert total.run == pytest.approx((0.5, 0.5, 0.5), rel=0.1)
+        assert sum(timings.tasks for timings in history.timings) == total.tasks
+        assert history.run_times[0].wait_slow == total.wait[1]
+    rig.advance_ms(600_000)
+    five_minutes, fifteen_minutes, _hour = decode.history(peer.call(m.History, False, "default").history).timing_totals
+    assert (five_minutes.run, fifteen_minutes.run) == (None, total.run)
+
+
+def test_timings_come_from_the_node_that_counted_most():
+    """An older node reports no timings, and a node that has restarted has missed tasks."""
+    much = {"timings": [[70, 5, [[0, 40]], [[41, 40]]], [3, 1, [[0, 1]], [[0, 1]]]]}
+    little = {"timings": [[70, 9, [[0, 9]], [[0, 9]]]]}
+    (row,) = run_times.merge_timings([{}, little, much], HOUR, 70 * 60_000)["timings"]
+    assert (row["tasks"], row["samples"], row["run_ms"]) == (40, 5, [1_024] * 3)
 
 
 def test_busiest_queues_are_tracked():
