@@ -127,6 +127,11 @@ def test_pages_work_without_javascript(browser: Any, web: WebServer, queue: str)
     assert "plain" in page.inner_text("main")
     page.get_by_role("button", name="Cancel").click()
     assert "cancelled" in page.inner_text("main .why")
+    page.goto(f"/tasks?queue={queue}")
+    page.locator("tbody input").check()
+    page.get_by_role("button", name="Retry selected").click()
+    page.get_by_role("button", name="Retry 1 task").click()
+    assert page.inner_text("tbody .state") == "pending"
     context.close()
 
 
@@ -410,13 +415,16 @@ def test_queue_is_paused_and_resumed(page: Page, web: WebServer, queue: str) -> 
     page.get_by_role("button", name="Pause").click()
     assert "paused" in page.inner_text("main .said")
     page.goto("/")
-    assert "provider is down" in page.inner_text(".needs")
+    assert "provider is down" in str(page.text_content(".needs"))
     page.goto(f"/queues/{queue}")
     page.get_by_role("button", name="Resume").click()
     assert web.request("GET", f"/queues/{queue}").json["settings"]["paused"] is None
-    page.get_by_label("Maximum length").fill("7")
-    page.get_by_role("button", name="Save").click()
-    assert web.request("GET", f"/queues/{queue}").json["settings"]["max_length"] == 7
+    expect(page.get_by_label("Keep dead tasks for")).to_have_attribute("placeholder", str(30 * 86_400))
+    for label, value in (("Keep dead tasks for", "1234567"), ("Maximum length", "7")):
+        page.get_by_label(label).fill(value)
+        page.get_by_role("button", name="Save").click()
+    settings = web.request("GET", f"/queues/{queue}").json["settings"]
+    assert (settings["dead_keep"], settings["max_length"]) == (1_234_567, 7)
 
 
 def test_bulk_retry_runs_after_a_preview(page: Page, web: WebServer, queue: str) -> None:
@@ -429,6 +437,79 @@ def test_bulk_retry_runs_after_a_preview(page: Page, web: WebServer, queue: str)
     page.get_by_role("button", name="Retry 3").click()
     assert "Retried 3 tasks" in page.inner_text(".said")
     assert web.request("GET", f"/tasks/{ids[0]}").json["state"] == "pending"
+
+
+def test_state_filters_show_counts_and_fields_suggest_values(page: Page, web: WebServer, queue: str) -> None:
+    ids = [web.submit(type_, queue) for type_ in ("a", "a", "b")]
+    page.goto(f"/tasks?queue={queue}")
+    expect(page.locator(".chips b")).to_have_text(["3", "3", *["0"] * 8])
+    assert page.locator(".counts-note").count() == 0
+    web.request("POST", f"/tasks/{ids[0]}/cancel")
+    page.evaluate("refresh()")
+    page.get_by_role("link", name="cancelled 1").click()
+    page.get_by_label("Type").fill("b")
+    expect(page.locator(f'#known-queue option[value="{queue}"]')).to_be_attached()
+    page.keyboard.press("Enter")
+    expect(page.locator(".counts-note")).to_contain_text(queue)
+
+
+def test_selection_survives_refreshes_and_is_cancelled_after_confirmation(
+    page: Page, web: WebServer, queue: str
+) -> None:
+    ids = [web.submit("t", queue) for _ in range(4)]
+    page.goto(f"/tasks?queue={queue}&state=pending&oldest_first=true")
+    checkboxes, checked = page.locator("tbody input"), page.locator("tbody input:checked")
+    expect(page.get_by_role("button", name="Cancel selected")).to_be_disabled()
+    page.get_by_label("Select all").press("Space")
+    expect(checked).to_have_count(4)
+    page.keyboard.press("Escape")
+    checkboxes.nth(0).click()
+    checkboxes.nth(2).click(modifiers=["Shift"])
+    expect(page.get_by_role("button", name="Retry selected")).to_be_disabled()
+    page.locator("h1").click()  # Neither the pointer nor the focus keeps the rows in place now.
+    web.request("POST", f"/tasks/{ids[0]}/cancel")
+    web.submit("t", queue)
+    page.evaluate("refresh()")
+    expect(page.get_by_role("link", name="cancelled 1")).to_be_visible()
+    assert checked.evaluate_all("all => all.map(checkbox => checkbox.value)") == ids[:3]
+    page.get_by_role("button", name="Cancel selected").click()
+    expect(page.locator("h1")).to_have_text("Cancel 2 tasks?")
+    assert web.request("GET", f"/tasks/{ids[1]}").json["state"] == "pending"
+    page.get_by_role("button", name="Cancel 2 tasks").click()
+    expect(page.locator(".said:not(.bad)")).to_contain_text("2 tasks")
+    assert [web.request("GET", f"/tasks/{id}").json["state"] for id in ids] == [*["cancelled"] * 3, "pending"]
+
+
+def test_selected_retry_reports_the_tasks_that_were_rejected(page: Page, web: WebServer, queue: str) -> None:
+    purged, retried = [web.submit("t", queue) for _ in range(2)]
+    web.request("POST", "/tasks/cancel", {"queue": queue})
+    page.set_viewport_size({"width": 375, "height": 800})
+    page.goto(f"/tasks?queue={queue}")
+    page.get_by_label("Select all").check()
+    assert page.evaluate(OUTSIDE, 375) == []
+    page.get_by_role("button", name="Retry selected").click()
+    form = page.locator("main form").evaluate("form => Object.fromEntries(new FormData(form))")
+    assert page.request.post("/selected/retry", form=form, headers={"Origin": "http://other.invalid"}).status == 403
+    assert web.request("DELETE", f"/tasks/{purged}").status == 200
+    page.get_by_role("button", name="Retry 2 tasks").click()
+    expect(page.locator(".said.bad")).to_contain_text(re.compile(f"Retried 1 task.*{purged}"))
+    assert web.request("POST", f"/tasks/{retried}/cancel").json["state"] == "cancelled"
+    assert page.request.post("/selected/retry", form=form).ok  # A double click.
+    assert web.request("GET", f"/tasks/{retried}").json["state"] == "cancelled"
+
+
+@pytest.mark.parametrize("path", ["/", "/queues/default"])
+def test_chart_keeps_the_chosen_metric_and_time_range(page: Page, web: WebServer, path: str) -> None:
+    web.submit("echo", "default", payload=1)
+    page.goto(path)
+    page.get_by_role("link", name="Wait time").click()
+    page.get_by_role("link", name="24 h").click()
+    page.wait_for_url("**range=24h*")
+    page.wait_for_load_state()
+    page.evaluate("refresh()")
+    expect(page.locator(".segments [aria-current]")).to_have_text(["Wait time", "24 h"])
+    page.get_by_role("link", name="Throughput").click()
+    expect(page.locator(".segments [aria-current]")).to_have_text(["Throughput", "24 h"])
 
 
 def test_bulk_operation_has_a_progress_page(page: Page, web: WebServer, queue: str) -> None:
@@ -447,10 +528,11 @@ def test_task_runs_again_with_other_arguments(page: Page, web: WebServer) -> Non
     assert web.request("GET", f"/tasks/{id}?wait=20").json["state"] == "completed"
     page.goto(f"/tasks/{id}")
     page.get_by_role("link", name="Run again").click()
-    page.get_by_label("Payload").fill('{"n": ')
-    page.get_by_role("button", name="Submit").click()
-    assert "not valid JSON" in page.inner_text(".said")
-    page.get_by_role("link", name="Run again").click()
+    for invalid in ('{"n": ', "[" * 20_000):
+        page.get_by_label("Payload").fill(invalid)
+        page.get_by_role("button", name="Submit").click()
+        assert "not valid JSON" in page.inner_text(".said")
+        page.get_by_role("link", name="Run again").click()
     page.get_by_label("Payload").fill('{"n": 2}')
     page.get_by_role("button", name="Submit").click()
     again = page.url.rpartition("/")[2]
@@ -582,7 +664,7 @@ def test_new_user_diagnoses_and_fixes_problems(browser: Any, sandbox: Sandbox) -
     page = context.new_page()
 
     page.goto("/")
-    assert re.search("No worker .*print", page.inner_text("h1"))
+    assert "urgent problem" in page.inner_text("h1")
     page.locator(".needs li", has_text="print").get_by_role("link", name="View").click()
     page.get_by_role("link", name="Pending").click()
     page.get_by_role("link", name="label", exact=True).click()
@@ -590,7 +672,7 @@ def test_new_user_diagnoses_and_fixes_problems(browser: Any, sandbox: Sandbox) -
     assert "tq worker MODULE --queues print" in page.inner_text(".next")
 
     page.get_by_role("link", name="Overview", exact=True).click()
-    page.get_by_role("link", name="Retry 3 tasks…").click()
+    page.get_by_role("link", name="Retry 3 tasks").click()
     assert page.inner_text("h1") == "Retry 3 tasks?"
     assert "until you confirm" in page.inner_text("main")
     assert web.request("GET", f"/tasks/{failed[0]}").json["state"] == "dead"
@@ -629,7 +711,29 @@ def test_sign_in_with_an_api_key(browser: Any, sandbox: Sandbox) -> None:
     assert cookie["httpOnly"]
     assert cookie["sameSite"] == "Lax"
     assert viewer not in cookie["value"]
+    own, hidden = [
+        web.request("POST", "/tasks", {"type": "t", "queue": name}, **bearer).json["id"] for name in ("mail", "pay")
+    ]
+    page.goto("/tasks")
+    assert (page.locator("tbody tr").count(), page.get_by_role("checkbox").count()) == (2, 0)
+    assert page.request.post("/selected/cancel", form={"id": own}).status == 403
     page.get_by_role("button", name="Sign out").click()
     page.goto("/")
     assert "/login" in page.url
+
+    restricted = web.request("POST", "/keys", {"name": "ops", "role": "operator", "queues": ["mail"]}, **bearer)
+    page.get_by_label("Key").fill(restricted.json["key"])
+    page.get_by_role("button", name="Sign in").click()
+    page.get_by_role("link", name="Tasks", exact=True).click()
+    expect(page.get_by_role("link", name="all 1")).to_be_visible()
+    assert page.request.get("/completions").json()["queue"] == ["mail"]
+    page.goto(f"/selected/cancel?id={own}&id={hidden}")
+    assert (page.inner_text("h1"), hidden in page.inner_text("main")) == ("Cancel 1 task?", False)
+    assert page.request.post("/selected/cancel", form={"id": f"{own} {hidden}"}).ok
+    assert [web.request("GET", f"/tasks/{id}", **bearer).json["state"] for id in (own, hidden)] == [
+        "cancelled",
+        "pending",
+    ]
+    latest = web.request("GET", "/audit", **bearer).json["items"][0]
+    assert (latest["by"], latest["what"], latest["facts"]) == ("ops", "tasks.cancel", {"tasks": 1})
     context.close()

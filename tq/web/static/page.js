@@ -1,5 +1,6 @@
 // Keeps a page up to date by fetching it again and updating the elements that have a data-live attribute.
-// A table under the pointer or with the keyboard focus keeps its row order. Selections, input and open details survive.
+// A table keeps its rows while it is under the pointer, has the keyboard focus or has selected tasks.
+// Selected text, input and open details survive a refresh.
 "use strict";
 
 const EVERY_MS = Number(document.body.dataset.refreshMs ?? 2000);
@@ -50,7 +51,32 @@ function updateRowsInPlace(old, fresh) {
 /** Returns whether the user is selecting text or typing inside an element. */
 function isBusy(part) {
   const selection = getSelection();
-  return (!selection.isCollapsed && selection.containsNode(part, true)) || part.contains(document.activeElement) && document.activeElement.matches("input,textarea,select");
+  return (!selection.isCollapsed && selection.containsNode(part, true)) || part.contains(document.activeElement) && isTextField(document.activeElement);
+}
+
+const isTextField = (element) => element.matches("input:not([type=checkbox]),textarea,select");
+const taskCheckboxes = (root = document) => [...root.querySelectorAll("input[form=selection]")];
+const hasSelectedTasks = (root) => taskCheckboxes(root).some((checkbox) => checkbox.checked);
+
+/** Updates the toolbar above the task list. A button is enabled if its action applies to a selected task. */
+function showSelection() {
+  const toolbar = document.getElementById("selection");
+  if (!toolbar) return;
+  const checkboxes = taskCheckboxes();
+  const states = checkboxes.filter((checkbox) => checkbox.checked).map((checkbox) => checkbox.dataset.state);
+  const selectAll = document.getElementById("select-all");
+  selectAll.checked = states.length > 0 && states.length === checkboxes.length;
+  selectAll.indeterminate = states.length > 0 && !selectAll.checked;
+  const status = document.getElementById("selection-status");
+  const text = states.length ? `${states.length} selected` : "";
+  if (status.textContent !== text) status.textContent = text;  // Screen readers announce every assignment.
+  for (const button of toolbar.querySelectorAll("button"))
+    button.disabled = !states.some((state) => button.dataset.states.split(" ").includes(state));
+}
+
+function setSelected(checkboxes, isSelected) {
+  for (const checkbox of checkboxes) checkbox.checked = isSelected;
+  showSelection();
 }
 
 /** Shows timestamps in the visitor's time zone. */
@@ -67,11 +93,14 @@ async function refresh() {
   try {
     const response = await fetch(location.href, {headers: {"X-Refresh": "1"}, signal: AbortSignal.timeout(STALE_MS)});
     if (response.redirected) return location.reload();
+    if (!response.ok && hasSelectedTasks(document)) return;  // An error page would discard the selection.
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     localize(page);
     for (const part of document.querySelectorAll("[data-live]")) {
       const fresh = page.querySelector(`[data-live="${part.dataset.live}"]`);
-      if (fresh && !isBusy(part)) morph(part, document.importNode(fresh, true), isPointedAt(part));
+      if (!fresh || isBusy(part)) continue;
+      if (!hasSelectedTasks(part)) morph(part, document.importNode(fresh, true), isPointedAt(part));
+      else if (fresh.querySelector("tbody")) updateRowsInPlace(part.querySelector("tbody"), fresh.querySelector("tbody"));
     }
     const shape = (root) => [...root.querySelectorAll("main [data-live]")].map((part) => part.dataset.live).join();
     if (shape(document) !== shape(page) && !isBusy(document.body)) {
@@ -81,6 +110,7 @@ async function refresh() {
       if (stream) document.getElementById("stream")?.replaceWith(stream);
       if (flash) document.querySelector("main").prepend(flash);
     }
+    showSelection();
     document.title = page.title;
     const icon = (root) => root.querySelector("link[rel=icon]");
     if (icon(document).getAttribute("href") !== icon(page).getAttribute("href")) icon(document).href = icon(page).getAttribute("href");
@@ -98,7 +128,9 @@ function showAge() {
   document.body.classList.toggle("stale", isOld);
 }
 
+document.documentElement.classList.add("has-script");
 localize(document);
+showSelection();
 document.querySelector("nav [aria-current=page]")?.scrollIntoView({block: "nearest", inline: "center"});
 (async () => {
   for (;;) {
@@ -120,9 +152,37 @@ addEventListener("pageshow", (event) => {
 });
 
 document.addEventListener("keydown", (event) => {
-  if (event.key === "/" && !event.target.matches("input,textarea,select")) {
+  if (event.key === "/" && !isTextField(event.target)) {
     event.preventDefault();
     document.querySelector("[type=search]")?.focus();
+  }
+  if (event.key === "Escape" && !isTextField(event.target)) setSelected(taskCheckboxes(), false);
+});
+
+/** Selects tasks. With Shift, a click applies to all rows between the previous click and this one. */
+let lastClickedCheckbox = null;
+document.addEventListener("click", ({target, shiftKey}) => {
+  const checkboxes = taskCheckboxes();
+  if (target.id === "select-all") return setSelected(checkboxes, target.checked);
+  const index = checkboxes.indexOf(target);
+  if (index < 0) return;
+  const from = shiftKey && checkboxes.includes(lastClickedCheckbox) ? checkboxes.indexOf(lastClickedCheckbox) : index;
+  setSelected(checkboxes.slice(Math.min(from, index), Math.max(from, index) + 1), target.checked);
+  lastClickedCheckbox = target;
+});
+
+/** Loads the values that the filter fields suggest when one of them first gets the focus. */
+const formsWithCompletions = new WeakSet();
+document.addEventListener("focusin", async ({target}) => {
+  const form = target.closest?.("form[data-completions]");
+  if (!form || !target.list || formsWithCompletions.has(form)) return;
+  formsWithCompletions.add(form);
+  try {
+    const completions = await (await fetch(form.dataset.completions)).json();
+    for (const [name, values] of Object.entries(completions))
+      form.elements[name].list.replaceChildren(...values.map((value) => new Option("", value)));
+  } catch (error) {
+    formsWithCompletions.delete(form);  // The filters work without suggestions, and the next focus tries again.
   }
 });
 
@@ -168,11 +228,9 @@ document.addEventListener("pointermove", (event) => {
   for (const at of document.querySelectorAll(".chart .at")) if (!plot) at.textContent = "";
   if (!plot) return;
   const chart = plot.closest(".chart");
-  const lines = JSON.parse(chart.dataset.values);
-  const box = plot.getBoundingClientRect();
-  const count = Object.values(lines)[0].length;
-  const index = Math.min(count - 1, Math.max(0, Math.round((event.clientX - box.left) / box.width * (count - 1))));
-  const when = new Date((+chart.dataset.since + index * chart.dataset.step) * 1000).toLocaleTimeString([], {hour: "2-digit", minute: "2-digit", hourCycle: "h23"});
-  const caption = Object.entries(lines).map(([name, values]) => `${name} ${values[index] ?? "?"}/s`).join(", ");
+  const box = plot.querySelector(".lines").getBoundingClientRect();
+  const distance = ([percent]) => Math.abs(box.left + box.width * percent / 100 - event.clientX);
+  const [, at, caption] = JSON.parse(chart.dataset.points).reduce((nearest, point) => distance(point) < distance(nearest) ? point : nearest);
+  const when = new Date(at * 1000).toLocaleTimeString([], {hour: "2-digit", minute: "2-digit", hourCycle: "h23"});
   chart.querySelector(".at").textContent = `${when}: ${caption}`;
 });

@@ -6,19 +6,25 @@ The charts need no JavaScript and follow the page's colour theme. Intervals with
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import attrs
 
-from tq.client.models import History, Mark
+from tq.client.models import History, Timings
+from tq.util.time_format import format_rough_duration
+from tq.web.svg.event_markers import EventMarker, build_markers
 
 WIDTH: Final = 1_000
 HEIGHT: Final = 100
 POINTS_MAX: Final = 120
 SERIES: Final = ("submitted", "completed", "failed", "died", "waiting", "oldest")
 STEPS_MIN: Final = 31
-"""The fewest history intervals that a chart shows: five minutes, plus the interval that is in progress."""
+"""The fewest history intervals that a sparkline shows: five minutes, plus the interval that is in progress."""
+PERCENTILE_NAMES: Final = ("p50", "p95", "p99")
+"""The names of the values in ``Timings.wait`` and ``Timings.run``."""
+DURATION_UNITS: Final = (("h", 3_600.0), ("min", 60.0), ("s", 1.0), ("ms", 0.001))
+DURATION_AXIS_S_MIN: Final = 0.01
 Values = Sequence[float | None]
 
 
@@ -31,36 +37,41 @@ def downsample(values: Values, size: int) -> list[float | None]:
     return means
 
 
-def build_path(values: Values, y_max: float, *, is_area: bool = False) -> str:
-    """Return the ``d`` attribute of an SVG path that plots the values in a ``WIDTH`` by ``HEIGHT`` box.
+def build_line(name: str, values: Values, y_max: float, positions: Sequence[float] | None = None) -> Line:
+    """Plot values in a ``WIDTH`` by ``HEIGHT`` box whose upper edge is ``y_max``. None interrupts the line.
 
-    None interrupts the line. ``is_area`` closes each segment along the x-axis. The result is empty if all values are
-    zero or None.
+    ``positions`` has each value's percentage of the width. By default, the values are spread over the whole width.
     """
-    if not any(values):
-        return ""
-    step = WIDTH / max(1, len(values) - 1)
-    subpaths: list[str] = []
-    points: list[str] = []
-    for index, value in enumerate([*values, None]):  # The final None ends the last segment.
-        if value is not None:
+    if positions is None:
+        positions = [100 * index / max(1, len(values) - 1) for index in range(len(values))]
+    segments: list[list[tuple[str, str]]] = [[]]
+    for position, value in zip(positions, values, strict=True):
+        if value is None:
+            segments.append([])
+        else:
             # SVG's y-axis points down. A margin of one unit at the top and bottom keeps the line from being clipped.
-            points.append(f"{index * step:.0f} {HEIGHT - min(1.0, value / y_max) * (HEIGHT - 2) - 1:.1f}")
-        elif points:
-            line = "M" + "L".join(points)
-            first, last = points[0].split()[0], points[-1].split()[0]
-            subpaths.append(f"{line}L{last} {HEIGHT}L{first} {HEIGHT}Z" if is_area else line)
-            points = []
-    return "".join(subpaths)
+            y = HEIGHT - min(1.0, value / y_max) * (HEIGHT - 2) - 1
+            segments[-1].append((f"{position * WIDTH / 100:.0f}", f"{y:.1f}"))
+    path = area = dots = ""
+    for points in filter(None, segments):
+        outline = "M" + "L".join(f"{x} {y}" for x, y in points)
+        if len(points) == 1:
+            dots += f"{outline}h0"
+        else:
+            (first_x, _), (last_x, _) = points[0], points[-1]
+            path += outline
+            area += f"{outline}L{last_x} {HEIGHT}L{first_x} {HEIGHT}Z"
+    return Line(name, path, area, dots, list(values))
 
 
 @attrs.frozen
 class Line:
-    """One series of a chart, with the SVG paths of its line and of the area below it."""
+    """One series of a chart, with SVG paths for its line, the area below it, and dots for values without neighbours."""
 
     name: str
     path: str
     area: str
+    dots: str
     values: list[float | None]
 
     @property
@@ -73,11 +84,12 @@ class Line:
 
 
 @attrs.frozen
-class EventMarker:
-    """An event, such as a leader change, at ``x`` percent of the chart's width."""
+class Point:
+    """A position at ``x`` percent of a chart's width, with its Unix timestamp and a caption that lists its values."""
 
     x: float
-    mark: Mark
+    at: float
+    caption: str
 
 
 @attrs.frozen
@@ -90,18 +102,17 @@ class TimeTick:
 
 @attrs.frozen
 class Chart:
-    """A chart of rates per second.
+    """A line chart over time.
 
     Attributes:
-        y_max: The value at the upper edge, which is a round number.
-        since: The Unix timestamp of the first value.
-        step: The seconds between two values.
+        y_labels: The values at the upper edge and in the middle, with their unit.
+        format_value: Formats a line's value with its unit.
     """
 
     lines: list[Line]
-    y_max: float
-    since: float
-    step: float
+    y_labels: tuple[str, str]
+    format_value: Callable[[float | None], str]
+    points: list[Point]
     markers: list[EventMarker]
     time_ticks: list[TimeTick]
 
@@ -111,11 +122,11 @@ class Chart:
 
 
 def trim_history(history: History) -> History:
-    """Return the cluster's activity history without the intervals that a chart should not show.
+    """Return the cluster's activity history without the intervals that a sparkline should not show.
 
     The last interval is removed because it is incomplete. Leading intervals without data, as after a broker has
-    started, are removed too. Enough of them are kept to reach ``STEPS_MIN`` intervals, so that a new cluster's chart
-    still has a useful width.
+    started, are removed too. Enough of them are kept to reach ``STEPS_MIN`` intervals, so that a new cluster's
+    sparkline still has a useful width.
     """
     first = next((index for index, value in enumerate(history.submitted) if value is not None), 0)
     first = max(0, min(first, len(history.submitted) - STEPS_MIN))
@@ -126,34 +137,100 @@ def trim_history(history: History) -> History:
     )
 
 
-def build_chart(history: History) -> Chart:
-    """Build the chart of submissions, completions and failed attempts per second.
+def build_throughput_chart(history: History, length_s: float) -> Chart:
+    """Build the chart of submissions, completions and failed attempts per second over the last ``length_s`` seconds.
 
-    Adjacent intervals are merged so that a line has at most ``POINTS_MAX`` points. Events such as a leader change
-    become markers, whose positions are percentages of the chart's width.
+    The interval that is in progress is omitted, because its counts are incomplete. Adjacent intervals are merged so
+    that a line has at most ``POINTS_MAX`` points.
     """
-    history = trim_history(history)
-    interval_count = len(history.submitted)
-    group_size = max(1, math.ceil(interval_count / POINTS_MAX))
-    series = {"submitted": history.submitted, "completed": history.completed, "failed": history.failed}
-    values = {
-        name: [None if v is None else v / history.step for v in downsample(counts, group_size)]
-        for name, counts in series.items()
+    interval_count = round(length_s / history.step)
+    group_size = math.ceil(interval_count / POINTS_MAX)
+    counts_by_name = {"submitted": history.submitted, "completed": history.completed, "failed": history.failed}
+    series = {}
+    for name, counts in counts_by_name.items():
+        rates = [None if count is None else count / history.step for count in counts[:-1]]
+        series[name] = downsample(([None] * interval_count + rates)[-interval_count:], group_size)
+    step_s = history.step * group_size
+    since = history.since + (len(history.submitted) - 1 - interval_count) * history.step
+    times = [since + (index + 0.5) * step_s for index in range(len(series["submitted"]))]
+    y_max = round_up(_find_maximum(series))
+    y_axis = _YAxis(y_max, (f"{y_max:,.10g}/s", f"{y_max / 2:,.10g}/s"), lambda rate: f"{format_rate(rate)}/s")
+    return _build_chart(history, since, times, series, y_axis)
+
+
+def build_percentile_chart(history: History, period: Timings, *, is_wait: bool) -> Chart:
+    """Build the chart of the wait time or run time percentiles during ``period``, one of ``history.timing_totals``."""
+    rows = [row for row in history.timings if row.since >= period.since]
+    step_s = rows[0].length if rows else period.length
+    values_by_index = {round((row.since - period.since) / step_s): row.wait if is_wait else row.run for row in rows}
+    indexes = range(round(period.length / step_s))
+    series = {
+        name: [values[column] if (values := values_by_index.get(index)) else None for index in indexes]
+        for column, name in enumerate(PERCENTILE_NAMES)
     }
-    y_max = round_up(max([value for line in values.values() for value in line if value is not None], default=0.0))
-    lines = [
-        Line(name, build_path(line, y_max), build_path(line, y_max, is_area=True), line)
-        for name, line in values.items()
+    # Each value is drawn in the middle of its interval, but the last interval is still in progress.
+    end = _get_end(history)
+    times = [min(end, period.since + (index + 0.5) * step_s) for index in indexes]
+    return _build_chart(history, period.since, times, series, _build_duration_axis(_find_maximum(series)))
+
+
+@attrs.frozen
+class _YAxis:
+    """The value at a chart's upper edge, the labels of that edge and of the middle, and the format of other values."""
+
+    maximum: float
+    labels: tuple[str, str]
+    format_value: Callable[[float | None], str]
+
+
+def _build_duration_axis(longest_s: float) -> _YAxis:
+    """Return an axis that reaches ``longest_s``, with round labels in the largest unit that fits."""
+    longest_s = max(longest_s, DURATION_AXIS_S_MIN)
+    unit, unit_s = next((unit, unit_s) for unit, unit_s in DURATION_UNITS if longest_s >= unit_s)
+    top = round_up(longest_s / unit_s)
+    return _YAxis(top * unit_s, (f"{top:g}\xa0{unit}", f"{top / 2:g}\xa0{unit}"), format_measured_duration)
+
+
+def _build_chart(
+    history: History, since: float, times: Sequence[float], series: Mapping[str, Values], y_axis: _YAxis
+) -> Chart:
+    """Plot ``series``, whose values belong to the Unix timestamps ``times``, from ``since`` until the history ends."""
+    duration_s = max(history.step, _get_end(history) - since)
+    positions = [100 * (at - since) / duration_s for at in times]
+    lines = [build_line(name, values, y_axis.maximum, positions) for name, values in series.items()]
+    points = [
+        Point(x, at, ", ".join(f"{line.label} {y_axis.format_value(line.values[index])}" for line in lines))
+        if any(line.values[index] is not None for line in lines)
+        else Point(x, at, "no data")
+        for index, (x, at) in enumerate(zip(positions, times, strict=True))
     ]
-    duration_s = interval_count * history.step
-    markers = [
-        EventMarker(100 * (mark.at - history.since) / duration_s, mark)
-        for mark in history.marks
-        if 0 <= mark.at - history.since <= duration_s
-    ]
-    return Chart(
-        lines, y_max, history.since, history.step * group_size, markers, build_time_ticks(history.since, duration_s)
-    )
+    markers = build_markers(history.marks, since, duration_s)
+    return Chart(lines, y_axis.labels, y_axis.format_value, points, markers, build_time_ticks(since, duration_s))
+
+
+def _get_end(history: History) -> float:
+    """Return the Unix timestamp at which the history's last interval ends, which is at most one interval from now."""
+    return history.since + len(history.submitted) * history.step
+
+
+def _find_maximum(series: Mapping[str, Values]) -> float:
+    return max((value for values in series.values() for value in values if value is not None), default=0.0)
+
+
+def format_rate(number: float | None) -> str:
+    """Format a rate, with one decimal place below 10. An unknown rate is ``?``."""
+    if number is None:
+        return "?"
+    return f"{number:,.0f}" if number >= 10 or number == 0 else f"{number:.1f}"
+
+
+def format_measured_duration(length_s: float | None) -> str:
+    """Format a percentile with two significant digits, because it is approximate. An unknown duration is ``?``."""
+    if length_s is None:
+        return "?"
+    if 60 <= length_s < 600:  # Whole minutes would hide most of the difference between these values.
+        return f"{length_s / 60:.1f}".removesuffix(".0") + "\xa0min"
+    return format_rough_duration(float(f"{length_s:.2g}") if length_s < 1 else length_s) if length_s else "<1\xa0ms"
 
 
 def round_up(value: float) -> float:
@@ -186,4 +263,4 @@ def build_sparkline(values: Values) -> Line:
     """Build a small line that is scaled to its own maximum."""
     points = downsample(values, max(1, math.ceil(len(values) / (POINTS_MAX // 2))))
     y_max = max([value for value in points if value is not None], default=0.0) or 1.0
-    return Line("", build_path(points, y_max), build_path(points, y_max, is_area=True), points)
+    return build_line("", points, y_max) if any(points) else Line("", "", "", "", points)

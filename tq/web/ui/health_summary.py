@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final, Literal
@@ -42,31 +41,30 @@ Severity = Literal["well", "later", "now"]
 
 @attrs.frozen
 class HealthSummary:
-    """The overview's headline and the text below it. ``since`` is when the problem began, if known."""
+    """The overview's headline and the text below it."""
 
     severity: Severity
     headline: str
     details: str = ""
-    since: float | None = None
 
 
 def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
     """Return the overview page's headline about the cluster's health, with details and a severity.
 
     The severity is ``well`` without problems, ``later`` if all problems can wait, and ``now`` if one is urgent. Among
-    urgent problems, an outage is reported first, and then nodes that are down. Otherwise the first problem's text is
-    split: its first clause becomes the headline, and the rest becomes the details.
+    urgent problems, an outage is reported first, and then nodes that are down. Other problems are only counted,
+    because the page lists them.
     """
     problems = overview.problems
     urgent = [problem for problem in problems if problem.urgency == "now"]
+    activity = _describe_activity(overview, metrics)
     if not urgent:
-        activity = _describe_activity(overview, metrics)
         if not problems:
             return HealthSummary("well", "Healthy.", activity)
         return HealthSummary("later", f"Running, with {pluralize(len(problems), 'non-urgent problem')}.", activity)
-    first = next((problem for problem in urgent if problem.code in OUTAGES), problems[0])
-    if first.code in OUTAGES:
-        headline, details = OUTAGES[first.code]
+    outage = next((problem for problem in urgent if problem.code in OUTAGES), None)
+    if outage is not None:
+        headline, details = OUTAGES[outage.code]
         return HealthSummary("now", headline, f"{details} {DATA_IS_SAFE}")
     down_nodes = [problem for problem in urgent if problem.code == "node_down"]
     if down_nodes:
@@ -75,16 +73,7 @@ def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
         return HealthSummary(
             "now", f"Node {names} is down." if len(down_nodes) == 1 else f"Nodes {names} are down.", availability
         )
-    more_urgent = sum(1 for problem in urgent if problem is not first)
-    others = f" {pluralize(more_urgent, 'more urgent problem')}." if more_urgent else ""
-    headline, *remainder = re.split(r"\. |, and ", _format_problem(first), maxsplit=1)
-    details = remainder[0] if remainder else ""
-    return HealthSummary(
-        "now",
-        headline if headline.endswith(".") else f"{headline}.",
-        f"{capitalize_first(details)} No tasks were lost.{others}".strip(),
-        first.since,
-    )
+    return HealthSummary("now", f"Running, with {pluralize(len(urgent), 'urgent problem')}.", activity)
 
 
 def describe_fault_tolerance(failures: int) -> str:
@@ -107,19 +96,13 @@ def select_top_problems(problems: Sequence[Problem], limit: int) -> list[Problem
     return [problems[index] for index in sorted(index for _is_repeat, index in sorted(ranked)[:limit])]
 
 
-def _format_problem(problem: Problem) -> str:
-    """Format a problem as a sentence. It is not capitalized if it starts with the name of a node or queue."""
-    text = capitalize_first(str(problem)) if problem.about == "" else str(problem)
-    return text if text.endswith(".") else f"{text}."
-
-
 def capitalize_first(text: str) -> str:
     """Capitalize the first letter. Do not use this on text that may start with a queue or node name."""
     return text[:1].upper() + text[1:]
 
 
 def _describe_activity(overview: Overview, metrics: Metrics) -> str:
-    """Describe the throughput and the backlog of a cluster that has no urgent problem."""
+    """Describe the throughput and the backlog of a cluster that is available."""
     if metrics.oldest_queue:
         backlog = f"The oldest pending task has waited {format_rough_duration(metrics.oldest_s)}."
     else:

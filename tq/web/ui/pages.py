@@ -16,9 +16,10 @@ from urllib.parse import quote, unquote, urlencode, urlsplit
 
 import attrs
 from starlette.requests import Request
-from starlette.responses import RedirectResponse, Response
+from starlette.responses import JSONResponse, RedirectResponse, Response
 from starlette.routing import Route
 
+from tq import limits
 from tq.auth import api_keys
 from tq.auth.permissions import ALL, ROLES, from_names, names_of
 from tq.client import celery_tasks
@@ -45,8 +46,7 @@ from tq.web.api.routes import API_PREFIX, OPERATIONS_BY_NAME
 from tq.web.api.schemas import Number
 from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, fetch_overview, gather
 from tq.web.request_context import RequestContext
-from tq.web.svg import charts
-from tq.web.ui import durable_page, group_page, promise_form
+from tq.web.ui import activity, durable_page, group_page, promise_form, selection, task_list
 from tq.web.ui.health_summary import (
     DATA_IS_SAFE,
     OUTAGES,
@@ -90,7 +90,8 @@ ROWS_SHOWN: Final = 100
 RUNNING_SCANNED_MAX: Final = 500
 """How many running tasks are examined to find each worker's longest-running task."""
 CHANGES_SHOWN: Final = 5
-PROBLEMS_SHOWN: Final = 5
+PROBLEMS_SHOWN: Final = 3
+"""How many problems the overview lists before it folds the rest, so that the chart starts on the first screen."""
 FORM_TOKEN_FIELD: Final = "once"
 """A hidden form field with a new value each time a page is rendered. It lets the brokers ignore a double click."""
 FLASH_COOKIE: Final = "tq_said"
@@ -101,8 +102,8 @@ FLASH_BYTES_MAX: Final = 600
 SEE_OTHER: Final = 303
 STATIC_HEADERS: Final = {"Cache-Control": "public, max-age=31536000, immutable", "X-Content-Type-Options": "nosniff"}
 BULK_ACTIONS: Final = {
-    "retry_tasks": ("Retry", "The tasks will run again, with their attempt counts reset."),
-    "cancel_tasks": ("Cancel", "Running tasks will be asked to stop. All other tasks will be cancelled immediately."),
+    "retry_tasks": ("Retry", selection.RETRY.effect),
+    "cancel_tasks": ("Cancel", selection.CANCEL.effect),
     "purge_tasks": (
         "Delete",
         "The tasks will be deleted with their payloads, results and attempts. This cannot be undone.",
@@ -152,6 +153,8 @@ class Pages:
             "/jobs": self._show_jobs,
             "/jobs/{id}": self._show_job,
             "/bulk/{operation}": self._preview_bulk_action,
+            "/selected/{action}": self._preview_selection,
+            "/completions": self._list_completions,
             "/failures": self._show_failures,
             "/crons": self._show_schedules,
             "/workers": self._show_workers,
@@ -162,6 +165,7 @@ class Pages:
         }
         post_handlers: dict[str, PageHandler] = {
             "/do/{operation}": self._run_action,
+            "/selected/{action}": self._apply_to_selection,
             "/again/{id}": self._resubmit_task,
             "/answer/{id}": self._complete_promise,
             "/signal/{id}": self._send_signal,
@@ -230,11 +234,9 @@ class Pages:
         shown once and its cookie is then deleted. An automatic refresh in the background leaves it for the next page
         that the user opens.
         """
-        permissions = ALL if page is None else from_names(page.visitor.permissions)
 
         def can(operation: str) -> bool:
-            """Return whether the visitor may run the API operation with this name."""
-            return bool(OPERATIONS_BY_NAME[operation].permissions & permissions)
+            return page is None or _may_run(page, operation)
 
         flash = unquote(request.cookies.get(FLASH_COOKIE, ""))
         is_refresh = _is_automatic_refresh(request)
@@ -294,6 +296,11 @@ class Pages:
     async def _show_overview(self, page: PageRequest) -> Response:
         """Render the home page, with the cluster's health, key metrics, activity chart, queues and recent changes."""
         overview = await fetch_overview(page.context)
+        query, history = page.request.query_params, overview.history
+        if activity.needs_day_history(query):
+            history = await page.context.cache.get_or_fetch(
+                "day history", lambda: fetch_or_none(page.context.client.history(day=True, timeout=LEADER_TIMEOUT_S))
+            )
         metrics = compute_metrics(overview)
         health = summarize_health(overview, metrics)
         changes = await self._fetch_recent_changes(page)
@@ -306,7 +313,7 @@ class Pages:
             top_problems=top_problems,
             other_problems=[problem for problem in overview.problems if problem not in top_problems],
             metrics=metrics,
-            chart=None if overview.history is None else charts.build_chart(overview.history),
+            activity=activity.build_activity(query, history),
             queues=_sort_by_wait(overview.queues),
             workers=overview.workers,
             cluster=overview.status,
@@ -320,7 +327,7 @@ class Pages:
 
     async def _fetch_recent_changes(self, page: PageRequest) -> Sequence[Change]:
         """Return the latest audit log entries, or nothing if they are unavailable or the visitor may not read them."""
-        if not OPERATIONS_BY_NAME["list_audit"].permissions & from_names(page.visitor.permissions):
+        if not _may_run(page, "list_audit"):
             return ()
         client = page.context.client
         changes = await page.context.cache.get_or_fetch(
@@ -362,10 +369,12 @@ class Pages:
         name = request.path_params["name"]
         if name == "~":
             name = request.query_params.get("name", "")
-        existing, workers, history = await gather(
+        is_day = activity.needs_day_history(request.query_params)
+        existing, workers, history, status = await gather(
             lambda: queues.find_queue(page.context, name),
             lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
-            lambda: fetch_or_none(client.history(queue=name, timeout=LEADER_TIMEOUT_S)),
+            lambda: fetch_or_none(client.history(day=is_day, queue=name, timeout=LEADER_TIMEOUT_S)),
+            lambda: fetch_or_none(client.cluster_status(timeout=LEADER_TIMEOUT_S)),
         )
         queue = existing or QueueInfo(name)
         return self._render(
@@ -374,7 +383,8 @@ class Pages:
             "queue.html",
             queue=queue,
             workers=workers,
-            chart=None if history is None else charts.build_chart(_filter_marks(history, name)),
+            activity=activity.build_activity(request.query_params, history and _filter_marks(history, name)),
+            defaults=_get_queue_defaults(status),
             problems=[problem for problem in list_problems(HEALTHY_STATUS, [queue], workers) if problem.code != "dead"],
             run_times=() if history is None else history.run_times,
         )
@@ -393,8 +403,14 @@ class Pages:
         arguments = OPERATIONS_BY_NAME["list_tasks"].parse_form(
             {"limit": [str(TASKS_SHOWN)], **_expand_repeated_parameters(request, parameters)}
         )
-        task_page = await tasks.list_tasks(page.context, **arguments)
-        items = await _add_errors(page.context, task_page.items)
+        context = page.context
+        task_page, all_queues = await gather(
+            lambda: tasks.list_tasks(context, **arguments),
+            lambda: context.cache.get_or_fetch(
+                "queues", lambda: fetch_or_none(context.client.queues(timeout=LEADER_TIMEOUT_S))
+            ),
+        )
+        items = await _add_errors(context, task_page.items)
         link_parameters = {
             name: value for name, value in parameters.items() if name not in ("cursor", "limit", "created_since")
         }
@@ -413,10 +429,16 @@ class Pages:
             oldest_first="oldest_first" in parameters,
             filters={**dict.fromkeys(tasks.FILTER), **filters},
             has_filter=bool(link_parameters),
-            states=_build_state_links(link_parameters, states),
+            states=task_list.build_state_filters(link_parameters, states, all_queues),
+            are_counts_exact=task_list.are_counts_exact(link_parameters),
+            selection_actions=[action for action in selection.ACTIONS.values() if _may_run(page, action.operation)],
             query=urlencode(link_parameters),
             query_next=urlencode({**link_parameters, "cursor": task_page.next or ""}),
         )
+
+    async def _list_completions(self, page: PageRequest) -> Response:
+        """Return the values that the task list's filter fields suggest. The page asks when a field gets the focus."""
+        return JSONResponse(await task_list.fetch_completions(page.context.client), headers=PAGE_HEADERS)
 
     def _convert_age_to_timestamp(self, within: str) -> str:
         """Convert the ``within`` parameter, a task's maximum age in seconds, to the earliest submission time."""
@@ -610,6 +632,31 @@ class Pages:
             command_line=f"{operation.command} {options}",
         )
 
+    async def _preview_selection(self, page: PageRequest) -> Response:
+        """Render the page that confirms a retry or cancellation of the tasks that the user has selected."""
+        query, action = page.request.query_params, _get_selection_action(page)
+        preview = await selection.load_preview(page.context.client, action, selection.parse_ids(query.getlist("id")))
+        back = _sanitize_redirect(query.get("back", "/tasks"))
+        return self._render(page.request, page, "selected.html", action=action, preview=preview, back=back)
+
+    async def _apply_to_selection(self, page: PageRequest) -> Response:
+        """Retry or cancel the selected tasks after the user has confirmed, and return to the list with the outcome."""
+        action, form = _get_selection_action(page), await read_form(page.request)
+        back = _sanitize_redirect(form.get("back", ["/tasks"])[0])
+        ids = selection.parse_ids(form.get("id", ()))
+        if not ids:
+            return self._redirect_with_error(back, "No tasks were selected.")
+        client = deduplicate_form(page.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], action.name, {"ids": ids})
+        try:
+            outcome = await selection.apply_action(client, action, ids)
+        except (PermissionDenied, Unauthenticated):
+            raise
+        except TqError as error:
+            return self._redirect_with_error(back, capitalize_first(error.message))
+        if outcome.has_failures:
+            return self._redirect_with_error(back, outcome.message)
+        return self._redirect_with_flash(back, outcome.message)
+
     async def _run_action(self, page: PageRequest) -> Response:
         """Run the API operation that a form names, and redirect back to a page that shows the outcome.
 
@@ -650,7 +697,7 @@ class Pages:
         original: TaskInfo = await page.context.client.get(page.request.path_params["id"])
         try:
             payload = _read_edited_payload(original, form)
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             problem = "the payload is not valid JSON" if original.celery is None else "the arguments are invalid"
             return self._redirect_with_error(
                 f"/tasks/{original.id}", f"The task was not submitted, because {problem}: {error}."
@@ -819,6 +866,33 @@ async def _identify_visitor(context: RequestContext) -> Visitor:
         return Visitor("", tuple(names_of(ALL)))
 
 
+def _may_run(page: PageRequest, operation: str) -> bool:
+    """Return whether the visitor's API key permits the API operation with this name."""
+    return bool(OPERATIONS_BY_NAME[operation].permissions & from_names(page.visitor.permissions))
+
+
+def _get_selection_action(page: PageRequest) -> selection.SelectionAction:
+    """Return the action that the request's path names. Raises NotFound, or PermissionDenied if the visitor lacks it."""
+    action = selection.ACTIONS.get(page.request.path_params["action"])
+    if action is None:
+        raise NotFound("the web UI has no action at this address")
+    if not _may_run(page, action.operation):
+        needed = " or ".join(names_of(OPERATIONS_BY_NAME[action.operation].permissions))
+        raise PermissionDenied(f"your API key may not {action.name} tasks. Sign in with a key that has `{needed}`")
+    return action
+
+
+def _get_queue_defaults(status: ClusterStatus | None) -> dict[str, float | None]:
+    """Return the default, in seconds, of each queue setting that has one. Older brokers do not report the retention."""
+    retention = {} if status is None else status.get("retention", {})
+    defaults_ms = {
+        "result_ttl": limits.RESULT_TTL_MS_DEFAULT,
+        "finished_keep": retention.get("finished_keep_ms"),
+        "dead_keep": retention.get("dead_keep_ms"),
+    }
+    return {name: None if value is None else value / 1000 for name, value in defaults_ms.items()}
+
+
 async def _add_errors(context: RequestContext, listed: Sequence[TaskInfo]) -> list[TaskInfo]:
     """Add the last error to each dead task, because task lists omit errors."""
 
@@ -852,6 +926,7 @@ def _read_edited_payload(original: TaskInfo, form: Mapping[str, Sequence[str]]) 
 
     Raises:
         ValueError: The Celery arguments are invalid, or a JSON payload is no longer valid JSON.
+        RecursionError: The JSON is nested too deeply.
     """
     payload = original.payload or b""
     original_text = _get_editable_payload(original)
@@ -890,26 +965,6 @@ def _sort_by_wait(unsorted: Sequence[QueueInfo]) -> list[QueueInfo]:
     return sorted(unsorted, key=lambda queue: (-queue.oldest_ready_age if queue.pending_total else 0.0, queue.name))
 
 
-def _build_state_links(parameters: Mapping[str, str], selected: Sequence[str]) -> list[tuple[str, str, bool]]:
-    """Return ``(state, query, is_selected)`` for each state filter. Each query keeps the other filters."""
-    others = {name: value for name, value in parameters.items() if name != "state"}
-    links = [("all", urlencode(others), not any(selected))]
-    return links + [(name, urlencode({"state": name, **others}), name in selected) for name in STATES_SHOWN]
-
-
-STATES_SHOWN: Final = (
-    "pending",
-    "running",
-    "scheduled",
-    "waiting",
-    "completed",
-    "dead",
-    "cancelled",
-    "expired",
-    "skipped",
-)
-
-
 def _summarize_cluster(status: ClusterStatus, problems: Sequence[Problem]) -> str:
     """Return the cluster page's headline, with the cluster's health, leader and fault tolerance."""
     for problem in problems:
@@ -946,7 +1001,7 @@ DIGITS_MAX: Final = 12
 def _get_nav_section(path: str) -> str:
     """Return the path of the ``NAV`` entry to highlight for a page."""
     first = "/" + path.split("/")[1]
-    return "/tasks" if first in ("/groups", "/jobs", "/bulk") else first
+    return "/tasks" if first in ("/groups", "/jobs", "/bulk", "/selected") else first
 
 
 def _get_masked_path(request: Request) -> str:

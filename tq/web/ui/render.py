@@ -15,7 +15,7 @@ from uuid import UUID
 import jinja2
 from markupsafe import Markup
 
-from tq.client.models import Mark, Progress, TaskInfo, WorkerInfo
+from tq.client.models import Progress, TaskInfo, WorkerInfo
 from tq.client.operations.api_keys import Change
 from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.model.task_options import DISPLAYED_FIELDS
@@ -33,7 +33,7 @@ from tq.util.shell_quote import quote as shell_quote
 from tq.util.time_format import format_rough_duration, format_timestamp
 from tq.web.api.routes import OPERATIONS_BY_NAME
 from tq.web.api.tasks import is_id
-from tq.web.svg.charts import Line
+from tq.web.svg.charts import PERCENTILE_NAMES, Point, format_measured_duration, format_rate
 from tq.web.ui.health_summary import PER_SECOND_RATE_MIN, capitalize_first
 from tq.web.ui.truncate import Truncator, to_display_text
 
@@ -86,18 +86,16 @@ class Renderer:
             pluralize=pluralize,
             inline_code=mark_inline_code,
             compact=format_compact,
-            rate=format_rate,
             throughput=format_throughput,
             link_task_ids=self.link_task_ids,
             audit_action=describe_audit_action,
             audit_details=describe_audit_details,
             connection_error=format_reason,
             membership=describe_membership,
-            axis=format_axis_value,
             bytes=format_size,
-            series=encode_series,
+            chart_points=encode_chart_points,
             time_of_day=format_time_of_day,
-            describe_mark=describe_mark,
+            measured_duration=format_measured_duration,
             summary=summarize_task,
             durations=format_durations,
             worker_stats=get_worker_stats,
@@ -121,6 +119,7 @@ class Renderer:
             status_command=STATUS_COMMAND,
             conditional_fix_codes=CONDITIONAL_FIX_CODES,
             display_text=to_display_text,
+            percentile_names=PERCENTILE_NAMES,
         )
 
     def render(self, template: str, **values: Any) -> str:
@@ -234,8 +233,8 @@ def render_user_data(truncator: Truncator, data: bytes, content_type: str | None
 
 
 def format_count(number: int | None) -> str:
-    """Format a count with thousands separators. Zero is left blank, so that the other values in a table stand out."""
-    return f"{number:,}" if number else ""
+    """Format a count with thousands separators. An unknown count is left blank."""
+    return "" if number is None else f"{number:,}"
 
 
 def mark_inline_code(message: object) -> Markup:
@@ -258,19 +257,8 @@ def format_compact(number: int) -> str:
 MILLION: Final = 1_000_000
 
 
-def format_rate(number: float | None) -> str:
-    """Format a rate, with one decimal place below 10. An unknown rate is ``?``."""
-    if number is None:
-        return "?"
-    return f"{number:,.0f}" if number >= 10 or number == 0 else f"{number:.1f}"
-
-
 def format_durations(durations: Sequence[float | None]) -> list[str]:
-    return ["no data" if seconds is None else format_rough_duration(seconds) for seconds in durations]
-
-
-def format_axis_value(number: float) -> str:
-    return f"{number:,.10g}"
+    return ["no data" if seconds is None else format_measured_duration(seconds) for seconds in durations]
 
 
 def format_throughput(number: float | None) -> Markup:
@@ -296,27 +284,9 @@ def format_moment(timestamp: float) -> str:
     return f"{format_timestamp(timestamp)[:10]} {format_time_of_day(timestamp)} UTC"
 
 
-def encode_series(lines: Sequence[Line]) -> str:
-    """Return a chart's values as JSON, for the script that shows the values under the pointer."""
-    return json.dumps({line.label: [None if v is None else round(v, 1) for v in line.values] for line in lines})
-
-
-def describe_mark(mark: Mark) -> str:
-    """Return the caption of an event marker in a chart."""
-    facts = mark.facts
-    by = f" by {facts['by']}" if facts.get("by") else ""
-    match mark.kind:
-        case "leader":
-            return f"{facts.get('node') or facts.get('leader') or 'another node'} became the leader"
-        case "queue_paused":
-            return f"queue {facts.get('queue')} paused{by}"
-        case "queue_resumed":
-            return f"queue {facts.get('queue')} resumed{by}"
-        case "queue_set":
-            return f"settings of queue {facts.get('queue')} changed{by}"
-        case "workers":
-            return f"workers started running {facts['app_version'] or 'tq ' + str(facts['version'])}"
-    return mark.kind.replace("_", " ")
+def encode_chart_points(points: Sequence[Point]) -> str:
+    """Return a chart's points as JSON, for the script that shows the values under the pointer."""
+    return json.dumps([[round(point.x, 1), round(point.at), point.caption] for point in points])
 
 
 AUDIT_ACTIONS: Final = {
@@ -419,7 +389,7 @@ def describe_progress(progress: Progress) -> str:
 
 def format_form_value(value: Any) -> str:
     """Format a setting as the value of a form field. None becomes an empty field."""
-    return "" if value is None else f"{value:g}" if isinstance(value, float) else str(value)
+    return "" if value is None else f"{value:.15g}" if isinstance(value, float) else str(value)
 
 
 def build_cli_command(operation: str, fields: Mapping[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""The overview's health summary, metrics and chart."""
+"""The overview's health summary and metrics."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from tests.unit.observability.test_diagnostics import CHARGES, DEAD, HEALTHY_STA
 from tq.client.models import History, Mark, QueuePause, QueueSettings
 from tq.observability.node_diagnostics import Problem
 from tq.web.overview import Overview
-from tq.web.svg import charts
 from tq.web.ui.health_summary import compute_metrics, select_top_problems, summarize_health
 
 HOUR = 360
@@ -40,12 +39,12 @@ FAILING = attrs.evolve(HISTORY, lately={"pay": (5.0, 4.1, 0.9)})
             "10 tasks/s.*paused",
         ),
         ({"failures": [DEAD]}, "later", "1 non-urgent problem", "10 tasks/s"),
-        ({"queues": [MAIL], "workers": ()}, "now", "No worker.*mail", "7 .*tasks"),
+        ({"queues": [MAIL], "workers": ()}, "now", "1 urgent problem", "10 tasks/s"),
         (
             {"queues": [TYPO], "failures": [CHARGES], "history": FAILING},
             "now",
-            "700 .*CardRefused.*shop/pay.py:charge",
-            "18%.*1 more urgent problem",
+            "2 urgent problems",
+            "10 tasks/s",
         ),
         (
             {"status": {**HEALTHY_STATUS, "may_lose": 0, "nodes": [NODE, NODE, DOWN]}},
@@ -87,13 +86,3 @@ def test_metrics_and_backlog_trend() -> None:
     stuck = (*(70,) * (HOUR - 20), *(7,) * 20)
     metrics = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=stuck)))
     assert metrics.trend == "steady", "it is not emptied any more"
-
-
-def test_chart_has_gaps_without_data() -> None:
-    assert charts.build_path([0, 1, None, None, 1], 1) == "M0 99.0L250 1.0M1000 1.0"
-    unknown = (None,) * 300 + (5,) * 60
-    chart = charts.build_chart(attrs.evolve(HISTORY, submitted=unknown, completed=unknown))
-    assert len(chart.lines[0].values) == 59, "what was before anybody looked is left out"
-    assert charts.build_chart(HISTORY).markers[0].x == pytest.approx(50.1, abs=0.1)
-    nothing = (None,) * HOUR
-    assert not charts.build_chart(attrs.evolve(HISTORY, submitted=nothing, completed=nothing, failed=nothing)).has_data
