@@ -10,7 +10,7 @@ import attrs
 import pytest
 
 from tests.integration.cluster.processes import Broker, Sandbox, eventually
-from tests.support.fault_injection.machine import Machine, Machines, why_not
+from tests.support.fault_injection.machine import Machine, Machines, skip_reason
 from tq import Client
 from tq.client.specs import TaskSpec
 from tq.errors import DiskFull
@@ -21,7 +21,7 @@ SETTINGS = {
 }
 MINUTE_MS = 60_000
 
-MISSING = why_not()
+MISSING = skip_reason()
 # Fault injection needs Linux and a C compiler.
 pytestmark = pytest.mark.skipif(MISSING is not None, reason=str(MISSING))
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.integration.cluster.processes import EAGER, Broker, Sandbox, eventually, start_all, tq
 from tests.integration.cluster.test_rebuild import SETTINGS, Load
-from tests.system.hosts.network import why_not
+from tests.system.hosts.network import skip_reason
 from tq import Client
 from tq.broker.server.addresses import UNIX_SOCKET_NAME
 
@@ -64,7 +64,7 @@ def voters(node: Broker) -> list[str]:
 
 
 @pytest.mark.skipif(
-    why_not() is None and "TQ_LONG" not in os.environ, reason="the tests in network namespaces cover this"
+    skip_reason() is None and "TQ_LONG" not in os.environ, reason="the tests in network namespaces cover this"
 )
 @pytest.mark.timeout(600)
 def test_cluster_grows_to_five_and_shrinks_to_three_under_load(sandbox: Sandbox) -> None:

@@ -10,14 +10,14 @@ import sys
 import pytest
 
 from tests.integration.cluster.processes import ROOT
-from tests.support.fault_injection.machine import why_not
+from tests.support.fault_injection.machine import skip_reason
 from tests.system.hosts import network
 from tests.tools.torture.run import Report, torture
 from tq.bench.processes import Sandbox
 
 SECONDS = float(os.environ.get("TQ_TORTURE_SECONDS", "28"))
 """The duration of one round of every fault. A single broker has half as many faults."""
-HAS_HOSTS = network.why_not() is None
+HAS_HOSTS = network.skip_reason() is None
 
 
 def run(sandbox: Sandbox, nodes: int) -> Report:
@@ -45,13 +45,13 @@ def test_nothing_is_lost_under_kills_and_pauses(sandbox: Sandbox) -> None:
 @pytest.mark.timeout(300)
 def test_nothing_is_lost_on_three_nodes_under_kills_pauses_and_cuts(sandbox: Sandbox) -> None:
     report = run(sandbox, 3)
-    for action in ("kill", "cut", "pause", *(() if why_not() else ("skew", "fill"))):
+    for action in ("kill", "cut", "pause", *(() if skip_reason() else ("skew", "fill"))):
         assert report.faults[f"{action} leader"] > 0
     assert report.state
 
 
 # Creating network namespaces requires root on Linux.
-@pytest.mark.skipif(not HAS_HOSTS, reason=str(network.why_not()))
+@pytest.mark.skipif(not HAS_HOSTS, reason=str(network.skip_reason()))
 @pytest.mark.timeout(300)
 def test_nothing_is_lost_in_network_namespaces() -> None:
     """Run in a subprocess, because the torture test permanently enters one of the namespaces."""

@@ -34,7 +34,7 @@ class Kind:
     """A kind of scenario. ``play`` runs one seed and returns the number of trials, or raises on a failure."""
 
     name: str
-    what: str  # What a trial is, for the report
+    trial_name: str  # What a trial is, for the report
     play: Callable[[int], int]
     seeds: int = 0
     tries: int = 0
@@ -99,14 +99,14 @@ class Runner:
         self.seeds_max = seeds_max
         self.failures_max = failures_max
         self.every_s = every_s
-        self._tell_s = time.monotonic() + every_s
+        self._next_report_s = time.monotonic() + every_s
 
     def run(self) -> None:
         while (kind := self._next()) is not None:
             self._play(kind)
-            if time.monotonic() >= self._tell_s:
-                self._tell_s = time.monotonic() + self.every_s
-                self.tell(time.strftime("%H:%M:%S"))
+            if time.monotonic() >= self._next_report_s:
+                self._next_report_s = time.monotonic() + self.every_s
+                self.print_report(time.strftime("%H:%M:%S"))
 
     def _next(self) -> Kind | None:
         """Return the kind that has had the least time, or None if the run is finished."""
@@ -131,7 +131,7 @@ class Runner:
         kind.seeds += 1
         kind.seconds += time.monotonic() - start_s
 
-    def tell(self, title: str) -> None:
+    def print_report(self, title: str) -> None:
         print(title)
         for kind in self.kinds:
             if not kind.seeds:
@@ -139,7 +139,9 @@ class Runner:
             last = self.seed + kind.seeds - 1
             rate = kind.tries / max(kind.seconds, 0.001) * 60
             failed = f"; {len(kind.failed)} FAILED: {kind.failed}" if kind.failed else ""
-            print(f"  {kind.name:8} {kind.tries} {kind.what}, {rate:.0f} a minute, seeds {self.seed} to {last}{failed}")
+            print(
+                f"  {kind.name:8} {kind.tries} {kind.trial_name}, {rate:.0f} a minute, seeds {self.seed} to {last}{failed}"
+            )
         sys.stdout.flush()
 
 
@@ -166,7 +168,7 @@ def main(arguments: list[str] | None = None) -> int:
         runner.run()
     except KeyboardInterrupt:
         print("stopped")
-    runner.tell("in all")
+    runner.print_report("in all")
     return 1 if any(kind.failed for kind in chosen) else 0
 
 

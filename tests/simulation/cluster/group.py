@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from hashlib import sha256
 
 from tests.simulation.cluster.network import MessageNetwork
-from tests.simulation.cluster.raft_promises import RaftPromises
+from tests.simulation.cluster.request_checker import RequestChecker
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest, NotLeader, TqError
 from tq.model import cbor
@@ -58,7 +58,7 @@ class StateSource:
         return self._data[offset : offset + count]
 
 
-def state_of(data: bytes) -> list[Entry]:
+def decode_state(data: bytes) -> list[Entry]:
     return [Entry(index, term, payload) for index, term, payload in cbor.loads_entry(data)]
 
 
@@ -87,14 +87,14 @@ class Member:
         self.generation = generation
         self.incarnation = sha256(self.label.encode()).digest()[: limits.ID_BYTES]
         self.admitted_index: int | None = 0
-        self.told: dict[str, bytes] = {}
+        self.known_incarnations: dict[str, bytes] = {}
         self.random = random
         self.disk = SimDisk()
         self.clock = VirtualClock()
         self.rate_permille = 1000
         self._passed = 0  # Time elapsed on this member's clock, in microseconds
         self.node: Node | None = None
-        self.lives = 0
+        self.start_count = 0
         self.applied: list[Entry] = []
         self.checkpointed = 0
         self.paused = self.is_lost = False
@@ -103,7 +103,7 @@ class Member:
         self.late: DelayedSync | None = None
         self.sync_due_ms: int | None = None
         self.wake_ms = 0
-        self.platter = SyncedEntries()
+        self.synced_entries = SyncedEntries()
         self.failures: list[TqError] = []
 
     def pass_time(self, true_ms: int) -> None:
@@ -115,8 +115,8 @@ class Member:
         self.applied, self.checkpointed = state, len(state)
 
     @property
-    def life(self) -> str:
-        return f"{self.label}/{self.lives}"
+    def process_label(self) -> str:
+        return f"{self.label}/{self.start_count}"
 
 
 class SimGroup(EventLoop):
@@ -141,14 +141,14 @@ class SimGroup(EventLoop):
         super().__init__()
         self.seed = seed
         self.random = SeededRandom(seed)
-        self._ends: list[tuple[int, str, str]] = []  # Process exit notices: (due time, recipient, exited peer)
+        self._exit_notices: list[tuple[int, str, str]] = []  # Process exit notices: (due time, recipient, exited peer)
         self.network = MessageNetwork(self.random.fork())
         self.members = {f"n{number}": Member(f"n{number}", self.random.fork()) for number in range(1, size + 1)}
         self.leaders = ElectionChecker()
         self.logs = LogMatchingChecker()
         self.committed = CommitChecker()
         self.lists = MembershipChecker(self.logs, self.committed)
-        self.promises = RaftPromises()
+        self.requests = RequestChecker()
         self.trusted = True  # Whether synced data is guaranteed to survive
         self.keep_bytes = 0
         self.old: list[Member] = []
@@ -156,7 +156,7 @@ class SimGroup(EventLoop):
         records = {name: MemberRecord(member.incarnation, 0) for name, member in self.members.items()}
         self._formed = MembershipList(0, tuple(self._founders), records)
         for member in self.members.values():
-            member.told = {other.name: other.incarnation for other in self.members.values()}
+            member.known_incarnations = {other.name: other.incarnation for other in self.members.values()}
         self.installations = 0
         self._segment_bytes = segment_bytes
         self._ready_ms = ready_ms
@@ -184,12 +184,12 @@ class SimGroup(EventLoop):
         return True
 
     def _start(self, member: Member) -> None:
-        member.lives += 1
+        member.start_count += 1
         member.applied = member.applied[: member.checkpointed]
         member.mailbox = []
         pending = open_pending_snapshot(member.disk)
         if pending is not None and member.checkpointed < pending.id.index:
-            member.take_state(state_of(pending.read(0, pending.id.size)))
+            member.take_state(decode_state(pending.read(0, pending.id.size)))
         member.late = None if member.sync_ms is None else DelayedSync()
         member.sync_due_ms = None
         sync: SyncStrategy = member.late or InlineSync(member.clock)
@@ -199,7 +199,7 @@ class SimGroup(EventLoop):
             node_id=member.name, peers=[other for other in peers if other != member.name], is_joiner=joins, disk=member.disk,
             clock=member.clock, random=member.random.fork(), sync=sync, applied_index=member.checkpointed,
             election_ms=ELECTION_MS, heartbeat_ms=HEARTBEAT_MS, segment_bytes=self._segment_bytes,
-            tail_bytes_max=2_000, keep_bytes=self.keep_bytes, part_bytes=PART_BYTES, initial_members=member.told,
+            tail_bytes_max=2_000, keep_bytes=self.keep_bytes, part_bytes=PART_BYTES, initial_members=member.known_incarnations,
             ready_ms=self._ready_ms,
         )  # fmt: skip
         self.logs.forget(member.label)
@@ -208,10 +208,10 @@ class SimGroup(EventLoop):
     def join(self, name: str) -> None:
         """Start a node with an empty disk. It votes once the group has added it."""
         member = self.members[name] = Member(name, self.random.fork())
-        member.told = {other.name: other.incarnation for other in self.members.values()}
+        member.known_incarnations = {other.name: other.incarnation for other in self.members.values()}
         self.start(name)
 
-    def arrive(self, name: str) -> None:
+    def provision(self, name: str) -> None:
         """Create a node with an empty disk. It starts once the group has admitted it."""
         generation = sum(old.name == name for old in self.old)
         member = self.members[name] = Member(name, self.random.fork(), generation)
@@ -230,10 +230,10 @@ class SimGroup(EventLoop):
         here = [voter for voter in left if voter in self.members and self.members[voter].node is not None]
         # A broker would reject the removal otherwise
         if record.state is not MemberState.LEAVING and len(here) > len(left) // 2:
-            self._ask(leader, lambda node: node.remove_member(name))
+            self._propose_change(leader, lambda node: node.remove_member(name))
         return False
 
-    def keep(self, name: str) -> bool:
+    def cancel_removal(self, name: str) -> bool:
         """Ask the leader to cancel the removal of ``name``. Return True if it has already been removed."""
         leader, since = self.leader(), self.members[name].admitted_index
         if leader is None or self.members[leader].paused:
@@ -241,7 +241,7 @@ class SimGroup(EventLoop):
         node = self.node(leader)
         record = node.membership.records.get(name)
         if record is not None and record.state is MemberState.LEAVING:
-            self._ask(leader, lambda node: node.cancel_removal(name))
+            self._propose_change(leader, lambda node: node.cancel_removal(name))
         is_decided = not node.has_pending_membership and node.membership.list_index <= node.commit_queue.commit_index
         return record is None and is_decided and since is not None and node.commit_queue.commit_index >= since
 
@@ -249,14 +249,14 @@ class SimGroup(EventLoop):
         """Ask the leader to record a new address for ``name``."""
         leader = self.leader()
         if leader is not None and name in self.node(leader).membership.records:
-            self._ask(leader, lambda node: node.update_addresses({name: (address,)}))
+            self._propose_change(leader, lambda node: node.update_addresses({name: (address,)}))
 
-    def seats(self) -> Mapping[str, MemberRecord]:
+    def member_records(self) -> Mapping[str, MemberRecord]:
         """Return the leader's member records, or none if there is no leader."""
         leader = self.leader()
         return {} if leader is None else self.node(leader).membership.records
 
-    def scrap(self, name: str) -> None:
+    def retire(self, name: str) -> None:
         """Stop a removed member. Its disk can still be started again later."""
         if self.members[name].node is not None:
             self.kill(name)
@@ -264,12 +264,12 @@ class SimGroup(EventLoop):
         member.address = f"{member.label}~"
         self.old.append(member)
 
-    def _ask(self, leader: str, change: Callable[[Node], tuple[int, int]]) -> None:
+    def _propose_change(self, leader: str, change: Callable[[Node], tuple[int, int]]) -> None:
         try:
             term, index = change(self.node(leader))
         except (NotLeader, Backpressure, InvalidRequest):
             return
-        self.promises.proposed(term, index, b"")
+        self.requests.on_proposal(term, index, b"")
         self.members[leader].wake_ms = self.now_ms
 
     # ---- disk loss and replacement --------------------------------------------------------------------
@@ -308,14 +308,16 @@ class SimGroup(EventLoop):
         record = node.membership.records.get(name)
         if record is None or record.incarnation != member.incarnation:
             if name in node.membership.members:
-                self._ask(leader, lambda node: node.replace_voter(name, member.incarnation))
+                self._propose_change(leader, lambda node: node.replace_voter(name, member.incarnation))
             else:
-                self._ask(leader, lambda node: node.add_member(name, member.incarnation, (member.label,)))
+                self._propose_change(leader, lambda node: node.add_member(name, member.incarnation, (member.label,)))
             return False
         if node.commit_queue.commit_index < record.index:
             return False
         member.admitted_index = record.index
-        member.told = {other: other_record.incarnation for other, other_record in node.membership.records.items()}
+        member.known_incarnations = {
+            other: other_record.incarnation for other, other_record in node.membership.records.items()
+        }
         self.start(name)
         return True
 
@@ -326,14 +328,14 @@ class SimGroup(EventLoop):
     def stop_old(self, member: Member) -> None:
         self._kill_member(member)
 
-    def _everybody(self) -> list[Member]:
+    def _all_members(self) -> list[Member]:
         return [*self.members.values(), *self.old]
 
     def _send(self, sender: Member, to: str, message: bytes) -> None:
         """Send to a process named ``to`` that the sender accepts. The handshake identifies each side to the other."""
         node = sender.node
         assert node is not None
-        targets = [member for member in self._everybody() if member.name == to and self._hears(sender, member)]
+        targets = [member for member in self._all_members() if member.name == to and self._accepts_peer(sender, member)]
         running = [member for member in targets if member.node is not None] or targets
         if running:
             target = running[self.random.below(len(running))] if len(running) > 1 else running[0]
@@ -341,13 +343,13 @@ class SimGroup(EventLoop):
             stamp = sender.incarnation + sender.admitted_index.to_bytes(8) + target.incarnation
             self.network.send(self.now_ms, sender.address, target.address, stamp + message)
 
-    def _hears(self, member: Member, peer: Member) -> bool:
+    def _accepts_peer(self, member: Member, peer: Member) -> bool:
         if peer.admitted_index is None or member.node is None:
             return False
         return member.node.check_incarnation(peer.name, peer.incarnation, peer.admitted_index) is None
 
     def _deliver(self, to: str, sender: str, message: bytes) -> None:
-        by_incarnation = {member.incarnation: member for member in self._everybody()}
+        by_incarnation = {member.incarnation: member for member in self._all_members()}
         member = by_incarnation[message[_STAMP_BYTES - limits.ID_BYTES : _STAMP_BYTES]]
         if member.node is not None and member.address == to:
             member.mailbox.append((by_incarnation[message[: limits.ID_BYTES]].name, message))
@@ -360,11 +362,11 @@ class SimGroup(EventLoop):
             if not self.network.is_cut(member.address, other.address) and not self.network.is_cut(
                 other.address, member.address
             ):
-                self.tell_gone(other.name, name, self.network.delay_ms[1] + 1 + self.random.below(3))
+                self.notify_exit(other.name, name, self.network.delay_ms[1] + 1 + self.random.below(3))
 
-    def tell_gone(self, to: str, peer: str, in_ms: int = 0) -> None:
+    def notify_exit(self, to: str, peer: str, in_ms: int = 0) -> None:
         """Notify ``to`` that the process of ``peer`` exited, whether or not it did."""
-        self._ends.append((self.now_ms + in_ms, to, peer))
+        self._exit_notices.append((self.now_ms + in_ms, to, peer))
 
     def _kill_member(self, member: Member) -> None:
         self._end(member)
@@ -380,10 +382,10 @@ class SimGroup(EventLoop):
 
     def _end(self, member: Member) -> None:
         if member.node is not None:
-            member.platter.update(member.node.journal)
+            member.synced_entries.update(member.node.journal)
         member.node = None
         member.paused = False
-        self.promises.died(member.life)
+        self.requests.on_process_exit(member.process_label)
 
     def live(self) -> list[Member]:
         return [member for member in self.members.values() if member.node is not None]
@@ -403,7 +405,7 @@ class SimGroup(EventLoop):
     def propose(self, name: str, data: bytes) -> tuple[int, int]:
         """Propose ``data`` at ``name``, and return its term and index. May raise NotLeader or Backpressure."""
         term, index = self.node(name).propose(data)
-        self.promises.proposed(term, index, data)
+        self.requests.on_proposal(term, index, data)
         self.members[name].wake_ms = self.now_ms
         return term, index
 
@@ -412,14 +414,14 @@ class SimGroup(EventLoop):
         added = [voter for voter in voters if voter not in self.node(name).membership.voters]
         incarnation = self.members[added[0]].incarnation if added and added[0] in self.members else None
         term, index = self.node(name).change_voters(voters, incarnation)
-        self.promises.proposed(term, index, b"")  # Membership entries are delivered as empty entries
+        self.requests.on_proposal(term, index, b"")  # Membership entries are delivered as empty entries
         self.members[name].wake_ms = self.now_ms
         return term, index
 
     def read_index(self, name: str) -> int:
         """Raises NotLeader."""
         ticket = self.node(name).start_read()
-        self.promises.read_began(self.members[name].life, ticket, self.committed.last_index)
+        self.requests.on_read_started(self.members[name].process_label, ticket, self.committed.last_index)
         self.members[name].wake_ms = self.now_ms
         return ticket
 
@@ -460,8 +462,8 @@ class SimGroup(EventLoop):
         return node is None or not node.is_leader or node.term != term
 
     def _due_ms(self) -> int | None:
-        due = [at_ms for at_ms, _to, _peer in self._ends]
-        for member in self._everybody():
+        due = [at_ms for at_ms, _to, _peer in self._exit_notices]
+        for member in self._all_members():
             if member.node is not None and not member.paused:
                 due.append(member.wake_ms)
                 if member.sync_due_ms is not None:
@@ -472,25 +474,25 @@ class SimGroup(EventLoop):
         return min(due, default=None)
 
     def _pass_time(self, for_ms: int) -> None:
-        for member in self._everybody():
+        for member in self._all_members():
             member.pass_time(for_ms)
 
     def step(self) -> None:
         """Process every event that is due."""
         for to, sender, message in self.network.take_due(self.now_ms):
             self._deliver(to, sender, message)
-        if self._ends:
-            self._tell_ends()
-        for member in self._everybody():
+        if self._exit_notices:
+            self._deliver_exit_notices()
+        for member in self._all_members():
             if member.node is not None and not member.paused:
                 self._serve(member)
 
-    def _tell_ends(self) -> None:
-        ends, self._ends = self._ends, []
+    def _deliver_exit_notices(self) -> None:
+        ends, self._exit_notices = self._exit_notices, []
         for end in ends:
             at_ms, to, peer = end
             if at_ms > self.now_ms:
-                self._ends.append(end)
+                self._exit_notices.append(end)
             elif to in self.members and self.members[to].node is not None:
                 self.members[to].mailbox.append((peer, None))
 
@@ -544,7 +546,7 @@ class SimGroup(EventLoop):
         self.lists.check_log(
             member.label, journal, leads_term=node.leader_term, committed_index=node.commit_queue.commit_index
         )
-        member.platter.update(journal)
+        member.synced_entries.update(journal)
         if node.leader_term and self.leaders.record_leader(member.label, node.leader_term):
             self.committed.check_new_leader(member.label, node.leader_term, journal)
         if node.commit_queue.pending_snapshot is not None:
@@ -555,23 +557,23 @@ class SimGroup(EventLoop):
             for entry in entries:
                 if entry.index != len(member.applied) + 1:
                     raise InvariantViolation(
-                        f"{member.life} was given {entry}, but it has applied {len(member.applied)}"
+                        f"{member.process_label} was given {entry}, but it has applied {len(member.applied)}"
                     )
                 member.applied.append(entry)
                 if self.committed.record_commit(member.label, entry) and self.trusted and entry.index > 1:
                     self._check_majority(node, entry)
         for end in node.reads.take():
-            self.promises.read_ended(member.life, end)
+            self.requests.on_read_finished(member.process_label, end)
         node.take_role_changes()
 
     def _install(self, member: Member, node: Node) -> None:
         installation = node.commit_queue.pending_snapshot
         assert installation is not None
         file = member.disk.open(installation.path)
-        state = state_of(file.read(0, file.size()))
+        state = decode_state(file.read(0, file.size()))
         if state[-1].index != installation.index:
             raise InvariantViolation(
-                f"{member.life}: a snapshot of {state[-1].index} is called one of {installation.index}"
+                f"{member.process_label}: a snapshot of {state[-1].index} is called one of {installation.index}"
             )
         for entry in state:
             self.committed.record_commit(member.label, entry)
@@ -594,13 +596,13 @@ class SimGroup(EventLoop):
         lists = [voters or self._formed for voters in (listed, before)]
         holders, size = max(
             ((self._holders_of(entry, voters), len(voters.voters)) for voters in lists),
-            key=lambda found: len(found[0]) / found[1],
+            key=lambda candidate: len(candidate[0]) / candidate[1],
         )
         self.committed.check_quorum(entry, holders, size)
 
     def _holders_of(self, entry: Entry, voters: MembershipList) -> list[str]:
-        holders = {member.name: member for member in self.members.values() if member.platter.has(entry)}
-        counted = {member.incarnation for member in self._everybody() if member.platter.has(entry)}
+        holders = {member.name: member for member in self.members.values() if member.synced_entries.has(entry)}
+        counted = {member.incarnation for member in self._all_members() if member.synced_entries.has(entry)}
         return [
             id
             for id in voters.voters
@@ -608,7 +610,7 @@ class SimGroup(EventLoop):
         ]
 
     def _holders(self, entry: Entry) -> list[str]:
-        return [name for name, member in self.members.items() if member.platter.has(entry)]
+        return [name for name, member in self.members.items() if member.synced_entries.has(entry)]
 
     def checkpoint(self, name: str, *, compact: bool = False) -> None:
         """Mark the applied entries of ``name`` as durable, and optionally compact its log."""
@@ -653,4 +655,6 @@ class SimGroup(EventLoop):
         if len(logs) != 1:
             raise InvariantViolation("the members have applied different entries")
         leader = self.leader()
-        self.promises.check(self.committed.entries, {self.members[leader].life} if leader is not None else set())
+        self.requests.check(
+            self.committed.entries, {self.members[leader].process_label} if leader is not None else set()
+        )

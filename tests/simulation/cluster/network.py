@@ -29,7 +29,7 @@ class MessageNetwork:
         self.lost = 0
         self._random = random
         self._cuts: set[tuple[str, str]] = set()
-        self._under_way: list[tuple[int, int, str, str, bytes]] = []  # (due time, order, recipient, sender, message)
+        self._in_flight: list[tuple[int, int, str, str, bytes]] = []  # (due time, order, recipient, sender, message)
         self._order = 0
 
     def send(self, now_ms: int, sender: str, to: str, message: bytes) -> None:
@@ -42,7 +42,7 @@ class MessageNetwork:
             low, high = self.delay_ms
             self._order += 1
             due_ms = now_ms + low + self._random.below(high - low + 1)
-            heappush(self._under_way, (due_ms, self._order, to, sender, message))
+            heappush(self._in_flight, (due_ms, self._order, to, sender, message))
 
     def _chance(self, permille: int) -> int:
         return int(permille > 0 and self._random.below(1000) < permille)
@@ -50,8 +50,8 @@ class MessageNetwork:
     def take_due(self, now_ms: int) -> list[tuple[str, str, bytes]]:
         """Remove and return the (recipient, sender, message) tuples that arrive by ``now_ms``, in order."""
         arrived = []
-        while self._under_way and self._under_way[0][0] <= now_ms:
-            _, _, to, sender, message = heappop(self._under_way)
+        while self._in_flight and self._in_flight[0][0] <= now_ms:
+            _, _, to, sender, message = heappop(self._in_flight)
             if (sender, to) in self._cuts:
                 self.lost += 1
             else:
@@ -59,7 +59,7 @@ class MessageNetwork:
         return arrived
 
     def next_due_ms(self) -> int | None:
-        return self._under_way[0][0] if self._under_way else None
+        return self._in_flight[0][0] if self._in_flight else None
 
     # ---- faults --------------------------------------------------------------------------------------
 
@@ -86,5 +86,5 @@ class MessageNetwork:
 
     def drop_all(self) -> None:
         """Drop all messages in flight."""
-        self.lost += len(self._under_way)
-        self._under_way.clear()
+        self.lost += len(self._in_flight)
+        self._in_flight.clear()

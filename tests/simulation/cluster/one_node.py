@@ -1,9 +1,9 @@
 """A simulated single node: a broker with its journal and store, and a client and worker that record a history.
 
-``World`` holds what outlives a process: the disk, the store's last checkpoint, the clock, and the responses that the
-client and worker have received. ``Life`` is one process. A response counts as received, and is recorded for
-``tq.sim.checkers``, as soon as its bytes are passed to the socket. A ``World`` without a process can be copied, so that
-each copy can lose power differently. ``tests/system/powerloss`` runs the same workload on a real disk.
+``SimHost`` holds what outlives a process: the disk, the store's last checkpoint, the clock, and the responses that the
+client and worker have received. ``BrokerProcess`` is one process. A response counts as received, and is recorded for
+``tq.sim.checkers``, as soon as its bytes are passed to the socket. A ``SimHost`` without a process can be copied, so
+that each copy can lose power differently. ``tests/system/powerloss`` runs the same workload on a real disk.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ QUEUES = ("left", "right")
 PRIORITIES = (50, 100, 220)
 PASSES_MAX = 10_000
 DRAIN_ROUNDS_MAX = 200
-ENDS = ("completed", "cancelled", "expired", "dead")
+FINAL_STATES = ("completed", "cancelled", "expired", "dead")
 
 
-class World:
+class SimHost:
     """A simulated disk and an in-memory store that outlive each broker process.
 
     With ``late``, syncs finish after a delay, as they do in a background thread.
@@ -75,10 +75,10 @@ class World:
         self._op = 0
         self._ticks = 0
 
-    def begun(self, node: Node) -> None:
+    def on_start(self, node: Node) -> None:
         """Hook that is called with the node of each new process."""
 
-    def stop_dead(self) -> None:
+    def crash(self) -> None:
         """Simulate a crash that loses everything held only in memory."""
         self.disk.crash()
         self.store.power_loss()
@@ -93,7 +93,7 @@ class World:
     def check_power(self) -> None:
         self.disk.check_power()
 
-    def replayed(self) -> bytes:
+    def replay_digest(self) -> bytes:
         """Return the digest of a state machine that applied every entry without a restart."""
         store = MemoryStore()
         machine = StateMachine(store.txn, Settings(lease_ms=CONFIG.leases.lease_ms))
@@ -114,7 +114,7 @@ class World:
         self.seen_index = max(self.seen_index, fields.get("index", 0))
         self._write({**key, "t": self._tick(), **fields})
 
-    def write_finals(self) -> None:
+    def record_final_states(self) -> None:
         for id in self.ids():
             if (task := self.task(id)) is not None:
                 attempts = [row for row in task["history"] if row["outcome"] != "stale"]
@@ -160,23 +160,23 @@ class World:
         return self.clock.monotonic_ms() * 1_000_000 + self._ticks
 
 
-def judge(world: World) -> None:
+def verify_history(host: SimHost) -> None:
     """Check the store and the history after all tasks have finished. Raise AssertionError on a violation."""
-    assert state_digest(world.store.txn) == world.replayed(), "the store differs from one that never stopped"
-    world.write_finals()
-    breaches = check(parse_history([world.lines]), drained=True)
+    assert state_digest(host.store.txn) == host.replay_digest(), "the store differs from one that never stopped"
+    host.record_final_states()
+    breaches = check(parse_history([host.lines]), drained=True)
     assert not breaches, "\n".join(map(str, breaches))
 
 
 class _Socket:
     """A socket that accepts all data immediately. Accepted data counts as delivered to the client."""
 
-    def __init__(self, world: World, take: Callable[[bytes], None]) -> None:
-        self._world = world
+    def __init__(self, host: SimHost, take: Callable[[bytes], None]) -> None:
+        self._host = host
         self._take = take
 
     def send(self, data: bytes) -> int:
-        self._world.check_power()
+        self._host.check_power()
         self._take(data)
         return len(data)
 
@@ -187,13 +187,13 @@ class _Socket:
 class Peer:
     """A client connection that sends requests and passes each reply to a callback."""
 
-    def __init__(self, world: World, broker: Broker) -> None:
+    def __init__(self, host: SimHost, broker: Broker) -> None:
         self._broker = broker
         self._protocol = ClientConnection()
         self._waiting: dict[int, Callable[[m.Message], None]] = {}
         self._rid = 0
         self.pushes: list[m.Message] = []
-        socket: Any = _Socket(world, self._receive)
+        socket: Any = _Socket(host, self._receive)
         self._connection = Connection(socket, "peer", broker.unflushed, broker.release_undelivered)
         broker.connections[self._connection] = None
         self.ask(lambda rid: m.Hello(rid, 1, 1, "simulated"), lambda reply: None)
@@ -222,35 +222,35 @@ class Peer:
                 self._waiting.pop(rid)(event)
 
 
-class Life:
+class BrokerProcess:
     """One broker process, which starts, becomes the leader and handles random requests."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
-        self.random = world.random
-        self.sync = DelayedSync() if world.late else InlineSync(world.clock)
-        world.disk.lock()
+    def __init__(self, host: SimHost) -> None:
+        self.host = host
+        self.random = host.random
+        self.sync = DelayedSync() if host.late else InlineSync(host.clock)
+        host.disk.lock()
         self.node = Node(
-            node_id="n1", peers=[], disk=world.disk, clock=world.clock, random=world.random.fork(), sync=self.sync,
-            applied_index=world.store.checkpointed_index, election_ms=(600, 1_200), heartbeat_ms=150,
+            node_id="n1", peers=[], disk=host.disk, clock=host.clock, random=host.random.fork(), sync=self.sync,
+            applied_index=host.store.checkpointed_index, election_ms=(600, 1_200), heartbeat_ms=150,
             segment_bytes=SEGMENT_BYTES, tail_bytes_max=TAIL_BYTES,
         )  # fmt: skip
-        world.begun(self.node)
-        self.broker = Broker(CONFIG, world.store, self.node, world.disk, world.clock, world.random.fork(), bytes(16))
-        self._applied = world.store.checkpointed_index
+        host.on_start(self.node)
+        self.broker = Broker(CONFIG, host.store, self.node, host.disk, host.clock, host.random.fork(), bytes(16))
+        self._applied = host.store.checkpointed_index
         self._passes = PassRunner(
             self.node, self.broker.before_turn, self._on_committed, self._on_role, self.broker.on_reads
         )
         self.settle()
         assert self.broker.is_serving
-        self.peer = Peer(world, self.broker)
+        self.peer = Peer(host, self.broker)
 
-    def settle(self, *, patiently: bool = True) -> None:
-        """Run until the broker is idle. Wait for a background sync only if ``patiently`` is true."""
+    def settle(self, *, wait_for_sync: bool = True) -> None:
+        """Run until the broker is idle. Wait for a background sync only if ``wait_for_sync`` is true."""
         for _ in range(PASSES_MAX):
             if self._passes.run_once():
                 continue
-            if not (patiently and isinstance(self.sync, DelayedSync) and self.sync.in_flight):
+            if not (wait_for_sync and isinstance(self.sync, DelayedSync) and self.sync.in_flight):
                 return
             self.sync.run()
         raise AssertionError("the node is never idle")
@@ -265,9 +265,9 @@ class Life:
             if pick < 0:
                 verb()
                 break
-        if self.random.below(25) == 0 and isinstance(self.world.store, MemoryStore):
-            self.world.store.full_after(self.random.below(15))
-        self.settle(patiently=self.random.below(2) == 0)
+        if self.random.below(25) == 0 and isinstance(self.host.store, MemoryStore):
+            self.host.store.full_after(self.random.below(15))
+        self.settle(wait_for_sync=self.random.below(2) == 0)
 
     def stop(self) -> None:
         """Shut down gracefully, as on SIGTERM."""
@@ -278,52 +278,54 @@ class Life:
 
     def drain(self) -> None:
         """Run until every task has finished."""
-        world = self.world
+        host = self.host
         self.settle()
         for _ in range(DRAIN_ROUNDS_MAX):
-            live = [id for id in world.ids() if (task := world.task(id)) is not None and task["state"] not in ENDS]
+            live = [
+                id for id in host.ids() if (task := host.task(id)) is not None and task["state"] not in FINAL_STATES
+            ]
             if not live:
                 return
-            world.pass_time(400)
+            host.pass_time(400)
             self.broker.tick()
             self.settle()
             self._claim(max_n=8)
             self.settle()
-            for id in list(world.held):
+            for id in list(host.held):
                 self._report(id, Outcome.COMPLETE)
             self.settle()
-        raise AssertionError(f"{len(live)} tasks never end: {world.task(live[0])}")
+        raise AssertionError(f"{len(live)} tasks never end: {host.task(live[0])}")
 
     # ---- random actions --------------------------------------------------------------------------------
 
     def _submit(self) -> None:
-        world, random = self.world, self.random
-        if world.specs and random.below(4) == 0:
-            specs = [world.specs[random.below(len(world.specs))]]  # Resend, like a client that received no response
+        host, random = self.host, self.random
+        if host.specs and random.below(4) == 0:
+            specs = [host.specs[random.below(len(host.specs))]]  # Resend, like a client that received no response
         else:
             specs = [encode(self._spec()) for _ in range(1 + random.below(3))]
-            world.specs += specs
+            host.specs += specs
         rows = []
         for raw in specs:
             spec = parse(raw)
             more = {"delay_ms": spec.delay_ms, "expires": bool(spec.expires_in_ms), "deadline": bool(spec.deadline_ms)}
             rows.append([spec.id.hex(), raw.hex(), spec.type, spec.queue, spec.priority, any(more.values()), more])
-        key = world.call("client", "submit", tasks=rows)
+        key = host.call("client", "submit", tasks=rows)
 
         def on_reply(reply: m.Message) -> None:
             if isinstance(reply, m.SubmitReply):
                 numbers = [item if isinstance(item, int) else item[0] for item in reply.items]
                 names = [SubmitOutcome(number).name.lower() for number in numbers]
-                world.answered(key, index=reply.index, answers=names)
+                host.answered(key, index=reply.index, answers=names)
             else:
-                self._refused(key, reply)
+                self._record_rejection(key, reply)
 
         self.peer.ask(lambda rid: m.SubmitTask(rid, specs, len(specs) > 1 and random.below(2) == 0), on_reply)
 
     def _spec(self) -> Spec:
         random = self.random
         spec = Spec(
-            random.bytes(16), "work", random.bytes(random.below(self.world.payload_bytes_max)), QUEUES[random.below(2)],
+            random.bytes(16), "work", random.bytes(random.below(self.host.payload_bytes_max)), QUEUES[random.below(2)],
             PRIORITIES[random.below(3)], retry=Retry(3, 200, 2_000, 1_000, 200),
         )  # fmt: skip
         option = random.below(12)
@@ -338,25 +340,25 @@ class Life:
         return spec
 
     def _claim(self, max_n: int = 0) -> None:
-        world = self.world
-        if world.session is None:
+        host = self.host
+        if host.session is None:
             self._register()
             return
-        session, by = world.session, f"worker-{world.sessions}"
-        seq = world.claim_seq
-        key = world.call(by, "claim")
+        session, by = host.session, f"worker-{host.sessions}"
+        seq = host.claim_seq
+        key = host.call(by, "claim")
 
         def on_reply(reply: m.Message) -> None:
             if not isinstance(reply, m.ClaimReply):
-                self._refused(key, reply)
+                self._record_rejection(key, reply)
                 return
-            world.claim_seq = max(world.claim_seq, seq + 1)  # A claim reuses its number until it receives a response
+            host.claim_seq = max(host.claim_seq, seq + 1)  # A claim reuses its number until it receives a response
             rows = []
             for raw, attempt, crashes, fence, *_ in reply.grants:
                 id = parse(raw).id
                 rows.append([id.hex(), fence, attempt, crashes])
-                world.held[id] = fence
-            world.answered(key, **({"index": reply.index} if reply.index else {}), grants=rows)
+                host.held[id] = fence
+            host.answered(key, **({"index": reply.index} if reply.index else {}), grants=rows)
 
         wait_ms = 500 if self.random.below(3) == 0 else 0
         self.peer.ask(
@@ -364,29 +366,29 @@ class Life:
         )
 
     def _register(self) -> None:
-        world = self.world
+        host = self.host
         session = self.random.bytes(16)
 
         def on_reply(reply: m.Message) -> None:
             if isinstance(reply, m.RegisterReply):
-                world.sessions += 1
-                world.session, world.claim_seq = session, 0
-                world.old += world.held.items()
-                world.held.clear()
+                host.sessions += 1
+                host.session, host.claim_seq = session, 0
+                host.old += host.held.items()
+                host.held.clear()
 
         self.peer.ask(lambda rid: m.RegisterWorker(rid, session, "w", ["work"], list(QUEUES)), on_reply)
 
     def _report(self, id: bytes | None = None, outcome: Outcome | None = None) -> None:
-        world, random = self.world, self.random
-        if world.session is None:
+        host, random = self.host, self.random
+        if host.session is None:
             return
-        session = world.session
+        session = host.session
         if id is not None:
-            fence = world.held[id]
-        elif world.old and random.below(6) == 0:
-            id, fence = world.old[random.below(len(world.old))]
-        elif world.held:
-            id, fence = list(world.held.items())[random.below(len(world.held))]
+            fence = host.held[id]
+        elif host.old and random.below(6) == 0:
+            id, fence = host.old[random.below(len(host.old))]
+        elif host.held:
+            id, fence = list(host.held.items())[random.below(len(host.held))]
         else:
             return
         if outcome is None:
@@ -398,89 +400,89 @@ class Life:
             Outcome.RELEASE: None, Outcome.SNOOZE: 300,
         }[outcome]  # fmt: skip
         name = outcome.name.lower()
-        key = world.call("reporter", "report", items=[[id.hex(), fence, name, body]])
+        key = host.call("reporter", "report", items=[[id.hex(), fence, name, body]])
 
         def on_reply(reply: m.Message) -> None:
             if not isinstance(reply, m.ResultReply):
-                self._refused(key, reply)
+                self._record_rejection(key, reply)
                 return
             item = reply.items[0]
             outcome_name = ReportOutcome(item if isinstance(item, int) else item[0]).name.lower()
-            world.answered(key, index=reply.index, answers=[outcome_name])
-            if world.held.get(id) == fence:
-                del world.held[id]
-            world.old.append((id, fence))
+            host.answered(key, index=reply.index, answers=[outcome_name])
+            if host.held.get(id) == fence:
+                del host.held[id]
+            host.old.append((id, fence))
 
         self.peer.ask(lambda rid: m.TaskResult(rid, session, [[id, fence, int(outcome), content]]), on_reply)
 
     def _cancel(self) -> None:
-        world = self.world
-        if not world.specs:
+        host = self.host
+        if not host.specs:
             return
-        id = parse(world.specs[self.random.below(len(world.specs))]).id
-        key = world.call("client", "cancel", ids=[id.hex()])
+        id = parse(host.specs[self.random.below(len(host.specs))]).id
+        key = host.call("client", "cancel", ids=[id.hex()])
 
         def on_reply(reply: m.Message) -> None:
             if not isinstance(reply, m.CancelReply):
-                self._refused(key, reply)
+                self._record_rejection(key, reply)
                 return
             state, error = reply.items[0]
             if error is not None:  # The power loss discarded the submission
-                world.answered(key, index=reply.index, error=error[0])
+                host.answered(key, index=reply.index, error=error[0])
             else:
-                world.answered(key, index=reply.index, states=[State(state).name.lower()])
+                host.answered(key, index=reply.index, states=[State(state).name.lower()])
 
         self.peer.ask(lambda rid: m.CancelTask(rid, [id], 300), on_reply)
 
     def _read(self) -> None:
         """Read a task at the highest known index, so that every acknowledged write must be visible."""
-        world = self.world
-        if not world.specs:
+        host = self.host
+        if not host.specs:
             return
-        id = parse(world.specs[self.random.below(len(world.specs))]).id
-        key = world.call("client", "read", id=id.hex(), min_index=world.seen_index)
+        id = parse(host.specs[self.random.below(len(host.specs))]).id
+        key = host.call("client", "read", id=id.hex(), min_index=host.seen_index)
         replies: list[m.Message] = []
 
         def on_reply(reply: m.Message) -> None:
             replies.append(reply)
             if isinstance(reply, m.GetReply):
-                world.answered(key, index=reply.index, state=reply.task["state"], fence=reply.task["fence"])
+                host.answered(key, index=reply.index, state=reply.task["state"], fence=reply.task["fence"])
             else:
-                self._refused(key, reply)
+                self._record_rejection(key, reply)
 
-        self.peer.ask(lambda rid: m.GetTask(rid, id, 0, world.seen_index), on_reply)
-        assert replies, f"index {world.seen_index} was told, and this node has applied {self.broker.applied_index}"
+        self.peer.ask(lambda rid: m.GetTask(rid, id, 0, host.seen_index), on_reply)
+        assert replies, f"index {host.seen_index} was told, and this node has applied {self.broker.applied_index}"
 
     def _heartbeat(self) -> None:
-        world = self.world
-        if world.session is None:
+        host = self.host
+        if host.session is None:
             return
-        session, leases = world.session, [[id, fence] for id, fence in world.held.items()]
+        session, leases = host.session, [[id, fence] for id, fence in host.held.items()]
 
         def on_reply(reply: m.Message) -> None:
             if isinstance(reply, m.ErrorReply):
                 self._session_lost(reply)
             elif isinstance(reply, m.HeartbeatReply):
                 for id, fence in reply.lost:
-                    if world.held.get(id) == fence:
-                        del world.held[id]
-                        world.old.append((id, fence))
+                    if host.held.get(id) == fence:
+                        del host.held[id]
+                        host.old.append((id, fence))
 
         self.peer.ask(lambda rid: m.Heartbeat(rid, session, leases), on_reply)
 
     def _wait(self) -> None:
         """Advance the clock, so that leases, timers and checkpoints become due."""
-        self.world.pass_time(30 + self.random.below(700))
+        self.host.pass_time(30 + self.random.below(700))
         self.broker.tick()
 
-    def _refused(self, key: dict[str, Any], reply: m.Message) -> None:
+    def _record_rejection(self, key: dict[str, Any], reply: m.Message) -> None:
         assert isinstance(reply, m.ErrorReply)
-        self.world.answered(key, error=reply.error[0])
+        self.host.answered(key, error=reply.error[0])
         self._session_lost(reply)
 
     def _session_lost(self, reply: m.ErrorReply) -> None:
         if reply.error[0] == SessionLost.code:
-            self.world.session = None
+            self.host.session = None
 
     # ---- node callbacks --------------------------------------------------------------------------------
 
@@ -488,11 +490,11 @@ class Life:
         for entry in entries:
             self._applied += 1
             assert entry.index == self._applied, "an entry is lost or came twice"
-            self.world.committed(entry)
+            self.host.committed(entry)
         self.broker.on_committed(entries)
 
     def _on_role(self, leads: bool) -> None:
         if leads:
-            assert self._applied >= max(self.world.entries, default=0), "a leader does not know all that was committed"
-            self.world.leads(self.node.term)
+            assert self._applied >= max(self.host.entries, default=0), "a leader does not know all that was committed"
+            self.host.leads(self.node.term)
         self.broker.on_role(leads)

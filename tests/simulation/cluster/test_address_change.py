@@ -5,7 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.test_broker_membership import add
-from tests.simulation.cluster.test_cluster_scripts import Talk, _quiet, equal_at_the_end, leader_and_followers  # noqa: F401 - a fixture
+from tests.simulation.cluster.test_cluster_scripts import (  # noqa: F401 - a fixture
+    ScriptClient,
+    _quiet,
+    assert_replicas_equal,
+    leader_and_followers,
+)
 from tests.simulation.cluster.test_rebuilt_brokers import lose_disk, rebuilt
 from tq.config import PeerEntry
 from tq.protocol import messages as m
@@ -32,23 +37,23 @@ def move(cluster: SimCluster, name: str) -> None:
     cluster.start(name)
 
 
-def seats(cluster: SimCluster, name: str) -> dict[str, MemberRecord]:
+def member_records(cluster: SimCluster, name: str) -> dict[str, MemberRecord]:
     return dict(cluster.broker(name).node.membership.records)
 
 
 def addresses(cluster: SimCluster, name: str) -> dict[str, tuple[str, ...]]:
     """Return each member's addresses according to the log of ``name``."""
-    return {id: record.addresses for id, record in seats(cluster, name).items()}
+    return {id: record.addresses for id, record in member_records(cluster, name).items()}
 
 
-@pytest.mark.parametrize("who", ["leader", "voter", "follower"])
-def test_address_change_keeps_role(who: str) -> None:
+@pytest.mark.parametrize("role", ["leader", "voter", "follower"])
+def test_address_change_keeps_role(role: str) -> None:
     cluster = started()
     leader, voter, _ = leader_and_followers(cluster)
     add(cluster, "n4")
-    moved = {"leader": leader, "voter": voter, "follower": "n4"}[who]
-    stays = voter if who == "leader" else leader
-    before = seats(cluster, stays)
+    moved = {"leader": leader, "voter": voter, "follower": "n4"}[role]
+    stays = voter if role == "leader" else leader
+    before = member_records(cluster, stays)
     client = cluster.hosts[stays].connect()
     client.ask(m.Hello, 1, 1, "test", [NODES])
     move(cluster, moved)
@@ -57,16 +62,16 @@ def test_address_change_keeps_role(who: str) -> None:
     cluster.run(100)
     assert isinstance(client.pushes[-1], m.Nodes)
     assert new.client in client.pushes[-1].addresses
-    for name, record in seats(cluster, stays).items():
+    for name, record in member_records(cluster, stays).items():
         assert (record.incarnation, record.state) == (before[name].incarnation, before[name].state)
     for name in cluster.hosts:  # Their configuration files still have the old address
         cluster.kill(name)
         cluster.start(name)
     cluster.run(3_000)
-    Talk(cluster, cluster.elect()).submit(1)
+    ScriptClient(cluster, cluster.elect()).submit(1)
     for name, host in cluster.hosts.items():
         assert len(host.reachable) == 3, name
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_static_cluster_finds_nodes_that_move_one_at_a_time() -> None:
@@ -80,7 +85,7 @@ def test_static_cluster_finds_nodes_that_move_one_at_a_time() -> None:
         cluster.start(name)
     cluster.kill("n3")
     cluster.run(5_000)
-    Talk(cluster, cluster.elect()).submit(1)
+    ScriptClient(cluster, cluster.elect()).submit(1)
 
 
 def test_all_nodes_move_with_updated_configuration() -> None:
@@ -93,7 +98,7 @@ def test_all_nodes_move_with_updated_configuration() -> None:
         host.configure(*map(new_entry, cluster.hosts))
         cluster.start(name)
     cluster.run(5_000)
-    Talk(cluster, cluster.elect()).submit(1)
+    ScriptClient(cluster, cluster.elect()).submit(1)
     assert all(host.reachable for host in cluster.hosts.values())
 
 
@@ -103,7 +108,7 @@ def test_lost_node_returns_on_another_machine() -> None:
     lose_disk(cluster, lost)
     cluster.run(3_000)  # Wait until the node is detected as unavailable
     cluster.hosts[lost].configure(new_entry(lost))
-    rebuilt(cluster, Talk(cluster, leader), lost)
+    rebuilt(cluster, ScriptClient(cluster, leader), lost)
     new = new_entry(lost)
     cluster.run_until(lambda: addresses(cluster, leader)[lost] == (new.peer, new.client), 10_000, "the log has it")
 
@@ -119,7 +124,7 @@ def test_unchanged_address_writes_nothing(is_lost: bool) -> None:
         leader, lost, _ = leader_and_followers(cluster)
         lose_disk(cluster, lost)
         cluster.run(3_000)
-        rebuilt(cluster, Talk(cluster, leader), lost)
+        rebuilt(cluster, ScriptClient(cluster, leader), lost)
         cluster.run(3_000)
     for name in cluster.hosts:
         assert not any(addresses(cluster, name).values()), "an older version can go on"

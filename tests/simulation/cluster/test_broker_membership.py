@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end, leader_and_followers
+from tests.simulation.cluster.test_cluster_scripts import ScriptClient, assert_replicas_equal, leader_and_followers
 from tq import limits
 from tq.broker.cluster.format_gate import LEGACY_FORMAT
 from tq.broker.cluster_member import REMOVED_PEER_LINGER_MS
@@ -29,7 +29,11 @@ def change(cluster: SimCluster, kind: str, name: str, **arguments: Any) -> Any:
     """Request a membership change, retrying like a client until there is a response."""
     for _ in range(50):
         try:
-            return Talk(cluster, cluster.elect_among()).call(m.ChangeCluster, kind, {"node": name, **arguments}).answer
+            return (
+                ScriptClient(cluster, cluster.elect_among())
+                .call(m.ChangeCluster, kind, {"node": name, **arguments})
+                .answer
+            )
         except (NotLeader, Backpressure):
             cluster.run(100)
     pytest.fail("never answered")
@@ -60,11 +64,11 @@ def voters(cluster: SimCluster) -> tuple[str, ...]:
 
 
 def shown(cluster: SimCluster, name: str) -> dict[str, Any]:
-    status: dict[str, Any] = Talk(cluster, name).call(m.ClusterStatus).status
+    status: dict[str, Any] = ScriptClient(cluster, name).call(m.ClusterStatus).status
     return status
 
 
-def standings(status: dict[str, Any]) -> dict[str, str]:
+def membership_statuses(status: dict[str, Any]) -> dict[str, str]:
     return {node["id"]: node["standing"] for node in status["nodes"]}
 
 
@@ -73,19 +77,19 @@ def test_cluster_grows_to_five_and_shrinks_to_other_three() -> None:
     cluster.start_all()
     leader, *_ = leader_and_followers(cluster)
     for number in range(20):
-        Talk(cluster, leader).submit(number)
+        ScriptClient(cluster, leader).submit(number)
     add(cluster, "n4")
     three = dict.fromkeys(["n1", "n2", "n3"], "votes")
-    assert standings(shown(cluster, "n1")) == three | {"n4": "spare"}
+    assert membership_statuses(shown(cluster, "n1")) == three | {"n4": "spare"}
     add(cluster, "n5")
     cluster.run(1_000)
-    assert standings(shown(cluster, "n1")) == three | {"n4": "joins", "n5": "joins"}
+    assert membership_statuses(shown(cluster, "n1")) == three | {"n4": "joins", "n5": "joins"}
     assert shown(cluster, "n1")["may_lose"] == 1
     cluster.run_until(lambda: len(voters(cluster)) == 5, READY_MS + 8_000, "five vote")
     status = shown(cluster, cluster.elect())
-    assert standings(status) == dict.fromkeys(["n1", "n2", "n3", "n4", "n5"], "votes")
+    assert membership_statuses(status) == dict.fromkeys(["n1", "n2", "n3", "n4", "n5"], "votes")
     assert status["may_lose"] == 2
-    Talk(cluster, "n5").submit(100)
+    ScriptClient(cluster, "n5").submit(100)
     for gone in ("n1", "n2"):
         change(cluster, "remove", gone)
         cluster.run_until(lambda gone=gone: voters(cluster) and gone not in voters(cluster), 5_000, f"{gone} is gone")  # type: ignore[misc]
@@ -94,8 +98,8 @@ def test_cluster_grows_to_five_and_shrinks_to_other_three() -> None:
         cluster.kill(gone)
         del cluster.hosts[gone]
     assert voters(cluster) == ("n3", "n4", "n5")
-    Talk(cluster, cluster.elect()).submit(101)
-    equal_at_the_end(cluster)
+    ScriptClient(cluster, cluster.elect()).submit(101)
+    assert_replicas_equal(cluster)
 
 
 def test_restarted_node_follows_leader_added_during_downtime() -> None:
@@ -112,8 +116,8 @@ def test_restarted_node_follows_leader_added_during_downtime() -> None:
     cluster.run_until(lambda: cluster.leader() == "n5", 3_000, "n5 leads")
     cluster.start("n4")
     cluster.run_until(lambda: "n5" in cluster.broker("n4").node.membership.members, 5_000, "n4 has the list")
-    Talk(cluster, "n4").submit(1)
-    equal_at_the_end(cluster)
+    ScriptClient(cluster, "n4").submit(1)
+    assert_replicas_equal(cluster)
 
 
 def test_uncommitted_removal_does_not_isolate_node() -> None:
@@ -129,11 +133,11 @@ def test_uncommitted_removal_does_not_isolate_node() -> None:
     cluster.run(2 * REMOVED_PEER_LINGER_MS)
     assert gone not in node.membership.members
     if cluster.elect_among(old) != gone:
-        Talk(cluster, cluster.elect_among(old)).call(m.ChangeCluster, "transfer", {"to": gone})
+        ScriptClient(cluster, cluster.elect_among(old)).call(m.ChangeCluster, "transfer", {"to": gone})
     cluster.run_until(lambda: cluster.leader() == gone, 3_000, "it leads")
     cluster.network.heal()
     cluster.run_until(lambda: gone in node.membership.members, 15_000, "the list is cut away")
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_non_voter_cannot_become_leader() -> None:
@@ -322,7 +326,7 @@ def test_single_voter_survives_mistyped_address() -> None:
     cluster = SimCluster(1, size=1)
     alone = cluster.hosts["n1"]
     cluster.start("n1")
-    Talk(cluster, cluster.elect()).submit(1)
+    ScriptClient(cluster, cluster.elect()).submit(1)
     cluster.kill("n1")
     new = cluster.add_host("n2", "n1", "n2", "n3")
     alone.configure(*new.config.cluster.peers)
@@ -335,7 +339,7 @@ def test_single_voter_survives_mistyped_address() -> None:
     for name in cluster.hosts:
         cluster.kill(name)
     cluster.start("n1")
-    Talk(cluster, cluster.elect()).submit(2)
+    ScriptClient(cluster, cluster.elect()).submit(2)
     assert voters(cluster) == ("n1",)
 
 
@@ -437,10 +441,10 @@ def test_wrong_clock_has_no_effect_when_node_is_added() -> None:
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
     leader = cluster.elect_among()
     cluster.hosts[leader].clock.jump_wall_ms(3_600_000)
-    talk, broker = Talk(cluster, leader), cluster.broker(leader)
+    script_client, broker = ScriptClient(cluster, leader), cluster.broker(leader)
     broker.leadership.membership.add("n4", lambda _answer: None)
     cluster.run_until(lambda: "n4" in broker.node.membership.members, 1_000, "the log says so")
-    talk.submit(1)
+    script_client.submit(1)
     assert cluster.log_time_ms() < cluster.true_wall_ms + 1_000
     cluster.run(1_000)
     assert "n4" not in broker.node.clock_offsets_ms, "only voters count"
@@ -499,9 +503,9 @@ def test_removed_node_moves_its_files_and_can_be_added_again(is_founder: bool) -
     cluster.run(2_000)
     assert newcomers(cluster) == [gone]
     change(cluster, "add", gone)
-    Talk(cluster, cluster.elect_among()).submit(1)
+    ScriptClient(cluster, cluster.elect_among()).submit(1)
     cluster.run_until(lambda: len(voters(cluster)) == 3, 3 * READY_MS, "three vote")
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_member_with_empty_disk_is_added_under_old_name() -> None:
@@ -509,19 +513,19 @@ def test_member_with_empty_disk_is_added_under_old_name() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     leader, lost, _ = leader_and_followers(cluster)
-    Talk(cluster, leader).submit(1)
+    ScriptClient(cluster, leader).submit(1)
     host = cluster.hosts[lost]
     cluster.kill(lost)
     host.disk = SimDisk()
     host.store = MemoryStore(host.disk.step, host.clock)
     cluster.start(lost)
     cluster.run(2_000)
-    assert Talk(cluster, leader).call(m.ChangeCluster, "plan", {"add": [lost]}).answer["replaced"] == [lost]
+    assert ScriptClient(cluster, leader).call(m.ChangeCluster, "plan", {"add": [lost]}).answer["replaced"] == [lost]
     assert host.broker is None
     change(cluster, "add", lost)
     cluster.run_until(lambda: host.broker is not None and len(voters(cluster)) == 3, 5_000, "it votes again")
-    assert Talk(cluster, leader).call(m.ChangeCluster, "plan", {"add": [lost]}).answer["replaced"] == []
-    equal_at_the_end(cluster)
+    assert ScriptClient(cluster, leader).call(m.ChangeCluster, "plan", {"add": [lost]}).answer["replaced"] == []
+    assert_replicas_equal(cluster)
 
 
 @pytest.mark.parametrize("old", ["cluster.peers", "raft/members"])

@@ -58,15 +58,15 @@ pytestmark = pytest.mark.usefixtures("quiet")
 class OneBroker:
     """A locator for the rig's single broker."""
 
-    def __init__(self, world: BrokerRig) -> None:
-        self._world = world
+    def __init__(self, rig: BrokerRig) -> None:
+        self._rig = rig
 
     @property
     def now_ms(self) -> int:
-        return self._world.clock.monotonic_ms()
+        return self._rig.clock.monotonic_ms()
 
     def open(self, random: SeededRandom) -> Peer:
-        return Peer(self._world)
+        return Peer(self._rig)
 
 
 class Run:
@@ -77,22 +77,22 @@ class Run:
         self.steps = steps
         self.random = SeededRandom(seed)
         self.faults: Counter[str] = Counter()
-        self.world = BrokerRig(seed, has_late_sync=self.random.below(2) == 0)
-        self.stage = Workload(OneBroker(self.world), self.random.fork())
+        self.rig = BrokerRig(seed, has_late_sync=self.random.below(2) == 0)
+        self.workload = Workload(OneBroker(self.rig), self.random.fork())
         self.queues = QueueChecker()
-        self.world.on_broker = self._watch
-        self._watch(self.world.broker)
-        self.listener = EventListener(self.stage, "l1")
-        workers = [Worker(self.stage, f"w{number}", 1 + 3 * number) for number in range(4)]
+        self.rig.on_broker = self._watch
+        self._watch(self.rig.broker)
+        self.listener = EventListener(self.workload, "l1")
+        workers = [Worker(self.workload, f"w{number}", 1 + 3 * number) for number in range(4)]
         self.actors: list[Actor] = [
-            *[Submitter(self.stage, f"c{number}") for number in range(3)],
+            *[Submitter(self.workload, f"c{number}") for number in range(3)],
             *workers,
             self.listener,
-            QueueOperator(self.stage, "o1"),
+            QueueOperator(self.workload, "o1"),
         ]
 
     def _watch(self, broker: Broker) -> None:
-        self.stage.event_log.watch(broker)
+        self.workload.event_log.watch(broker)
         self.queues.watch(broker)
 
     def play(self) -> None:
@@ -100,26 +100,26 @@ class Run:
             self._step()
         self._drain()
 
-    def judge(self) -> list[Violation]:
-        return check(parse([self.stage.recorder.lines]), drained=True)
+    def find_violations(self) -> list[Violation]:
+        return check(parse([self.workload.recorder.lines]), drained=True)
 
     # ---- one step ----------------------------------------------------------------------------------
 
     def _step(self) -> None:
-        random, world = self.random, self.world
+        random, rig = self.random, self.rig
         try:
             if random.below(40) == 0:
-                self.stage.is_calm = not self.stage.is_calm
+                self.workload.is_calm = not self.workload.is_calm
             for actor in self.actors:
                 actor.step()
             for _ in range(1 + random.below(4)):
-                world._pass()
+                rig._pass()
             if random.below(3):
-                world.finish_sync()
-            world.clock.advance_ms(random.below(60))
-            world.broker.tick()
+                rig.finish_sync()
+            rig.clock.advance_ms(random.below(60))
+            rig.broker.tick()
             if random.below(4) == 0:
-                world.settle()
+                rig.settle()
                 self._check_rest()
             if random.below(15) == 0:
                 self._fault()
@@ -130,7 +130,7 @@ class Run:
             self._power_lost()
 
     def _fault(self) -> None:
-        random, world = self.random, self.world
+        random, rig = self.random, self.rig
         names = (
             "network", "network", "network", "power", "power", "kill", "stop", "pause", "wall clock", "full map",
             "failed sync", "full disk",
@@ -141,64 +141,64 @@ class Run:
             case "network":
                 self.actors[random.below(len(self.actors))].disrupt_connection()
             case "power":
-                world.disk.stop_at(world.disk.steps + 1 + random.below(25))
+                rig.disk.stop_at(rig.disk.steps + 1 + random.below(25))
             case "kill":
                 self._deliver()
-                world.crash()
+                rig.crash()
                 self._start()
             case "stop":
                 self._stop()
             case "pause":
-                world.clock.advance_ms(random.below(10_000))
+                rig.clock.advance_ms(random.below(10_000))
             case "wall clock":
-                world.clock.jump_wall_ms(random.below(120_000) - 60_000)
+                rig.clock.jump_wall_ms(random.below(120_000) - 60_000)
             case "full map":
-                world.store.full_after(random.below(40))
+                rig.store.full_after(random.below(40))
             case "failed sync":
-                world.disk.fail_sync(random.below(3))
+                rig.disk.fail_sync(random.below(3))
             case "full disk":
-                world.disk.fill_after(random.below(3_000))
+                rig.disk.fill_after(random.below(3_000))
 
     # ---- lives -------------------------------------------------------------------------------------
 
     def _power_lost(self) -> None:
         self._deliver()
-        self.world.lose_power()
+        self.rig.lose_power()
         self._start()
 
     def _deliver(self) -> None:
         """Randomly deliver or withhold the data that the broker has already sent."""
-        for peer in self.world.peers:
+        for peer in self.rig.peers:
             if self.random.below(2):
                 peer.take()
 
     def _start(self) -> None:
         """Start the broker. It may lose power again during startup."""
-        world, random = self.world, self.random
-        world.disk.fill_after(FREE_BYTES)
+        rig, random = self.rig, self.random
+        rig.disk.fill_after(FREE_BYTES)
         if random.below(4) == 0:
-            world.disk.stop_at(world.disk.steps + 1 + random.below(10))
+            rig.disk.stop_at(rig.disk.steps + 1 + random.below(10))
         while True:
             try:
-                world.start()
+                rig.start()
                 break
             except PowerLoss:
                 self.faults["power at start"] += 1
-                world.lose_power()
-        world.clock.advance_ms(random.below(2_000))
+                rig.lose_power()
+        rig.clock.advance_ms(random.below(2_000))
 
     def _stop(self) -> None:
         """Simulate SIGTERM: respond to in-flight requests, then write a checkpoint and exit."""
-        world = self.world
+        rig = self.rig
         pending_requests = {
             actor.name: set(actor._reply_handlers) for actor in self.actors if actor.client and actor.client.is_reading
         }
-        world.settle()
-        world.broker.stop()
+        rig.settle()
+        rig.broker.stop()
         for _ in range(200):
-            world.finish_sync()
-            world.settle()
-            if world.broker.is_idle:
+            rig.finish_sync()
+            rig.settle()
+            if rig.broker.is_idle:
                 break
         for actor in self.actors:
             if (
@@ -210,14 +210,14 @@ class Run:
                 unanswered = pending_requests[actor.name] - set(actor.client.answers)
                 assert not unanswered, f"{actor.name}: stopped without answers to {unanswered}"
                 actor.process_replies()
-        world.broker.replica.checkpoint()
-        world.crash()
+        rig.broker.replica.checkpoint()
+        rig.crash()
         self._start()
 
     # ---- invariants of an idle broker --------------------------------------------------------------
 
     def _check_rest(self) -> None:
-        broker = self.world.broker
+        broker = self.rig.broker
         if not broker.leadership.proposer.is_idle:
             return  # A delayed sync is still pending
         txn = broker.txn
@@ -231,7 +231,7 @@ class Run:
             assert not waiting.requester.is_closed, "a claim outlives its connection"
             if machine.has_ready(waiting.queues, waiting.types):
                 raise AssertionError(f"a claim sleeps, and tasks are ready in {waiting.queues} for {waiting.types}")
-        for peer in self.world.peers:
+        for peer in self.rig.peers:
             if peer.is_reading and not peer.is_closed and not peer.socket.to_broker:
                 in_flight = peer.connection.protocol.in_flight
                 assert in_flight == peer.protocol.in_flight, "an answer is on no way"
@@ -240,18 +240,18 @@ class Run:
 
     def _drain(self) -> None:
         """Stop injecting faults, and run until every task has finished."""
-        world, stage = self.world, self.stage
-        world.disk.stop_at(None)
+        rig, workload = self.rig, self.workload
+        rig.disk.stop_at(None)
         self._power_lost()
-        world.disk.stop_at(None)
-        stage.is_draining = True
+        rig.disk.stop_at(None)
+        workload.is_draining = True
         for step in range(DRAIN_STEPS_MAX):
             for actor in self.actors:
                 actor.step()
-            world.settle()
-            world.finish_sync()
-            world.advance_ms(50)
-            world.finish_sync()
+            rig.settle()
+            rig.finish_sync()
+            rig.advance_ms(50)
+            rig.finish_sync()
             if step % 20 == 0:
                 self._check_rest()
                 if step > 100 and not self._live():
@@ -261,21 +261,21 @@ class Run:
         self._read_ends()
 
     def _live(self) -> int:
-        counts = queries.count_tasks(self.world.broker.txn)
+        counts = queries.count_tasks(self.rig.broker.txn)
         unsure = sum(actor.unconfirmed_count for actor in self.actors)
         return sum(counts[state] for state in UNFINISHED_STATES) + unsure
 
     def _read_ends(self) -> None:
-        peer = self.world.connect()
-        for id in self.stage.ids:
+        peer = self.rig.connect()
+        for id in self.workload.ids:
             rid = peer.ask(m.GetTask, id)
-            self.world.settle()
+            self.rig.settle()
             reply: Any = peer.answers.pop(rid)
             if isinstance(reply, m.ErrorReply):
                 assert isinstance(from_wire(reply.error), NotFound)
             else:
                 assert reply.task["state"] in ENDED
-                self.stage.recorder.final(id, reply.task)
+                self.workload.recorder.final(id, reply.task)
 
 
 def run_seed(seed: int, steps: int = STEPS) -> Run:
@@ -283,7 +283,7 @@ def run_seed(seed: int, steps: int = STEPS) -> Run:
     run = Run(seed, steps)
     try:
         run.play()
-        violations = run.judge()
+        violations = run.find_violations()
         assert not violations, "\n".join(map(str, violations[:20]))
     except BaseException as error:
         error.add_note(f"seed {seed}, {steps} steps: make sim KIND=broker SEED={seed} RUNS=1 plays it again")
@@ -294,7 +294,7 @@ def run_seed(seed: int, steps: int = STEPS) -> Run:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_runs(seed):
     run = run_seed(seed)
-    assert len(run.stage.ids) > 100, "little was submitted"
+    assert len(run.workload.ids) > 100, "little was submitted"
     assert run.listener.events > 100, "little was heard"
     assert run.queues.seen["pauses"] > 3, "hardly a queue was paused"
     assert run.queues.seen["created under a bound"] > 10, "hardly a queue was bounded"
@@ -304,18 +304,18 @@ def test_same_seed_gives_same_run():
     first, second = Run(4, 80), Run(4, 80)
     first.play()
     second.play()
-    assert first.stage.recorder.lines == second.stage.recorder.lines
+    assert first.workload.recorder.lines == second.workload.recorder.lines
 
 
 # ---- mutations that prove that the simulation detects bugs --------------------------------------------
 
 
-def _sync_lies(patch: pytest.MonkeyPatch) -> None:
+def _skip_syncs(patch: pytest.MonkeyPatch) -> None:
     """Acknowledge writes before they are durable."""
     patch.setattr(SimDisk, "should_skip_sync", lambda self: True)
 
 
-def _answers_get_lost(patch: pytest.MonkeyPatch) -> None:
+def _drop_responses(patch: pytest.MonkeyPatch) -> None:
     send, count = Connection.send, itertools.count()
     patch.setattr(Connection, "send", lambda self, message: next(count) % 40 == 39 or send(self, message))
 
@@ -333,7 +333,7 @@ def _granted_twice(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Connection, "send_grants", twice)
 
 
-def _effects_come_again(patch: pytest.MonkeyPatch) -> None:
+def _repeat_effects(patch: pytest.MonkeyPatch) -> None:
     """Emit effects again during the replay that follows a full LMDB map."""
     replay = Applier._grow_and_replay
 
@@ -350,11 +350,11 @@ def _effects_come_again(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Applier, "_grow_and_replay", loud)
 
 
-def _sleepers_are_not_woken(patch: pytest.MonkeyPatch) -> None:
+def _skip_waking_claims(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ClaimManager, "on_tasks_ready", lambda self, ready: None)
 
 
-def _what_is_left_wakes_nobody(patch: pytest.MonkeyPatch) -> None:
+def _skip_waking_for_remaining_tasks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ClaimManager, "wake_for_remaining", lambda self: None)
 
 
@@ -372,7 +372,7 @@ def _claims_outlive_their_connection(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ClaimManager, "_park", forgetful)
 
 
-def _stale_outcomes_are_said_to_count(patch: pytest.MonkeyPatch) -> None:
+def _report_stale_outcomes_as_applied(patch: pytest.MonkeyPatch) -> None:
     send = Connection.send
 
     def polite(self: Connection, message: m.Message) -> bool:
@@ -394,11 +394,11 @@ def _replies_at_an_old_index(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Connection, "send", old)
 
 
-def _stop_answers_nobody(patch: pytest.MonkeyPatch) -> None:
+def _skip_responses_at_stop(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ClaimManager, "stop", lambda self: None)
 
 
-def _a_replay_is_said_to_be_whole(patch: pytest.MonkeyPatch) -> None:
+def _report_replay_as_complete(patch: pytest.MonkeyPatch) -> None:
     subscribe = EventStream.subscribe
     patch.setattr(EventStream, "subscribe", lambda self, *fields: subscribe(self, *fields) or True)
 
@@ -417,7 +417,7 @@ def _full_queues_take_one_more(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(submit, "_queue_length", lambda entry, counted: max(0, sum(map(entry.counts.value, counted)) - 1))
 
 
-def _resuming_wakes_nobody(patch: pytest.MonkeyPatch) -> None:
+def _skip_waking_on_resume(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(update_settings, "_wake_claims", lambda entry, number: None)
 
 
@@ -425,7 +425,7 @@ def _settings_of_queues_are_forgotten_at_a_restart(patch: pytest.MonkeyPatch) ->
     patch.setattr(queue_settings, "read_all", lambda txn: {})
 
 
-def _overtaken_checkpoints_count(patch: pytest.MonkeyPatch) -> None:
+def _accept_stale_checkpoints(patch: pytest.MonkeyPatch) -> None:
     head = checkpoint._HEADER
 
     class Forgetful:
@@ -438,7 +438,7 @@ def _overtaken_checkpoints_count(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(checkpoint, "_HEADER", Forgetful)
 
 
-def _checkpoints_are_not_handed_on(patch: pytest.MonkeyPatch) -> None:
+def _omit_checkpoints_from_grants(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(checkpoint, "load", lambda txn, task: None)
 
 
@@ -453,31 +453,31 @@ def _pages_skip_a_task(patch: pytest.MonkeyPatch) -> None:
 
 
 PLANTS = (
-    _overtaken_checkpoints_count,
-    _checkpoints_are_not_handed_on,
+    _accept_stale_checkpoints,
+    _omit_checkpoints_from_grants,
     _pages_skip_a_task,
-    _sync_lies,
-    _a_replay_is_said_to_be_whole,
-    _answers_get_lost,
+    _skip_syncs,
+    _report_replay_as_complete,
+    _drop_responses,
     _granted_twice,
-    _sleepers_are_not_woken,
+    _skip_waking_claims,
     _leases_are_forgotten_at_a_restart,
-    _stale_outcomes_are_said_to_count,
-    _stop_answers_nobody,
+    _report_stale_outcomes_as_applied,
+    _skip_responses_at_stop,
     _paused_queues_are_served,
     _full_queues_take_one_more,
-    _resuming_wakes_nobody,
+    _skip_waking_on_resume,
     _settings_of_queues_are_forgotten_at_a_restart,
 )
 RARE_PLANTS = (
-    _effects_come_again,
-    _what_is_left_wakes_nobody,
+    _repeat_effects,
+    _skip_waking_for_remaining_tasks,
     _claims_outlive_their_connection,
     _replies_at_an_old_index,
 )
 
 
-def _is_found(seeds: int) -> bool:
+def _is_detected(seeds: int) -> bool:
     for seed in range(seeds):
         try:
             run_seed(seed, 300)
@@ -489,11 +489,11 @@ def _is_found(seeds: int) -> bool:
 @pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.__name__.strip("_"))
 def test_mutation_is_detected(plant, monkeypatch):
     plant(monkeypatch)
-    assert _is_found(10), "ten runs have not noticed"
+    assert _is_detected(10), "ten runs have not noticed"
 
 
 @pytest.mark.skipif(not LONG, reason="TQ_LONG is not set")
 @pytest.mark.parametrize("plant", RARE_PLANTS, ids=lambda plant: plant.__name__.strip("_"))
 def test_rare_mutation_is_detected(plant, monkeypatch):
     plant(monkeypatch)
-    assert _is_found(80), "eighty runs have not noticed"
+    assert _is_detected(80), "eighty runs have not noticed"

@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 
 from tq.sim.scenario import Scenario
-from tq.sim.scenario import play as play_story
+from tq.sim.scenario import play as play_scenario
 
 SHORT_SEEDS = range(20)
 """Those with which ``tests.tools.mutants`` looks for planted bugs."""
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("quiet")
 def play(seed: int) -> Scenario:
     """Run and check one seed. A failure reports the seed."""
     try:
-        return play_story(seed)
+        return play_scenario(seed)
     except BaseException as error:
         error.add_note(f"make sim KIND=cluster SEED={seed} RUNS=1 plays it again")
         raise
@@ -55,8 +55,8 @@ def test_short():
     assert len(taken) > len(scenarios), "hardly a task got results of others"
     assert sum(len(scenario.workload.promises) for scenario in scenarios) > len(scenarios), "functions hardly waited"
     assert sum(scenario.listener.events for scenario in scenarios) > 30 * len(scenarios), "little was heard"
-    growers = [scenario.membership_changer for scenario in scenarios if scenario.membership_changer is not None]
-    assert sum(grower.changes for grower in growers) > len(growers), "nodes hardly came and went"
+    changers = [scenario.membership_changer for scenario in scenarios if scenario.membership_changer is not None]
+    assert sum(changer.changes for changer in changers) > len(changers), "nodes hardly came and went"
     assert sum(len(scenario.cluster.leaders.by_term) for scenario in scenarios) > 2 * len(scenarios), (
         "leaders hardly changed"
     )

@@ -36,7 +36,7 @@ def _quiet() -> Iterator[None]:
     structlog.configure(**before)
 
 
-class Talk:
+class ScriptClient:
     """A client of one node. Each call runs the cluster until the response arrives."""
 
     def __init__(self, cluster: SimCluster, node: str) -> None:
@@ -104,7 +104,7 @@ def leader_and_followers(cluster: SimCluster) -> tuple[str, str, str]:
     return leader, near, other
 
 
-def equal_at_the_end(cluster: SimCluster) -> None:
+def assert_replicas_equal(cluster: SimCluster) -> None:
     """Clear all faults, and check that all nodes converge to the same state."""
     cluster.heal()
     cluster.settle()
@@ -119,14 +119,14 @@ def equal_at_the_end(cluster: SimCluster) -> None:
 def test_any_node_serves_all_requests(size):
     cluster = started(size=size)
     for number, name in enumerate(cluster.hosts):
-        talk = Talk(cluster, name)
-        talk.submit(number)
-        session = talk.register(number)
-        (grant,) = talk.claim(session)
-        assert talk.report(session, complete(grant)) == [0]
+        script_client = ScriptClient(cluster, name)
+        script_client.submit(number)
+        session = script_client.register(number)
+        (grant,) = script_client.claim(session)
+        assert script_client.report(session, complete(grant)) == [0]
         for other in cluster.hosts:
-            assert Talk(cluster, other).state(number, linearizable=True) == "completed"
-    equal_at_the_end(cluster)
+            assert ScriptClient(cluster, other).state(number, linearizable=True) == "completed"
+    assert_replicas_equal(cluster)
 
 
 def lose_power_at_every_step(cluster: SimCluster, steps: int) -> None:
@@ -146,8 +146,8 @@ def test_cluster_forms_despite_power_loss_at_each_step():
     cluster.heal()
     cluster.elect()
     assert len({host.identity.cluster_id for host in cluster.hosts.values() if host.identity}) == 1
-    Talk(cluster, "n1").submit(1)
-    equal_at_the_end(cluster)
+    ScriptClient(cluster, "n1").submit(1)
+    assert_replicas_equal(cluster)
 
 
 def test_node_with_lost_disk_is_not_admitted():
@@ -162,7 +162,7 @@ def test_node_with_lost_disk_is_not_admitted():
     assert host.broker is None, "it votes again under its old name"
     assert host.peers is not None
     assert "cannot rejoin the cluster, because its data directory" in host.peers.refusals[0]
-    Talk(cluster, cluster.elect_among(near)).submit(1)
+    ScriptClient(cluster, cluster.elect_among(near)).submit(1)
 
 
 # ---- leaders change ------------------------------------------------------------------------------------
@@ -172,13 +172,13 @@ def test_node_with_lost_disk_is_not_admitted():
 def test_leader_change_causes_short_pause(how):
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    talk = Talk(cluster, near)
-    talk.submit(1)
+    script_client = ScriptClient(cluster, near)
+    script_client.submit(1)
     took_ms = fail(cluster, leader, how)
     assert took_ms < FAIL_OVER_MS
-    assert talk.state(1) == "pending"
-    talk.submit(2)
-    equal_at_the_end(cluster)
+    assert script_client.state(1) == "pending"
+    script_client.submit(2)
+    assert_replicas_equal(cluster)
 
 
 @pytest.mark.parametrize(("election_ms", "heartbeat_ms"), [(ELECTION_MS, HEARTBEAT_MS), ((600, 1_200), 150)])
@@ -194,7 +194,7 @@ def test_exited_leader_is_replaced_before_election_timeout(seed, election_ms, he
     term = cluster.broker(leader).node.term
     assert fail(cluster, leader, "kill") < election_ms[0] / 3
     assert cluster.broker(near).node.term == term + 1
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
@@ -203,31 +203,31 @@ def test_request_without_leader_is_held_then_processed(seed):
     cluster = started(seed)
     cluster.run(1_500)
     leader, near, other = leader_and_followers(cluster)
-    talks = [Talk(cluster, near), Talk(cluster, other)]
+    talks = [ScriptClient(cluster, near), ScriptClient(cluster, other)]
     cluster.kill(leader)
     cluster.run_until(lambda: cluster.broker(near).node.leader_id is None, 1_000, "it knows that nobody leads")
-    request_ids = [talk.ask(m.SubmitTask, [task(number)]) for number, talk in enumerate(talks)]
-    for talk, rid in zip(talks, request_ids, strict=True):
-        assert talk.answer(rid, ELECTION_MS[0]).items == [0]
-    equal_at_the_end(cluster)
+    request_ids = [script_client.ask(m.SubmitTask, [task(number)]) for number, script_client in enumerate(talks)]
+    for script_client, rid in zip(talks, request_ids, strict=True):
+        assert script_client.answer(rid, ELECTION_MS[0]).items == [0]
+    assert_replicas_equal(cluster)
 
 
 def test_held_request_is_rejected_if_no_leader_is_elected():
     cluster = started()
     cluster.run(1_500)
     leader, near, other = leader_and_followers(cluster)
-    talk = Talk(cluster, near)
+    script_client = ScriptClient(cluster, near)
     cluster.kill(leader)
     cluster.kill(other)
     cluster.run_until(lambda: cluster.broker(near).node.leader_id is None, 1_000, "it knows that nobody leads")
-    rid = talk.ask(m.SubmitTask, [task(1)])
+    rid = script_client.ask(m.SubmitTask, [task(1)])
     with pytest.raises(NotLeader):
-        talk.answer(rid, 1_100)
+        script_client.answer(rid, 1_100)
     began_ms = cluster.now_ms
     with pytest.raises(NotLeader):
-        talk.submit(1)
+        script_client.submit(1)
     assert cluster.now_ms - began_ms < 20, "by now it does not hope any more"
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_repeated_connection_resets_do_not_change_leader():
@@ -240,7 +240,7 @@ def test_repeated_connection_resets_do_not_change_leader():
         for wire in cluster.network.connections():
             cluster.network.reset(cluster.now_ms, wire)
     assert {cluster.broker(name).node.term for name in cluster.hosts} == {term}
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
@@ -248,17 +248,17 @@ def test_stopping_follower_relays_pending_responses(seed):
     """Otherwise its clients would receive an unknown outcome."""
     cluster = started(seed)
     _leader, near, _other = leader_and_followers(cluster)
-    talk, worker = Talk(cluster, near), Talk(cluster, near)
+    script_client, worker = ScriptClient(cluster, near), ScriptClient(cluster, near)
     parked = worker.ask_claim(worker.register(), wait_ms=30_000)
     cluster.network.delay_ms = (20, 60)
-    request_ids = [talk.ask(m.SubmitTask, [task(number, queue="other")]) for number in range(20)]
+    request_ids = [script_client.ask(m.SubmitTask, [task(number, queue="other")]) for number in range(20)]
     cluster.run(5)
     began_ms = cluster.now_ms
     cluster.stop(near)
-    assert [talk.client.answers[rid].TYPE for rid in request_ids] == [m.SubmitReply.TYPE] * 20
+    assert [script_client.client.answers[rid].TYPE for rid in request_ids] == [m.SubmitReply.TYPE] * 20
     assert cluster.now_ms - began_ms < 1_000, "it does not wait for the claim that is parked"
     assert not worker.has(parked)
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 @pytest.mark.parametrize("how", ["kill", "power"])
@@ -272,8 +272,8 @@ def test_restarted_node_accepts_requests_immediately(seed, how):
     assert near not in cluster.hosts[leader].reachable
     assert cluster.start(near)
     cluster.run(3 * HEARTBEAT_MS)  # Wait until it is connected in both directions and has found the leader
-    Talk(cluster, near).submit(1)
-    equal_at_the_end(cluster)
+    ScriptClient(cluster, near).submit(1)
+    assert_replicas_equal(cluster)
 
 
 def fail(cluster: SimCluster, leader: str, how: str) -> int:
@@ -287,19 +287,19 @@ def fail(cluster: SimCluster, leader: str, how: str) -> int:
     else:
         cluster.network.isolate(leader, cluster.hosts)
 
-    def leads_anew() -> bool:
+    def has_new_leader() -> bool:
         new = cluster.leader()
         others = [host for host in cluster.live() if host.name != leader]
         return new not in (None, leader) and all(host.node and host.node.leader_id == new for host in others)
 
-    return cluster.run_until(leads_anew, 10_000, "a new leader")
+    return cluster.run_until(has_new_leader, 10_000, "a new leader")
 
 
 @pytest.mark.parametrize("how", ["kill", "pause", "cut"])
 def test_waiting_claim_at_follower_continues_with_new_leader(how):
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    worker = Talk(cluster, near)
+    worker = ScriptClient(cluster, near)
     session = worker.register()
     parked = worker.ask_claim(session, 1, wait_ms=30_000)
     cluster.run(200)
@@ -313,7 +313,7 @@ def test_waiting_claim_at_follower_continues_with_new_leader(how):
     (grant,) = worker.answer(again).grants
     assert id_of(grant) == task_id(1)
     assert worker.report(session, complete(grant)) == [0]
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 @pytest.mark.parametrize("wait_ms", [0, 50])
@@ -321,7 +321,7 @@ def test_partitioned_leader_does_not_return_empty_claim(wait_ms):
     """The other nodes may have accepted tasks since the partition began."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    worker = Talk(cluster, leader)
+    worker = ScriptClient(cluster, leader)
     session = worker.register()
     assert worker.claim(session, 1) == []
     cluster.network.isolate(leader, cluster.hosts)
@@ -331,16 +331,16 @@ def test_partitioned_leader_does_not_return_empty_claim(wait_ms):
     with pytest.raises(NotLeader):
         worker.answer(claim)
     cluster.run_until(lambda: cluster.leader() not in (None, leader), 5_000, "another one leads")
-    new = Talk(cluster, near)
+    new = ScriptClient(cluster, near)
     new.submit(1)
     assert len(new.claim(session, 2)) == 1
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_waiting_claim_at_old_leader_is_redirected():
     cluster = started()
     leader, _near, _other = leader_and_followers(cluster)
-    worker = Talk(cluster, leader)
+    worker = ScriptClient(cluster, leader)
     session = worker.register()
     parked = worker.ask_claim(session, 1, wait_ms=30_000)
     cluster.run(100)
@@ -351,33 +351,33 @@ def test_waiting_claim_at_old_leader_is_redirected():
     cluster.run_until(lambda: cluster.broker(leader).node.leader_id not in (None, leader), 5_000, "it follows")
     cluster.elect()
     assert worker.claim(session, 1) == []  # The claim is relayed to the new leader
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_in_flight_submission_is_unknown_and_safe_to_resend():
     """The leader is partitioned with the entry, so the other nodes' logs decide the outcome."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    at_leader, at_follower = Talk(cluster, leader), Talk(cluster, near)
+    at_leader, at_follower = ScriptClient(cluster, leader), ScriptClient(cluster, near)
     cluster.network.isolate(leader, cluster.hosts)
     direct = at_leader.ask(m.SubmitTask, [task(1)])
     relayed = at_follower.ask(m.SubmitTask, [task(2)])
     cluster.run(10)
-    for talk, rid in ((at_leader, direct), (at_follower, relayed)):
+    for script_client, rid in ((at_leader, direct), (at_follower, relayed)):
         with pytest.raises((BrokerUnavailable, NotLeader)):
-            talk.answer(rid, FAIL_OVER_MS * 4)
+            script_client.answer(rid, FAIL_OVER_MS * 4)
     cluster.network.heal()
     cluster.elect()
     assert at_follower.submit(1, 2).items == [0, 0]
     assert [item[0] for item in at_follower.submit(1, 2).items] == [1, 1]
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_overwritten_submission_has_unknown_outcome():
     """The old leader pauses with the entry in flight, and resumes to find another entry at that index."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    old = Talk(cluster, leader)
+    old = ScriptClient(cluster, leader)
     cluster.network.isolate(leader, cluster.hosts)
     rid = old.ask(m.SubmitTask, [task(1)])
     cluster.run(2)
@@ -386,22 +386,22 @@ def test_overwritten_submission_has_unknown_outcome():
     cluster.network.heal()
     cluster.run(1_000)
     cluster.elect()
-    Talk(cluster, near).submit(2)
+    ScriptClient(cluster, near).submit(2)
     cluster.hosts[leader].is_paused = False
     with pytest.raises(BrokerUnavailable):
         old.answer(rid)
     cluster.elect()
-    assert Talk(cluster, near).submit(1).items == [0]
-    equal_at_the_end(cluster)
+    assert ScriptClient(cluster, near).submit(1).items == [0]
+    assert_replicas_equal(cluster)
 
 
 def test_resent_committed_submission_is_duplicate():
     """The leader dies after replicating the entry but before responding."""
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
-    talk = Talk(cluster, near)
+    script_client = ScriptClient(cluster, near)
     last = cluster.committed.last_index
-    rid = talk.ask(m.SubmitTask, [task(1)])
+    rid = script_client.ask(m.SubmitTask, [task(1)])
     followers = [cluster.broker(name).node for name in (near, other)]
     cluster.run_until(lambda: any(node.journal.durable_index > last for node in followers), 1_000, "one of them has it")
     cluster.hosts[leader].is_paused = True  # The second copy is in flight, and the leader receives no acknowledgement
@@ -409,17 +409,17 @@ def test_resent_committed_submission_is_duplicate():
     assert cluster.committed.last_index == last
     cluster.kill(leader)
     with pytest.raises(BrokerUnavailable):
-        talk.answer(rid)
+        script_client.answer(rid)
     cluster.elect()
-    assert [item[0] for item in talk.submit(1).items] == [1]
-    equal_at_the_end(cluster)
+    assert [item[0] for item in script_client.submit(1).items] == [1]
+    assert_replicas_equal(cluster)
 
 
 def test_follower_leaves_decisions_to_leader():
     """Without a leader or quorum, a request fails promptly with NOT_LEADER and has no effect."""
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
-    talk = Talk(cluster, near)
+    script_client = ScriptClient(cluster, near)
     cluster.kill(leader)
     cluster.kill(other)
     cluster.run(2_000)
@@ -428,8 +428,8 @@ def test_follower_leaves_decisions_to_leader():
         (m.ClaimTask, (b"session000000001", 1, [], 1, 0)), (m.Workers, ()),
     ):  # fmt: skip
         with pytest.raises(NotLeader):
-            talk.answer(talk.ask(kind, *fields))  # type: ignore[arg-type]
-    equal_at_the_end(cluster)
+            script_client.answer(script_client.ask(kind, *fields))  # type: ignore[arg-type]
+    assert_replicas_equal(cluster)
 
 
 # ---- queues --------------------------------------------------------------------------------------------
@@ -438,24 +438,24 @@ def test_follower_leaves_decisions_to_leader():
 def test_pause_through_follower_survives_leader_change():
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
-    talk = Talk(cluster, near)
-    settings = talk.call(m.SetQueue, b"a" * 16, "default", {"paused": True, "max_length": 1}, "ana").settings
-    talk.submit(1)
+    script_client = ScriptClient(cluster, near)
+    settings = script_client.call(m.SetQueue, b"a" * 16, "default", {"paused": True, "max_length": 1}, "ana").settings
+    script_client.submit(1)
     cluster.kill(leader)
     cluster.elect()
-    assert talk.call(m.SetQueue, b"a" * 16, "default", {"paused": False}, "ben").settings == settings, (
+    assert script_client.call(m.SetQueue, b"a" * 16, "default", {"paused": False}, "ben").settings == settings, (
         "the same operation"
     )
-    assert Talk(cluster, other).call(m.Queues, talk.last_index).queues[0]["settings"] == settings
-    session = talk.register()
-    waiting = talk.ask_claim(session, 1, 1, 20_000)
-    assert talk.submit(2).items[0][0] == SubmitOutcome.QUEUE_FULL
+    assert ScriptClient(cluster, other).call(m.Queues, script_client.last_index).queues[0]["settings"] == settings
+    session = script_client.register()
+    waiting = script_client.ask_claim(session, 1, 1, 20_000)
+    assert script_client.submit(2).items[0][0] == SubmitOutcome.QUEUE_FULL
     cluster.run(500)
-    assert not talk.has(waiting)
-    Talk(cluster, other).call(m.SetQueue, b"b" * 16, "default", {"paused": False}, "ben")
-    (grant,) = talk.answer(waiting).grants
+    assert not script_client.has(waiting)
+    ScriptClient(cluster, other).call(m.SetQueue, b"b" * 16, "default", {"paused": False}, "ben")
+    (grant,) = script_client.answer(waiting).grants
     assert bytes(grant[0][2:18]) == task_id(1)
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 # ---- reads ---------------------------------------------------------------------------------------------
@@ -465,7 +465,7 @@ def test_partitioned_leader_serves_no_linearizable_read():
     """The node still considers itself the leader, but its response would be stale."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    old, new = Talk(cluster, leader), Talk(cluster, near)
+    old, new = ScriptClient(cluster, leader), ScriptClient(cluster, near)
     new.submit(1)
     cluster.network.isolate(leader, cluster.hosts)
     linear = old.ask(m.GetTask, task_id(1), 0, 0, True)
@@ -477,26 +477,26 @@ def test_partitioned_leader_serves_no_linearizable_read():
     with pytest.raises(NotLeader):
         old.answer(linear)
     assert new.state(1, linearizable=True) == "cancelled"
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_leader_serves_linearizable_reads_after_network_delay():
     cluster = started()
     leader, _near, _other = leader_and_followers(cluster)
-    talk = Talk(cluster, leader)
-    talk.submit(1)
+    script_client = ScriptClient(cluster, leader)
+    script_client.submit(1)
     cluster.network.isolate(leader, cluster.hosts)
-    linear = talk.ask(m.GetTask, task_id(1), 0, 0, True)
+    linear = script_client.ask(m.GetTask, task_id(1), 0, 0, True)
     cluster.run(50)
-    assert not talk.has(linear)
+    assert not script_client.has(linear)
     cluster.network.heal()
-    assert talk.answer(linear).task["state"] == "pending"
+    assert script_client.answer(linear).task["state"] == "pending"
 
 
 def test_a_follower_waits_for_the_index_that_a_client_has_seen():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    writer, reader = Talk(cluster, leader), Talk(cluster, near)
+    writer, reader = ScriptClient(cluster, leader), ScriptClient(cluster, near)
     cluster.network.isolate(near, cluster.hosts)
     index = writer.submit(1).index
     waiting = [
@@ -515,7 +515,7 @@ def test_a_follower_waits_for_the_index_that_a_client_has_seen():
 def test_wait_at_follower_returns_when_task_finishes():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    worker, reader = Talk(cluster, leader), Talk(cluster, near)
+    worker, reader = ScriptClient(cluster, leader), ScriptClient(cluster, near)
     index = worker.submit(1).index
     waiting = reader.ask(m.WaitTask, task_id(1), 30_000, 0, index)
     session = worker.register()
@@ -529,7 +529,7 @@ def test_subscription_resumes_on_lagging_node():
     """The subscriber moves from a node that had applied more, and sees no duplicate or missing event."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    first, second = Talk(cluster, leader), Talk(cluster, near)
+    first, second = ScriptClient(cluster, leader), ScriptClient(cluster, near)
     first.call(m.Subscribe)
     cluster.network.isolate(near, cluster.hosts)
     for number in range(5):
@@ -550,7 +550,7 @@ def test_snapshot_installation_notifies_waiters_and_subscribers():
         host.segment_bytes, host.keep_bytes = 2_000, 0
     cluster.start_all()
     leader, near, _other = leader_and_followers(cluster)
-    writer, reader = Talk(cluster, leader), Talk(cluster, near)
+    writer, reader = ScriptClient(cluster, leader), ScriptClient(cluster, near)
     index = writer.submit(1).index
     session = writer.register()
     (grant,) = writer.claim(session)
@@ -571,7 +571,7 @@ def test_snapshot_installation_notifies_waiters_and_subscribers():
     assert cluster.installations == 1
     assert reader.client.pushes[-1].last  # type: ignore[attr-defined]
     assert not reader.call(m.Subscribe, None, [3, 0]).complete
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_subscriber_on_catching_up_node_receives_new_events():
@@ -579,7 +579,7 @@ def test_subscriber_on_catching_up_node_receives_new_events():
     cluster = SimCluster(1)
     cluster.start_all()
     leader, near, _other = leader_and_followers(cluster)
-    writer = Talk(cluster, leader)
+    writer = ScriptClient(cluster, leader)
     cluster.network.isolate(near, cluster.hosts)
     for number in range(1, 30):
         writer.submit(number, payload=bytes(100_000))
@@ -589,7 +589,7 @@ def test_subscriber_on_catching_up_node_receives_new_events():
     cluster.run_until(
         lambda: (behind.node.leader_commit or 0) > behind.applied_index, 5_000, "it hears how far others are"
     )
-    listener = Talk(cluster, near)
+    listener = ScriptClient(cluster, near)
     assert behind.applied_index < writer.last_index, "it has caught up already: nothing is tried here"
     listener.call(m.Subscribe)
     index = writer.submit(30).index
@@ -606,7 +606,7 @@ def test_node_is_ready_after_catching_up():
     cluster.start_all()
     leader, near, _other = leader_and_followers(cluster)
     cluster.run_until(lambda: all(cluster.broker(name).is_ready for name in cluster.hosts), 2_000, "all are ready")
-    writer = Talk(cluster, leader)
+    writer = ScriptClient(cluster, leader)
     cluster.network.isolate(near, cluster.hosts)
     for number in range(1, 20):  # Few entries, but each could hold a thousand tasks
         writer.submit(number, payload=bytes(500))
@@ -629,7 +629,7 @@ def test_starting_node_is_not_ready_until_it_has_accepted_tasks():
     cluster = SimCluster(1)
     cluster.start_all()
     leader, near, _other = leader_and_followers(cluster)
-    writer = Talk(cluster, leader)
+    writer = ScriptClient(cluster, leader)
     cluster.kill(near)
     for number in range(1, 4):
         writer.submit(number, payload=bytes(100_000))
@@ -655,7 +655,7 @@ def test_node_without_space_for_snapshot_reports_it_and_serves_reads():
         host.segment_bytes, host.keep_bytes = 2_000, 0
     cluster.start_all()
     leader, near, _other = leader_and_followers(cluster)
-    writer, reader = Talk(cluster, leader), Talk(cluster, near)
+    writer, reader = ScriptClient(cluster, leader), ScriptClient(cluster, near)
     index = writer.submit(1).index
     reader.call(m.GetTask, task_id(1), 0, index)
     cluster.network.isolate(near, cluster.hosts)
@@ -676,11 +676,11 @@ def test_node_without_space_for_snapshot_reports_it_and_serves_reads():
     )
     assert "are free" in shown()["snapshot_refused"]
     assert shown()["snapshot"].startswith("receives: 0 of")
-    assert Talk(cluster, near).state(1) == "pending"
-    Talk(cluster, near).submit(50)  # The submission is relayed to the leader
+    assert ScriptClient(cluster, near).state(1) == "pending"
+    ScriptClient(cluster, near).submit(50)  # The submission is relayed to the leader
     assert cluster.installations == 0
     cluster.hosts[near].disk.clear_faults()
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
     assert cluster.installations == 1
     assert shown()["snapshot_refused"] is None
 
@@ -691,7 +691,7 @@ def test_node_without_space_for_snapshot_reports_it_and_serves_reads():
 def test_a_new_leader_gives_each_lease_one_full_term():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    worker = Talk(cluster, near)
+    worker = ScriptClient(cluster, near)
     session = worker.register()
     worker.submit(1)
     assert len(worker.claim(session)) == 1
@@ -702,12 +702,12 @@ def test_a_new_leader_gives_each_lease_one_full_term():
     assert worker.state(1) == "running"
     cluster.run_until(lambda: worker.state(1) == "pending", 2_000, "the lease has run out")
     assert cluster.now_ms - began_ms >= LEASES.lease_ms
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_live_worker_keeps_lease_across_leader_changes():
     cluster = started()
-    worker = Talk(cluster, cluster.followers()[0])
+    worker = ScriptClient(cluster, cluster.followers()[0])
     session = worker.register()
     worker.submit(1)
     (grant,) = worker.claim(session)
@@ -733,7 +733,7 @@ def test_live_worker_keeps_lease_across_leader_changes():
 def test_checkpoint_survives_leader_change(how):
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    worker = Talk(cluster, near)
+    worker = ScriptClient(cluster, near)
     session = worker.register()
     worker.submit(1)
     (grant,) = worker.claim(session)
@@ -752,13 +752,13 @@ def test_checkpoint_survives_leader_change(how):
     assert checkpoint == b"two"
     assert worker.call(m.Checkpoint, session, [[task_id(1), fence, 3, b"stale"]]).items == [[2, 3]]
     cluster.start(leader)
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_progress_is_reported_again_to_new_leader():
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
-    worker, reader = Talk(cluster, near), Talk(cluster, other)
+    worker, reader = ScriptClient(cluster, near), ScriptClient(cluster, other)
     session = worker.register()
     worker.submit(1)
     (grant,) = worker.claim(session)
@@ -785,16 +785,16 @@ def test_progress_is_reported_again_to_new_leader():
 def test_every_node_reports_worker_availability():
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
-    worker = Talk(cluster, near)
-    talks = [worker, Talk(cluster, other), Talk(cluster, leader)]
+    worker = ScriptClient(cluster, near)
+    talks = [worker, ScriptClient(cluster, other), ScriptClient(cluster, leader)]
     worker.submit(1)
-    for talk in talks:
-        explanation = talk.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
+    for script_client in talks:
+        explanation = script_client.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
         assert "no connected worker" in explanation.why
         assert explanation.facts["has_worker"] is False
     worker.register()
-    for talk in talks:
-        explanation = talk.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
+    for script_client in talks:
+        explanation = script_client.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
         assert "the next task" in explanation.why
         assert explanation.facts["has_worker"] is True
 
@@ -802,28 +802,28 @@ def test_every_node_reports_worker_availability():
 def test_cancellation_survives_leader_change():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    worker = Talk(cluster, near)
+    worker = ScriptClient(cluster, near)
     session = worker.register()
     worker.submit(1)
     (grant,) = worker.claim(session)
     cluster.hosts[leader].is_paused = False
-    Talk(cluster, leader).call(m.CancelTask, [task_id(1)], 60_000)
+    ScriptClient(cluster, leader).call(m.CancelTask, [task_id(1)], 60_000)
     fail(cluster, leader, "kill")
     cancel = worker.beat(session, grant).cancel
     assert [row[:2] for row in cancel] == [[task_id(1), grant[3]]]
     assert worker.report(session, cancelled(grant)) == [0]
     assert worker.state(1) == "cancelled"
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_a_cancel_is_pushed_through_the_relay():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    worker = Talk(cluster, near)
+    worker = ScriptClient(cluster, near)
     session = worker.register()
     worker.submit(1)
     (grant,) = worker.claim(session)
-    Talk(cluster, leader).call(m.CancelTask, [task_id(1)], 60_000)
+    ScriptClient(cluster, leader).call(m.CancelTask, [task_id(1)], 60_000)
     cluster.run(50)
     (push,) = worker.client.pushes
     assert isinstance(push, m.CancelRunning)
@@ -837,8 +837,8 @@ def test_lost_relayed_reply_gives_unknown_outcome():
     """The return connection is reset with the reply in flight, while the forward connection survives."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    talk = Talk(cluster, near)
-    rid = talk.ask(m.SubmitTask, [task(1)])
+    script_client = ScriptClient(cluster, near)
+    rid = script_client.ask(m.SubmitTask, [task(1)])
     last = cluster.committed.last_index
     cluster.network.cut(leader, near)  # The reply stays buffered in this connection
     cluster.run_until(lambda: cluster.committed.last_index > last, 1_000, "it is committed")
@@ -849,29 +849,29 @@ def test_lost_relayed_reply_gives_unknown_outcome():
             cluster.network.reset(cluster.now_ms, wire)
     cluster.network.heal()
     with pytest.raises(BrokerUnavailable):
-        talk.answer(rid)
-    assert [item[0] for item in talk.submit(1).items] == [1]
-    equal_at_the_end(cluster)
+        script_client.answer(rid)
+    assert [item[0] for item in script_client.submit(1).items] == [1]
+    assert_replicas_equal(cluster)
 
 
 def test_unsendable_relayed_reply_is_resolved_after_reconnect():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    talk = Talk(cluster, near)
+    script_client = ScriptClient(cluster, near)
     cluster.network.cut(leader, near)
     for wire in cluster.network.connections():
         if (wire.caller, wire.listener) == (leader, near):
             cluster.network.reset(cluster.now_ms, wire)
     cluster.run_until(lambda: near not in cluster.hosts[leader].reachable, 1_000, "the leader knows")
     last = cluster.committed.last_index
-    rid = talk.ask(m.SubmitTask, [task(1)])
+    rid = script_client.ask(m.SubmitTask, [task(1)])
     cluster.run_until(lambda: cluster.committed.last_index > last, 300, "it is committed")
     cluster.run(10)
-    assert not talk.has(rid)
+    assert not script_client.has(rid)
     cluster.network.heal()
     with pytest.raises(BrokerUnavailable):
-        talk.answer(rid)
-    equal_at_the_end(cluster)
+        script_client.answer(rid)
+    assert_replicas_equal(cluster)
 
 
 @pytest.mark.parametrize("way", ["there", "back"])
@@ -879,22 +879,22 @@ def test_long_dead_relay_route_is_abandoned(way):
     """No close or reset arrives, so only a timeout can detect the failure."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    talk = Talk(cluster, near)
-    talk.submit(1)
+    script_client = ScriptClient(cluster, near)
+    script_client.submit(1)
     if way == "there":
         cluster.network.cut(near, leader)
     else:
         cluster.network.cut(leader, near)
-    rid = talk.ask(m.SubmitTask, [task(2)])
+    rid = script_client.ask(m.SubmitTask, [task(2)])
     with pytest.raises((BrokerUnavailable, NotLeader)):
-        talk.answer(rid, 8_000)
-    equal_at_the_end(cluster)
+        script_client.answer(rid, 8_000)
+    assert_replicas_equal(cluster)
 
 
 def test_disconnect_from_follower_cancels_waiting_claim():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    worker = Talk(cluster, near)
+    worker = ScriptClient(cluster, near)
     session = worker.register()
     worker.ask_claim(session, 1, wait_ms=30_000)
     cluster.run(100)
@@ -907,12 +907,12 @@ def test_disconnect_from_follower_cancels_waiting_claim():
 def test_undeliverable_grant_is_released_without_counting():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    worker = Talk(cluster, near)
+    worker = ScriptClient(cluster, near)
     session = worker.register()
     worker.ask_claim(session, 1, wait_ms=30_000)
     cluster.run(100)
     worker.client.vanish()  # The task arrives before the leader notices
-    direct = Talk(cluster, leader)
+    direct = ScriptClient(cluster, leader)
     direct.submit(1)
     cluster.run(200)
     shown = direct.call(m.GetTask, task_id(1)).task
@@ -925,28 +925,28 @@ def test_undeliverable_grant_is_released_without_counting():
 
 
 @pytest.mark.parametrize("wrong_ms", [HOUR_MS, -HOUR_MS])
-@pytest.mark.parametrize("who", ["leader", "follower", "next leader"])
+@pytest.mark.parametrize("role", ["leader", "follower", "next leader"])
 @pytest.mark.parametrize("seed", [1, 2])
-def test_a_clock_that_is_an_hour_wrong_fires_nothing_early(wrong_ms, who, seed):
+def test_a_clock_that_is_an_hour_wrong_fires_nothing_early(wrong_ms, role, seed):
     """Delays, leases, expiry and deadlines never depend on a single clock, whichever node is the leader."""
     cluster = started(seed)
     leader, near, other = leader_and_followers(cluster)
-    talk = Talk(cluster, near)
-    talk.submit(1, delay_ms=60_000)
-    talk.submit(2, deadline_ms=60_000, expires_in_ms=50_000, priority=1)
-    talk.submit(3)
-    session = talk.register()
-    (grant,) = talk.claim(session)
-    wrong = leader if who == "leader" else other
+    script_client = ScriptClient(cluster, near)
+    script_client.submit(1, delay_ms=60_000)
+    script_client.submit(2, deadline_ms=60_000, expires_in_ms=50_000, priority=1)
+    script_client.submit(3)
+    session = script_client.register()
+    (grant,) = script_client.claim(session)
+    wrong = leader if role == "leader" else other
     cluster.hosts[wrong].clock.jump_wall_ms(wrong_ms)
-    if who == "next leader":
+    if role == "next leader":
         cluster.kill(leader)
     for _ in range(6):
-        Talk(cluster, wrong)  # HELLO reports the time
+        ScriptClient(cluster, wrong)  # HELLO reports the time
         cluster.run(LEASES.heartbeat_ms // 2)
         with suppress(NotLeader, BrokerUnavailable):
-            assert talk.beat(session, grant).lost == []
-    assert [talk.state(number) for number in (1, 2, 3)] == ["scheduled", "pending", "running"]
+            assert script_client.beat(session, grant).lost == []
+    assert [script_client.state(number) for number in (1, 2, 3)] == ["scheduled", "pending", "running"]
     assert cluster.log_time_ms() < cluster.true_wall_ms + 100
 
 
@@ -954,20 +954,20 @@ def test_leader_corrects_clock_that_was_wrong_at_startup():
     """The node reported its own time before it had seen other clocks, and must not keep that time."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    talk = Talk(cluster, leader)
-    talk.submit(1, delay_ms=60_000)
+    script_client = ScriptClient(cluster, leader)
+    script_client.submit(1, delay_ms=60_000)
     cluster.kill(near)
     cluster.hosts[near].clock.jump_wall_ms(HOUR_MS)
     cluster.network.isolate(near, cluster.hosts)
     cluster.start(near)
-    Talk(cluster, near)
+    ScriptClient(cluster, near)
     cluster.network.heal()
     cluster.elect()
     cluster.broker(leader).node.transfer_leadership(near)
     cluster.run_until(lambda: cluster.leader() == near, 1_000, "it leads")
-    Talk(cluster, near).submit(2)
+    ScriptClient(cluster, near).submit(2)
     cluster.run(1_000)
-    assert Talk(cluster, near).state(1) == "scheduled"
+    assert ScriptClient(cluster, near).state(1) == "scheduled"
     assert cluster.log_time_ms() < cluster.true_wall_ms + 100
 
 
@@ -978,9 +978,9 @@ def test_leader_corrects_clock_that_was_wrong_at_startup():
 def test_two_nodes_lose_power_at_once_and_nothing_accepted_is_lost(seed):
     cluster = started(seed)
     leader, near, other = leader_and_followers(cluster)
-    talk = Talk(cluster, near)
+    script_client = ScriptClient(cluster, near)
     for number in range(20):
-        talk.submit(number)
+        script_client.submit(number)
     cluster.run(seed * 7)
     for name in (leader, other):
         cluster.lose_power(name)
@@ -990,27 +990,27 @@ def test_two_nodes_lose_power_at_once_and_nothing_accepted_is_lost(seed):
         cluster.start(name)
     cluster.elect()
     for number in range(20):
-        assert talk.state(number, linearizable=True) == "pending"
-    equal_at_the_end(cluster)
+        assert script_client.state(number, linearizable=True) == "pending"
+    assert_replicas_equal(cluster)
 
 
 def test_all_nodes_lose_power_at_once():
     cluster = started()
-    talk = Talk(cluster, cluster.followers()[0])
-    session = talk.register()
-    talk.submit(*range(10))
-    (grant,) = talk.claim(session)
+    script_client = ScriptClient(cluster, cluster.followers()[0])
+    session = script_client.register()
+    script_client.submit(*range(10))
+    (grant,) = script_client.claim(session)
     for name in cluster.hosts:
         cluster.lose_power(name)
     for name in cluster.hosts:
         cluster.start(name)
     cluster.elect()
-    talk = Talk(cluster, cluster.followers()[0])
-    assert talk.beat(session, grant).lost == []
-    assert talk.report(session, complete(grant)) == [0]
-    states = sorted(talk.state(number) for number in range(10))
+    script_client = ScriptClient(cluster, cluster.followers()[0])
+    assert script_client.beat(session, grant).lost == []
+    assert script_client.report(session, complete(grant)) == [0]
+    states = sorted(script_client.state(number) for number in range(10))
     assert states == ["completed"] + ["pending"] * 9
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 # ---- handing over ---------------------------------------------------------------------------------------
@@ -1019,26 +1019,26 @@ def test_all_nodes_lose_power_at_once():
 def test_leadership_transfer_loses_no_request():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    talk = Talk(cluster, near)
-    request_ids = [talk.ask(m.SubmitTask, [task(number)]) for number in range(20)]
+    script_client = ScriptClient(cluster, near)
+    request_ids = [script_client.ask(m.SubmitTask, [task(number)]) for number in range(20)]
     cluster.run(2)
     assert cluster.broker(leader).leadership.transfer.try_start("a test asks for it")
-    request_ids += [talk.ask(m.SubmitTask, [task(number)]) for number in range(20, 40)]
+    request_ids += [script_client.ask(m.SubmitTask, [task(number)]) for number in range(20, 40)]
     took_ms = cluster.run_until(lambda: cluster.leader() not in (None, leader), 2_000, "another one leads")
     assert took_ms < 50
     for rid in request_ids:  # Every request receives a prompt response
         with suppress(NotLeader, BrokerUnavailable):
-            talk.answer(rid, 100)
+            script_client.answer(rid, 100)
     cluster.elect()
-    talk.submit(*range(40))
-    assert all(talk.state(number) == "pending" for number in range(40))
-    equal_at_the_end(cluster)
+    script_client.submit(*range(40))
+    assert all(script_client.state(number) == "pending" for number in range(40))
+    assert_replicas_equal(cluster)
 
 
 def test_shutdown_transfers_leadership_first():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
-    direct, relayed = Talk(cluster, leader), Talk(cluster, near)
+    direct, relayed = ScriptClient(cluster, leader), ScriptClient(cluster, near)
     session = direct.register()
     parked = direct.ask_claim(session, wait_ms=30_000)
     cluster.run(50)
@@ -1049,7 +1049,7 @@ def test_shutdown_transfers_leadership_first():
     cluster.elect()
     assert cluster.now_ms - before_ms < ELECTION_MS[0], "an election time-out was waited for"
     relayed.submit(1)
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 # ---- tests of the checker --------------------------------------------------------------------------------
@@ -1057,9 +1057,9 @@ def test_shutdown_transfers_leadership_first():
 
 def test_unanswered_request_is_detected(monkeypatch):
     cluster = started()
-    talk = Talk(cluster, "n1")
-    monkeypatch.setattr(type(talk.client.broker), "handle_request", lambda self, connection, message: None)
-    talk.ask(m.Ping)
+    script_client = ScriptClient(cluster, "n1")
+    monkeypatch.setattr(type(script_client.client.broker), "handle_request", lambda self, connection, message: None)
+    script_client.ask(m.Ping)
     with pytest.raises(InvariantViolation, match="has not responded"):
         cluster.run(30_000)
 
@@ -1076,6 +1076,6 @@ def test_diverging_apply_results_are_detected():
         return applied
 
     machine.apply = other  # type: ignore[method-assign]
-    Talk(cluster, leader).ask(m.SubmitTask, [task(1)])
+    ScriptClient(cluster, leader).ask(m.SubmitTask, [task(1)])
     with pytest.raises(InvariantViolation, match="different result"):
         cluster.run(500)

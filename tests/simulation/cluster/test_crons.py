@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end
+from tests.simulation.cluster.test_cluster_scripts import ScriptClient, assert_replicas_equal
 from tests.unit.broker.rig import cron_task
 from tq.model.enums import CRON_TIME_HEADER
 from tq.protocol import messages as m
@@ -34,9 +34,9 @@ def test_schedule_runs_once_per_time_across_leader_changes(seed: int) -> None:
     cluster.start_all()
     cluster.elect()
     cluster.run(200)  # Wait for the nodes to exchange their status
-    talk = Talk(cluster, cluster.elect())
+    script_client = ScriptClient(cluster, cluster.elect())
     plan = {"expression": "@every 1s", "task": cron_task(), "overlap": "allow"}
-    talk.call(m.SetCron, b"operation-------", "beat", "set", {"plan": plan})
+    script_client.call(m.SetCron, b"operation-------", "beat", "set", {"plan": plan})
     for turn in range(10):
         cluster.run(SECONDS * PERIOD_MS + 137 * turn)
         leader = cluster.elect()
@@ -50,7 +50,7 @@ def test_schedule_runs_once_per_time_across_leader_changes(seed: int) -> None:
         cluster.elect()
         cluster.start(leader)
     cluster.run(SECONDS * PERIOD_MS)
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
     run_times = times(cluster)
     assert len(run_times) >= 10 * SECONDS // 2
     assert run_times == list(range(run_times[0], run_times[-1] + 1, PERIOD_MS)), "a time was left out, or ran twice"

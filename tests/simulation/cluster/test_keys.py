@@ -7,7 +7,7 @@ from typing import Any, Literal
 import attrs
 import pytest
 
-from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end, leader_and_followers
+from tests.simulation.cluster.test_cluster_scripts import ScriptClient, assert_replicas_equal, leader_and_followers
 from tests.unit.broker.rig import task, task_id
 from tq import config
 from tq.auth import api_keys
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("quiet")
 ADMIN = api_keys.new(SeededRandom(99))
 
 
-class Guest(Talk):
+class KeyClient(ScriptClient):
     """A client that authenticates with an API key."""
 
     def __init__(self, cluster: SimCluster, node: str, key: ApiKey | str | None) -> None:
@@ -51,39 +51,39 @@ def guarded(seed: int = 1, required: Literal["true", "false"] = "true") -> SimCl
 def test_new_key_is_immediately_valid_on_every_node() -> None:
     cluster = guarded()
     _leader, near, other = leader_and_followers(cluster)
-    admin = Guest(cluster, near, ADMIN)
+    admin = KeyClient(cluster, near, ADMIN)
     for number in range(5):
         key = admin.make_key(f"ci{number}", "submit")
         for name in cluster.hosts:
-            assert Guest(cluster, name, key).submit(number).items
+            assert KeyClient(cluster, name, key).submit(number).items
     with pytest.raises(Unauthenticated):
-        Guest(cluster, other, api_keys.new(cluster.random))
+        KeyClient(cluster, other, api_keys.new(cluster.random))
     with pytest.raises(Unauthenticated):
-        Guest(cluster, other, None)
-    equal_at_the_end(cluster)
+        KeyClient(cluster, other, None)
+    assert_replicas_equal(cluster)
 
 
 def test_login_is_valid_on_every_node_without_leader() -> None:
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
-    key = Guest(cluster, near, ADMIN).make_key("ci", "submit", "read")
-    login = Guest(cluster, near, key).call(m.LogIn).login
+    key = KeyClient(cluster, near, ADMIN).make_key("ci", "submit", "read")
+    login = KeyClient(cluster, near, key).call(m.LogIn).login
     cluster.settle()
     for name in (leader, other):
-        assert Guest(cluster, name, login).call(m.WhoAmI).name == "ci"
+        assert KeyClient(cluster, name, login).call(m.WhoAmI).name == "ci"
     cluster.network.cut(leader, other)
     cluster.network.cut(near, other)
     cluster.run(5_000)
-    assert Guest(cluster, other, login).call(m.WhoAmI).name == "ci"
+    assert KeyClient(cluster, other, login).call(m.WhoAmI).name == "ci"
 
 
 def test_leader_authorizes_from_its_own_state() -> None:
     """The leader rejects the write even though the relaying node has not applied the key's revocation."""
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
-    admin = Guest(cluster, leader, ADMIN)
+    admin = KeyClient(cluster, leader, ADMIN)
     key = admin.make_key("ci", "submit", "read")
-    client = Guest(cluster, near, key)
+    client = KeyClient(cluster, near, key)
     client.submit(1)
     cluster.network.cut(leader, near)
     admin.call(m.Keys, "revoke", {"key": "ci"})
@@ -93,8 +93,8 @@ def test_leader_authorizes_from_its_own_state() -> None:
     cluster.settle()
     assert isinstance(client.client.fatal, Unauthenticated)
     with pytest.raises(Unauthenticated):
-        Guest(cluster, other, key)
-    listed = Guest(cluster, near, ADMIN).call(m.ListTasks, {}).tasks
+        KeyClient(cluster, other, key)
+    listed = KeyClient(cluster, near, ADMIN).call(m.ListTasks, {}).tasks
     assert [row["id"] for row in listed] == [task_id(1)]
 
 
@@ -102,8 +102,8 @@ def test_disconnected_key_holder_does_not_become_anonymous() -> None:
     """When keys are optional, an anonymous client has every permission."""
     cluster = guarded(required="false")
     leader, near, _other = leader_and_followers(cluster)
-    admin = Guest(cluster, leader, None)
-    client = Guest(cluster, near, admin.make_key("ci", "submit"))
+    admin = KeyClient(cluster, leader, None)
+    client = KeyClient(cluster, near, admin.make_key("ci", "submit"))
     client.submit(1)
     cluster.network.cut(leader, near)
     admin.call(m.Keys, "revoke", {"key": "ci"})
@@ -118,9 +118,9 @@ def test_disconnected_key_holder_does_not_become_anonymous() -> None:
 def test_forbidden_request_is_rejected_through_any_node() -> None:
     cluster = guarded()
     leader, near, _other = leader_and_followers(cluster)
-    key = Guest(cluster, near, ADMIN).make_key("ci", "submit")
+    key = KeyClient(cluster, near, ADMIN).make_key("ci", "submit")
     for name in (leader, near):
-        client = Guest(cluster, name, key)
+        client = KeyClient(cluster, name, key)
         with pytest.raises(PermissionDenied):
             client.call(m.ChangeCluster, "transfer", {})
         with pytest.raises(PermissionDenied):
@@ -130,23 +130,23 @@ def test_forbidden_request_is_rejected_through_any_node() -> None:
 def test_without_leader_only_key_file_admits_unknown_keys() -> None:
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
-    key = Guest(cluster, leader, ADMIN).make_key("ci", "submit", "read")
+    key = KeyClient(cluster, leader, ADMIN).make_key("ci", "submit", "read")
     cluster.settle()
     cluster.kill(leader)
     cluster.kill(other)
     cluster.run(3_000)
-    assert Guest(cluster, near, key).call(m.ListTasks, {}).tasks == []
-    assert Guest(cluster, near, ADMIN).call(m.Queues).queues == []
+    assert KeyClient(cluster, near, key).call(m.ListTasks, {}).tasks == []
+    assert KeyClient(cluster, near, ADMIN).call(m.Queues).queues == []
     with pytest.raises(BrokerUnavailable, match="cannot check with the leader"):
-        Guest(cluster, near, api_keys.new(cluster.random))
+        KeyClient(cluster, near, api_keys.new(cluster.random))
 
 
 def test_revocation_ends_worker_session_on_another_node() -> None:
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
-    admin = Guest(cluster, other, ADMIN)
-    worker = Guest(cluster, near, admin.make_key("w", "work"))
-    thief = Guest(cluster, leader, admin.make_key("x", "work"))
+    admin = KeyClient(cluster, other, ADMIN)
+    worker = KeyClient(cluster, near, admin.make_key("w", "work"))
+    thief = KeyClient(cluster, leader, admin.make_key("x", "work"))
     session = worker.register()
     admin.submit(1)
     assert worker.claim(session)
@@ -162,10 +162,10 @@ def test_revocation_ends_worker_session_on_another_node() -> None:
 def test_audit_records_name_and_address_through_any_node() -> None:
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
-    admin = Guest(cluster, near, ADMIN)
-    ana = Guest(cluster, other, admin.make_key("ana", "operate"))
+    admin = KeyClient(cluster, near, ADMIN)
+    ana = KeyClient(cluster, other, admin.make_key("ana", "operate"))
     ana.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "x")
-    rows = Guest(cluster, leader, ADMIN).call(m.Audit).rows
+    rows = KeyClient(cluster, leader, ADMIN).call(m.Audit).rows
     assert [(row["by"], row["what"], row["address"]) for row in rows] == [
         ("ana", "queue.set", f"client at {other}"),
         ("file-admin", "key.create", f"client at {near}"),
@@ -175,9 +175,9 @@ def test_audit_records_name_and_address_through_any_node() -> None:
 def test_old_leader_audits_leadership_transfer() -> None:
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
-    admin = Guest(cluster, other, ADMIN)
+    admin = KeyClient(cluster, other, ADMIN)
     admin.make_key("ci", "submit")
     assert admin.call(m.ChangeCluster, "transfer", {"from": leader, "to": near}).answer["to"] == near
     cluster.run_until(lambda: cluster.leader() == near, 5_000, "the other one leads")
-    (row, _created) = Guest(cluster, near, ADMIN).call(m.Audit).rows
+    (row, _created) = KeyClient(cluster, near, ADMIN).call(m.Audit).rows
     assert (row["by"], row["what"], row["facts"]) == ("file-admin", "cluster.transfer", {"to": near})

@@ -151,7 +151,7 @@ def test_old_disk_is_ignored_after_replacement():
     group.start_old(disk)
     group.run(5_000)
     assert disk.node is not None
-    assert not any(group._hears(member, disk) for member in group.members.values())
+    assert not any(group._accepts_peer(member, disk) for member in group.members.values())
     assert len(group.leaders.by_term) == terms
     group.finish()
     assert b"the last one" not in payloads(disk.applied)
@@ -173,7 +173,9 @@ def test_old_disk_and_lagging_member_cannot_elect_second_leader():
         group.admit(lost)
         group.run(50)
         new.admitted_index = group.node(leader).last_index  # Simulate an operator who does not wait
-        new.told = {name: record.incarnation for name, record in group.node(leader).membership.records.items()}
+        new.known_incarnations = {
+            name: record.incarnation for name, record in group.node(leader).membership.records.items()
+        }
         group.start(lost)
         group.run(200)
         for number in range(5):
@@ -239,7 +241,10 @@ def test_unadmitted_empty_disk_does_not_participate():
     group.lose_disk(lost)
     assert not group.start(lost)
     member: Member = group.members[lost]
-    member.admitted_index, member.told = 0, {name: other.incarnation for name, other in group.members.items()}
+    member.admitted_index, member.known_incarnations = (
+        0,
+        {name: other.incarnation for name, other in group.members.items()},
+    )
     group.start(lost)
     group.run(3_000)
     assert group.node(lost).last_index == 1

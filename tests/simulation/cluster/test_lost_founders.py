@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from tests.simulation.cluster.test_broker_membership import READY_MS, change, voters
-from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end
+from tests.simulation.cluster.test_cluster_scripts import ScriptClient, assert_replicas_equal
 from tq import limits
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster
@@ -25,7 +25,7 @@ def without_founders(size: int, seed: int = 1) -> SimCluster:
     """Return a cluster that has accepted task 1 and grown to ``size``. Its founders are down and have empty disks."""
     cluster = SimCluster(seed)
     cluster.start_all()
-    Talk(cluster, cluster.elect()).submit(1)
+    ScriptClient(cluster, cluster.elect()).submit(1)
     for number in range(4, size + 1):
         cluster.add_host(f"n{number}", *FOUNDERS)
         cluster.start(f"n{number}")
@@ -58,13 +58,13 @@ def test_founders_that_restart_together_wait_until_they_are_added_again() -> Non
     cluster.run(5_000)  # the survivors now pause as long as they ever do between connection attempts
     start_founders(cluster)
     assert_founders_wait(cluster)
-    Talk(cluster, cluster.elect_among()).submit(2)
+    ScriptClient(cluster, cluster.elect_among()).submit(2)
     for name in FOUNDERS:
         change(cluster, "add", name)
         host = cluster.hosts[name]
         cluster.run_until(lambda host=host: host.broker is not None and host.broker.is_ready, 10_000, f"{name} is back")  # type: ignore[misc]
-    equal_at_the_end(cluster)
-    assert [Talk(cluster, "n1").state(number) for number in (1, 2)] == ["pending", "pending"]
+    assert_replicas_equal(cluster)
+    assert [ScriptClient(cluster, "n1").state(number) for number in (1, 2)] == ["pending", "pending"]
 
 
 def test_one_contact_is_remembered_after_a_power_loss_while_the_survivors_are_down() -> None:

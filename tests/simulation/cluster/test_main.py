@@ -7,7 +7,7 @@ import time
 from tests.simulation.cluster.__main__ import Kind, Runner, kinds
 
 
-class Played:
+class FakeScenario:
     def __init__(self, *, fails: tuple[int, ...] = (), tries: int = 1) -> None:
         self.seeds: list[int] = []
         self.fails = fails
@@ -19,23 +19,25 @@ class Played:
         return self.tries
 
 
-def runner(*played: Played, seed: int = 100, runs: int | None = 5, minutes: float = 1, failures: int = 3) -> Runner:
+def runner(
+    *played: FakeScenario, seed: int = 100, runs: int | None = 5, minutes: float = 1, failures: int = 3
+) -> Runner:
     chosen = [Kind(f"kind{number}", "stories", play) for number, play in enumerate(played)]
     end_s = time.monotonic() + minutes * 60
     return Runner(chosen, seed, end_s=end_s, seeds_max=runs, failures_max=failures, every_s=3_600)
 
 
 def test_each_kind_plays_each_seed_once():
-    first, second = Played(), Played()
+    first, second = FakeScenario(), FakeScenario()
     runner(first, second).run()
     assert first.seeds == second.seeds == [100, 101, 102, 103, 104]
 
 
 def test_failure_is_reported_with_seed_and_run_continues(capsys):
-    play = Played(fails=(101, 103), tries=7)
+    play = FakeScenario(fails=(101, 103), tries=7)
     run = runner(play)
     run.run()
-    run.tell("in all")
+    run.print_report("in all")
     output = capsys.readouterr().out
     assert play.seeds == [100, 101, 102, 103, 104]
     assert "a breach in 101" in output
@@ -45,19 +47,19 @@ def test_failure_is_reported_with_seed_and_run_continues(capsys):
 
 
 def test_repeatedly_failing_kind_is_dropped():
-    broken, sound = Played(fails=tuple(range(200))), Played()
+    broken, sound = FakeScenario(fails=tuple(range(200))), FakeScenario()
     runner(broken, sound, failures=2).run()
     assert (broken.seeds, len(sound.seeds)) == ([100, 101], 5)
 
 
 def test_run_stops_at_time_limit():
-    play = Played()
+    play = FakeScenario()
     runner(play, runs=None, minutes=0).run()
     assert play.seeds == []
 
 
 def test_the_kind_that_had_least_time_is_next():
-    fast, slow = Played(), Played()
+    fast, slow = FakeScenario(), FakeScenario()
     run = runner(fast, slow)
     run.kinds[1].seconds = 1_000.0
     run.seeds_max = 3

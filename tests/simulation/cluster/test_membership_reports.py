@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.simulation.cluster.test_broker_membership import READY_MS, add, change, newcomers, shown
-from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end, leader_and_followers
+from tests.simulation.cluster.test_cluster_scripts import ScriptClient, assert_replicas_equal, leader_and_followers
 from tq.config import PeerEntry
 from tq.errors import InvalidRequest
 from tq.protocol import messages as m
@@ -28,7 +28,7 @@ def cluster() -> SimCluster:
 
 
 def plan(cluster: SimCluster, **changes: list[str]) -> Any:
-    return Talk(cluster, cluster.elect_among()).call(m.ChangeCluster, "plan", changes).answer
+    return ScriptClient(cluster, cluster.elect_among()).call(m.ChangeCluster, "plan", changes).answer
 
 
 def refused_kinds(cluster: SimCluster, name: str) -> set[str | None]:
@@ -38,7 +38,7 @@ def refused_kinds(cluster: SimCluster, name: str) -> set[str | None]:
 
 def test_an_empty_directory_is_forgotten_when_its_broker_stops(cluster: SimCluster) -> None:
     leader, name, _ = leader_and_followers(cluster)
-    Talk(cluster, leader).submit(1)
+    ScriptClient(cluster, leader).submit(1)
     host = cluster.hosts[name]
     cluster.kill(name)
     good = host.disk, host.store
@@ -57,7 +57,7 @@ def test_an_empty_directory_is_forgotten_when_its_broker_stops(cluster: SimClust
     change(cluster, "add", name)
     host.disk, host.store = good
     cluster.start(name)
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_add_reports_why_a_running_node_is_rejected(cluster: SimCluster) -> None:

@@ -31,7 +31,7 @@ SEGMENT_BYTES = 700
 TAIL_BYTES = 200
 
 
-class Witness:
+class AckRecorder:
     """An observer that survives power loss and records acknowledged entries and the store's checkpoint."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class Witness:
         self.checkpoint = 0
         self.applied = 0
 
-    def begin_life(self) -> None:
+    def begin_process(self) -> None:
         self.applied = self.checkpoint
 
     def take(self, entries: list[Entry]) -> None:
@@ -59,30 +59,30 @@ class Witness:
         self.led.append(term)
 
 
-class Life:
+class NodeProcess:
     """One process: a node and its driver."""
 
-    def __init__(self, disk: SimDisk, witness: Witness, random: SeededRandom, *, late: bool) -> None:
+    def __init__(self, disk: SimDisk, recorder: AckRecorder, random: SeededRandom, *, late: bool) -> None:
         clock = VirtualClock()
-        self.witness = witness
+        self.recorder = recorder
         self.random = random
         self.late = DelayedSync() if late else None
         self.led = False
-        witness.begin_life()
+        recorder.begin_process()
         self.node = Node(
             node_id="n1", peers=[], disk=disk, clock=clock, random=random, sync=self.late or InlineSync(clock),
-            applied_index=witness.checkpoint, election_ms=(600, 1_200), heartbeat_ms=150,
+            applied_index=recorder.checkpoint, election_ms=(600, 1_200), heartbeat_ms=150,
             segment_bytes=SEGMENT_BYTES, tail_bytes_max=TAIL_BYTES,
         )  # fmt: skip
 
     def turn(self) -> None:
         self.node.turn()
         while entries := self.node.commit_queue.take(100):
-            self.witness.take(entries)
+            self.recorder.take(entries)
         assert self.node.commit_queue.commit_index <= self.node.journal.durable_index <= self.node.last_index
         if self.node.is_leader and not self.led:
             self.led = True
-            self.witness.leads(self.node.term)
+            self.recorder.leads(self.node.term)
 
     def step(self) -> None:
         choice = self.random.below(10)
@@ -90,11 +90,11 @@ class Life:
             for _ in range(1 + self.random.below(3)):
                 # Start with a CBOR array header, like the broker's entries
                 data = b"\x83" + self.random.bytes(1 + self.random.below(120))[1:]
-                self.witness.proposed[self.node.propose(data)] = data
+                self.recorder.proposed[self.node.propose(data)] = data
         elif choice == 6:
-            self.witness.checkpoint = self.witness.applied
+            self.recorder.checkpoint = self.recorder.applied
         elif choice == 7:
-            self.node.compact(self.witness.checkpoint)
+            self.node.compact(self.recorder.checkpoint)
         if self.late is not None and self.random.below(2):
             self.late.run()
         self.turn()
@@ -107,10 +107,10 @@ class Life:
         assert self.led
 
 
-def play(disk: SimDisk, witness: Witness, seed: int, *, late: bool) -> None:
+def play(disk: SimDisk, recorder: AckRecorder, seed: int, *, late: bool) -> None:
     random = SeededRandom(seed)
     for _ in range(4):
-        process = Life(disk, witness, random, late=late)
+        process = NodeProcess(disk, recorder, random, late=late)
         for _ in range(14):
             process.step()
         if random.below(2):
@@ -118,17 +118,17 @@ def play(disk: SimDisk, witness: Witness, seed: int, *, late: bool) -> None:
         disk.crash()
 
 
-def recover(disk: SimDisk, witness: Witness, seed: int, *, late: bool) -> None:
+def recover(disk: SimDisk, recorder: AckRecorder, seed: int, *, late: bool) -> None:
     """Restart after a power loss, and run until a second one."""
     random = SeededRandom(seed)
     disk.power_loss(random)
     disk.stop_at(disk.steps + 1 + random.below(30))
     try:
-        play(disk, witness, seed, late=late)
+        play(disk, recorder, seed, late=late)
     except PowerLoss:
         disk.power_loss(random)
     disk.stop_at(None)
-    process = Life(disk, witness, random, late=late)
+    process = NodeProcess(disk, recorder, random, late=late)
     process.until_leader()
     for _ in range(4):
         process.step()
@@ -138,9 +138,9 @@ def recover(disk: SimDisk, witness: Witness, seed: int, *, late: bool) -> None:
 @pytest.mark.parametrize("seed", range(RUNS))
 def test_power_loss_at_every_step(seed, late):
     reference_disk = SimDisk()
-    witness = Witness()
-    play(reference_disk, witness, seed, late=late)
-    assert len(witness.promised) > 30
+    recorder = AckRecorder()
+    play(reference_disk, recorder, seed, late=late)
+    assert len(recorder.promised) > 30
     assert reference_disk.steps > 100
     compacted = "00000000000000000001.seg" not in reference_disk.list("raft")
     assert compacted or seed > 1, "the run is to exercise compaction"
@@ -150,16 +150,16 @@ def test_power_loss_at_every_step(seed, late):
 def at_every_step(seed: int, *, late: bool, every: int = 1) -> int:
     """Cut the power at one in ``every`` disk operations, and return the number of runs."""
     reference_disk = SimDisk()
-    play(reference_disk, Witness(), seed, late=late)
+    play(reference_disk, AckRecorder(), seed, late=late)
     steps = range(1, reference_disk.steps + 1, every)
     for step in steps:
-        disk, witness = SimDisk(), Witness()
+        disk, recorder = SimDisk(), AckRecorder()
         disk.stop_at(step)
         with pytest.raises(PowerLoss):
-            play(disk, witness, seed, late=late)
+            play(disk, recorder, seed, late=late)
         for loss in range(LOSSES):
             try:
-                recover(*copy.deepcopy((disk, witness)), 1_000 * step + loss, late=late)
+                recover(*copy.deepcopy((disk, recorder)), 1_000 * step + loss, late=late)
             except BaseException as error:
                 error.add_note(f"seed {seed}, power lost at step {step}, loss {loss}")
                 raise

@@ -21,7 +21,7 @@ from collections.abc import Iterator
 import pytest
 import structlog
 
-from tests.simulation.cluster.one_node import Life, World, judge
+from tests.simulation.cluster.one_node import BrokerProcess, SimHost, verify_history
 from tq.errors import DataDamaged
 from tq.sim.disk import PowerLoss
 from tq.sim.random import SeededRandom
@@ -30,8 +30,8 @@ LONG = os.environ.get("TQ_LONG") == "1"
 SEEDS = range(12 if LONG else 1)
 LOSSES = 8 if LONG else 2
 EVERY = 1 if LONG else 3
-LIVES = 3
-STEPS_OF_A_LIFE = 22
+PROCESS_COUNT = 3
+STEPS_PER_START = 22
 
 
 @pytest.fixture(autouse=True)
@@ -42,39 +42,39 @@ def _quiet() -> Iterator[None]:
     structlog.configure(**before)
 
 
-def play(world: World) -> None:
-    for _ in range(LIVES):
-        process = Life(world)
-        for _ in range(STEPS_OF_A_LIFE):
+def play(host: SimHost) -> None:
+    for _ in range(PROCESS_COUNT):
+        process = BrokerProcess(host)
+        for _ in range(STEPS_PER_START):
             process.step()
-        if world.random.below(2):
+        if host.random.below(2):
             process.stop()
-        world.replays += process.broker.replica.applier.statistics().replays
-        world.stop_dead()
+        host.replays += process.broker.replica.applier.statistics().replays
+        host.crash()
 
 
-def recover(world: World, seed: int) -> None:
+def recover(host: SimHost, seed: int) -> None:
     """Restart after a power loss, lose power again shortly afterwards, then restart and finish all tasks."""
     random = SeededRandom(seed)
-    world.lose_power(random)
-    world.disk.stop_at(world.disk.steps + 1 + random.below(40))
+    host.lose_power(random)
+    host.disk.stop_at(host.disk.steps + 1 + random.below(40))
     try:
-        process = Life(world)
+        process = BrokerProcess(host)
         for _ in range(6):
             process.step()
-        world.stop_dead()
+        host.crash()
     except PowerLoss:
-        world.lose_power(random)
-    world.disk.stop_at(None)
-    process = Life(world)
+        host.lose_power(random)
+    host.disk.stop_at(None)
+    process = BrokerProcess(host)
     process.drain()
-    judge(world)
+    verify_history(host)
 
 
-def whole_run(seed: int, *, late: bool) -> World:
-    world = World(seed, late=late)
-    play(world)
-    return world
+def run_without_faults(seed: int, *, late: bool) -> SimHost:
+    host = SimHost(seed, late=late)
+    play(host)
+    return host
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["inline", "thread"])
@@ -85,17 +85,17 @@ def test_power_loss_at_every_step(seed: int, late: bool) -> None:
 
 def at_every_step(seed: int, *, late: bool, every: int = 1) -> int:
     """Cut the power at one in ``every`` disk operations, and return the number of runs."""
-    total_steps = whole_run(seed, late=late).disk.steps
+    total_steps = run_without_faults(seed, late=late).disk.steps
     assert total_steps > 100
     steps = range(1, total_steps + 1, every)
     for step in steps:
-        world = World(seed, late=late)
-        world.disk.stop_at(step)
+        host = SimHost(seed, late=late)
+        host.disk.stop_at(step)
         with pytest.raises(PowerLoss):
-            play(world)
+            play(host)
         for loss in range(LOSSES):
             try:
-                recover(copy.deepcopy(world), 1_000 * step + loss)
+                recover(copy.deepcopy(host), 1_000 * step + loss)
             except BaseException as error:
                 error.add_note(f"seed {seed}, late {late}, power lost at step {step}, loss {loss}")
                 raise
@@ -103,32 +103,32 @@ def at_every_step(seed: int, *, late: bool, every: int = 1) -> int:
 
 
 def test_store_map_fills_during_checkpoint() -> None:
-    world = World(3, late=False)
-    process = Life(world)
+    host = SimHost(3, late=False)
+    process = BrokerProcess(host)
     for _ in range(20):
         process.step()
-    world.store.full_after(0)
-    world.clock.advance_ms(1_000)
+    host.store.full_after(0)
+    host.clock.advance_ms(1_000)
     process.broker.tick()
     assert process.broker.replica.applier.statistics().replays > 0
-    assert world.store.checkpointed_index == process.broker.applied_index
-    world.stop_dead()
-    Life(world).drain()
-    judge(world)
+    assert host.store.checkpointed_index == process.broker.applied_index
+    host.crash()
+    BrokerProcess(host).drain()
+    verify_history(host)
 
 
 def test_checks_detect_data_lost_by_skipped_syncs() -> None:
     """Prove that the tests above can fail: when syncs do nothing, most power losses violate a guarantee."""
     violations = 0
     for step in range(20, 60):
-        world = World(0, late=False)
-        world.disk.skip_syncs_when(lambda: True)
-        world.disk.stop_at(step)
+        host = SimHost(0, late=False)
+        host.disk.skip_syncs_when(lambda: True)
+        host.disk.stop_at(step)
         with pytest.raises(PowerLoss):
-            play(world)
-        world.disk.skip_syncs_when(None)
+            play(host)
+        host.disk.skip_syncs_when(None)
         try:
-            recover(world, step)
+            recover(host, step)
         except (AssertionError, DataDamaged):
             violations += 1
     assert violations > 20

@@ -70,7 +70,7 @@ def installed(brokers: Brokers, name: str) -> int:
     return 0 if broker is None else int(broker.replica.snapshots.statistics()["installed"] or 0)
 
 
-def start_until_it_is_there(brokers: Brokers, name: str, losses: int) -> int:
+def restart_until_running(brokers: Brokers, name: str, losses: int) -> int:
     """Restart a member until it survives startup, and return the number of power losses."""
     for number in range(losses + 1):
         try:
@@ -103,7 +103,7 @@ def test_lagging_member_receives_snapshot(late: bool) -> None:
 def test_power_loss_during_receipt_and_installation(late: bool) -> None:
     brokers, behind = with_one_behind(2, late=late)
     before = brokers[behind].disk.steps
-    assert start_until_it_is_there(brokers, behind, 0) == 0
+    assert restart_until_running(brokers, behind, 0) == 0
     assert installed(brokers, behind) == 1
     steps = brokers[behind].disk.steps - before
     assert steps > 25
@@ -116,7 +116,7 @@ def test_power_loss_during_receipt_and_installation(late: bool) -> None:
             member.disk.stop_at(member.disk.steps + step)
             on_loss(brokers, behind, met)
             try:
-                assert start_until_it_is_there(brokers, behind, 1) == 1
+                assert restart_until_running(brokers, behind, 1) == 1
                 check(brokers)
             except BaseException as error:
                 error.add_note(f"late {late}, power lost at step {step}, loss {loss}")
@@ -165,7 +165,7 @@ def test_two_power_losses_during_installation() -> None:
         except (PowerLoss, AssertionError):
             brokers.lose_power(behind)
         member.disk.stop_at(None)
-        start_until_it_is_there(brokers, behind, 0) if member.node is None else None
+        restart_until_running(brokers, behind, 0) if member.node is None else None
         check(brokers)
 
 

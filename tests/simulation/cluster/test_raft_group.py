@@ -78,7 +78,7 @@ def test_false_leader_exit_notice_causes_no_leader_change():
     group = started()
     leader = group.elect()
     for _ in range(100):
-        group.tell_gone(others(group, leader)[0], leader)
+        group.notify_exit(others(group, leader)[0], leader)
         group.run(30)
     assert (group.leader(), len(group.leaders.by_term)) == (leader, 1)
     group.finish()
@@ -90,7 +90,7 @@ def test_false_exit_notice_on_partitioned_node_causes_no_leader_change():
     away = others(group, leader)[0]
     group.network.cut(leader, away)
     for _ in range(20):
-        group.tell_gone(away, leader)
+        group.notify_exit(away, leader)
         group.run(200)
     assert (group.leader(), len(group.leaders.by_term)) == (leader, 1)
     group.finish()
@@ -102,7 +102,7 @@ def test_false_exit_notices_everywhere_only_cause_elections():
     for number in range(100):
         leader = group.elect()
         for other in others(group, leader):
-            group.tell_gone(other, leader)
+            group.notify_exit(other, leader)
         group.commit(b"%d" % number)
         group.run(20)
     assert max(group.leaders.by_term) <= 101
@@ -155,7 +155,7 @@ def test_partitioned_leader_steps_down_and_its_tail_is_replaced():
     group.read_index(old)
     group.run(2 * ELECTION_MS[1])
     assert not group.node(old).is_leader
-    assert group.promises.reads_answered == 0
+    assert group.requests.reads_answered == 0
     with pytest.raises(NotLeader):
         group.read_index(old)
     group.commit(b"of the new leader")
@@ -457,7 +457,7 @@ def test_interrupted_installation_is_completed_from_any_step():
         disk = group.members[late].disk
         group.run_until(lambda disk=disk: any(disk.list("snapshot")), 2_000, "a part")  # type: ignore[misc]
         disk.stop_at(disk.steps + step)
-        starts = group.members[late].lives
+        starts = group.members[late].start_count
         group.run(200)
         lost_power = group.members[late].node is None
         seen |= {name.rpartition(".")[2] for name in disk.list("snapshot")} if lost_power else set()
@@ -465,7 +465,7 @@ def test_interrupted_installation_is_completed_from_any_step():
             group.start(late)
         group.run(300)
         group.finish()
-        assert group.members[late].lives == starts + lost_power
+        assert group.members[late].start_count == starts + lost_power
     assert seen == {"part", "whole"}
 
 
@@ -513,13 +513,13 @@ def test_uninstalled_pending_snapshot_is_reported():
 
 
 @pytest.mark.parametrize(
-    ("keep", "spared", "is_kept"),
+    ("keep_bytes", "spared", "is_retained"),
     [(20_000, None, True), (0, None, False), (1 << 30, 20_000, True), (1 << 30, 0, False)],
 )
-def test_log_is_retained_for_unavailable_members(keep, spared, is_kept):
+def test_log_is_retained_for_unavailable_members(keep_bytes, spared, is_retained):
     """Retention is limited by the configuration and by free disk space."""
     group = SimGroup(1, 3, segment_bytes=600)
-    group.keep_bytes = keep
+    group.keep_bytes = keep_bytes
     group.start_all()
     late = others(group, group.elect())[0]
     group.kill(late)
@@ -530,7 +530,7 @@ def test_log_is_retained_for_unavailable_members(keep, spared, is_kept):
         group.checkpoint(name, compact=True)
     group.start(late)
     group.finish()
-    assert group.installations == (0 if is_kept else 1)
+    assert group.installations == (0 if is_retained else 1)
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
@@ -556,8 +556,8 @@ def test_checkers_detect_injected_violations():
     """The checker detects a committed entry that is stored on only one disk."""
     group = started()
     group.commit(b"x")
-    group.members["n1"].platter = SyncedEntries()
-    group.members["n2"].platter = SyncedEntries()
+    group.members["n1"].synced_entries = SyncedEntries()
+    group.members["n2"].synced_entries = SyncedEntries()
     with pytest.raises(InvariantViolation):
         group.committed.check_quorum(group.committed.entries[3], group._holders(group.committed.entries[3]), 3)
     with pytest.raises(InvariantViolation, match="timed out"):
@@ -565,7 +565,7 @@ def test_checkers_detect_injected_violations():
 
 
 def test_same_seed_gives_same_run():
-    def story() -> list[object]:
+    def run_scenario() -> list[object]:
         group = started(5, 9)
         group.network.loss_permille = 50
         for number in range(20):
@@ -574,7 +574,7 @@ def test_same_seed_gives_same_run():
         group.commit(b"x")
         return [group.now_ms, group.network.sent, sorted(group.leaders.by_term.items())]
 
-    assert story() == story()
+    assert run_scenario() == run_scenario()
 
 
 def test_no_entry_is_delivered_before_snapshot_is_installed():

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.group import SimGroup, StateSource
-from tests.simulation.cluster.weather import Weather
+from tests.simulation.cluster.group_scenario import GroupScenario
 from tq import limits
 from tq.errors import InvalidRequest
 
 READY_MS = limits.FOLLOWER_READY_MS
-STORY_MS = 3_000
-STORY_READY_MS = 500  # Short enough for several membership changes in each scenario
+SCENARIO_MS = 3_000
+SCENARIO_READY_MS = 500  # Short enough for several membership changes in each scenario
 
 
 def started(size: int = 1, seed: int = 1, **options: object) -> SimGroup:
@@ -26,17 +26,17 @@ def voters(group: SimGroup) -> tuple[str, ...]:
     return () if leader is None else group.node(leader).membership.voters
 
 
-def reach(group: SimGroup, *wanted: str, within_ms: int = 60_000) -> None:
+def reach(group: SimGroup, *target: str, within_ms: int = 60_000) -> None:
     """Add and remove members like an operator, retrying until the group has the requested members."""
-    for name in wanted:
+    for name in target:
         if name not in group.members:
-            group.arrive(name)
+            group.provision(name)
             group.run_until(lambda name=name: group.admit(name), within_ms, f"{name} admitted")  # type: ignore[misc]
     for name in list(group.members):
-        if name not in wanted:
+        if name not in target:
             group.run_until(lambda name=name: group.remove(name), within_ms, f"{name} is gone")  # type: ignore[misc]
-            group.scrap(name)
-    group.run_until(lambda: voters(group) == tuple(sorted(wanted)), within_ms, f"{wanted} vote")
+            group.retire(name)
+    group.run_until(lambda: voters(group) == tuple(sorted(target)), within_ms, f"{target} vote")
 
 
 def test_one_becomes_three_five_and_three_again_under_load():
@@ -51,7 +51,7 @@ def test_one_becomes_three_five_and_three_again_under_load():
 
 def test_second_node_is_non_voter_with_full_log():
     group = started()
-    group.arrive("n2")
+    group.provision("n2")
     group.run_until(lambda: group.admit("n2"), 5_000, "admitted")
     index = group.commit(b"x")
     group.run_until(lambda: len(group.members["n2"].applied) >= index, 5_000, "n2 has it")
@@ -64,7 +64,7 @@ def test_second_node_is_non_voter_with_full_log():
 
 def test_single_voter_is_reelected_when_added_node_is_silent():
     group = started()
-    group.arrive("n2")
+    group.provision("n2")
     group.run_until(lambda: group.admit("n2"), 5_000, "admitted")
     for name in ("n2", "n1"):
         group.kill(name)
@@ -77,7 +77,7 @@ def test_single_voter_is_reelected_when_added_node_is_silent():
 def test_new_members_vote_after_both_keep_up():
     group = started(3)
     for name in ("n4", "n5"):
-        group.arrive(name)
+        group.provision(name)
         group.run_until(lambda name=name: group.admit(name), 5_000, "admitted")  # type: ignore[misc]
     group.run(READY_MS - 1_000)
     group.kill("n5")
@@ -106,7 +106,7 @@ def test_leaving_members_vote_until_successors_do():
     stays = group.elect()
     gone = [name for name in group.members if name != stays]
     for name in ("n4", "n5"):
-        group.arrive(name)
+        group.provision(name)
         group.run_until(lambda name=name: group.admit(name), 5_000, "admitted")  # type: ignore[misc]
     for name in gone:
         group.remove(name)
@@ -122,7 +122,7 @@ def test_leaving_members_vote_until_successors_do():
 def test_leaving_member_votes_until_slow_successor_does(silent):
     group = started(3)
     gone = next(name for name in group.members if name != group.leader())
-    group.arrive("n4")
+    group.provision("n4")
     group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
     group.run(1_000)
     group.network.isolate(gone if silent != "n4" else silent, group.members)
@@ -139,7 +139,7 @@ def test_leaving_member_votes_until_slow_successor_does(silent):
 def test_old_disks_do_not_count_after_ten_rebuilds():
     group = started(3)
     for number in range(10):
-        group.arrive("n4")
+        group.provision("n4")
         group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
         if group.old:
             group.start_old(group.old[-1])
@@ -149,7 +149,7 @@ def test_old_disks_do_not_count_after_ten_rebuilds():
             group.start("n4")
         if number < 9:
             group.run_until(lambda: group.remove("n4"), 5_000, "removed")
-            group.scrap("n4")
+            group.retire("n4")
     assert sum(old.node is not None for old in group.old) >= 8
     reach(group, "n1", "n2", "n4")
     group.kill("n2")
@@ -159,14 +159,14 @@ def test_old_disks_do_not_count_after_ten_rebuilds():
 
 def test_standby_replaces_removed_dead_voter():
     group = started(3)
-    group.arrive("n4")
+    group.provision("n4")
     group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
     group.run(2 * READY_MS)
     assert voters(group) == ("n1", "n2", "n3")
     dead = next(name for name in group.members if name not in (group.leader(), "n4"))
     group.kill(dead)
     group.run_until(lambda: group.remove(dead), 10_000, "removed")
-    group.scrap(dead)
+    group.retire(dead)
     group.run_until(lambda: len(voters(group)) == 3, 2 * READY_MS, "the spare votes")
     group.commit(b"x")
     group.finish()
@@ -174,7 +174,7 @@ def test_standby_replaces_removed_dead_voter():
 
 def test_neither_of_two_voters_leaves_before_three_vote():
     group = started(3)
-    group.arrive("n4")
+    group.provision("n4")
     group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
     dead, other = (name for name in ("n1", "n2", "n3") if name != group.leader())
     group.kill(dead)
@@ -188,7 +188,7 @@ def test_neither_of_two_voters_leaves_before_three_vote():
 def test_down_voter_is_not_removed_after_another_dies():
     """The new membership would lack a quorum, so the removal could never be reverted."""
     group = started(3)
-    group.arrive("n4")
+    group.provision("n4")
     group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
     leaving, dying = (name for name in group.members if name not in (group.leader(), "n4"))
     group.remove(leaving)
@@ -206,7 +206,7 @@ def test_dead_new_member_is_not_promoted_after_voter_dies():
     """The two survivors are a quorum of three voters, but not of four."""
     group = started(3)
     for name in ("n4", "n5"):
-        group.arrive(name)
+        group.provision(name)
         group.run_until(lambda name=name: group.admit(name), 5_000, "admitted")  # type: ignore[misc]
     group.run(READY_MS - 250)
     group.kill("n4")
@@ -220,7 +220,7 @@ def test_new_member_dies_right_after_growth_to_three(gone):
     """With an intermediate membership of two voters, neither could continue without the other."""
     group = started()
     for name in ("n2", "n3"):
-        group.arrive(name)
+        group.provision(name)
         group.run_until(lambda name=name: group.admit(name), 5_000, "admitted")  # type: ignore[misc]
     group.run_until(lambda: len(group.node("n1").membership.voters) == 3, 3 * READY_MS, "three vote")
     group.kill(gone)
@@ -232,7 +232,7 @@ def test_new_member_dies_right_after_growth_to_three(gone):
 def test_power_loss_and_permanent_failure_during_growth(steps):
     group = started(seed=steps)
     for name in ("n2", "n3"):
-        group.arrive(name)
+        group.provision(name)
         group.run_until(lambda name=name: group.admit(name), 5_000, "admitted")  # type: ignore[misc]
     group.run(READY_MS - 1_500)
     disk = group.members["n1"].disk
@@ -253,9 +253,9 @@ def test_membership_converges_after_faults_end():
 
 
 def grow(seed: int) -> None:
-    weather = Weather(seed, size=(1, 3, 1, 5)[seed % 4], ready_ms=STORY_READY_MS)
+    scenario = GroupScenario(seed, size=(1, 3, 1, 5)[seed % 4], ready_ms=SCENARIO_READY_MS)
     try:
-        weather.grow(STORY_MS)
+        scenario.grow(SCENARIO_MS)
     except BaseException as error:
         error.add_note(f"make sim KIND=growth SEED={seed} RUNS=1 plays it again")
         raise
@@ -269,7 +269,7 @@ def test_membership_entry_is_truncated_during_sync():
     group.start_all()
     old = group.elect()
     group.commit(b"x")
-    group.arrive("n4")
+    group.provision("n4")
     group.members[old].sync_ms = (2_500, 3_000)
     group.network.isolate(old, group.members)
     group.admit("n4")
@@ -287,11 +287,11 @@ def test_membership_entry_is_truncated_during_sync():
 def test_standby_rejoins_ten_times_while_old_disks_return():
     group = started(3)
     for _ in range(10):
-        group.arrive("n4")
+        group.provision("n4")
         group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
         group.commit(b"x")
         group.run_until(lambda: group.remove("n4"), 10_000, "removed")
-        group.scrap("n4")
+        group.retire("n4")
         group.start_old(group.old[0])
         group.run(300)
         group.commit(b"y")
@@ -311,7 +311,7 @@ def test_snapshot_from_before_removal_restores_no_member():
         group.checkpoint(member.name, compact=True)
     group.node(leader).offer_snapshot(StateSource(list(group.members[leader].applied)))
     group.run_until(lambda: group.remove(gone), 60_000, "removed")
-    group.scrap(gone)
+    group.retire(gone)
     group.start(late)
     group.run_until(lambda: group.installations == 1, 5_000, "the snapshot is there")
     assert gone in group.node(late).membership.members

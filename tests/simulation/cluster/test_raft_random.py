@@ -6,23 +6,23 @@ import os
 import subprocess
 import sys
 
-from tests.simulation.cluster.weather import Weather
+from tests.simulation.cluster.group_scenario import GroupScenario
 
 SEEDS = 60
-STORY_MS = 3_000
+SCENARIO_MS = 3_000
 
 
-def play(seed: int) -> Weather:
-    weather = Weather(seed)
+def play(seed: int) -> GroupScenario:
+    scenario = GroupScenario(seed)
     try:
-        weather.play(STORY_MS)
+        scenario.play(SCENARIO_MS)
     except BaseException as error:
         error.add_note(
             f"seed {seed}: make sim KIND=group SEED={seed} RUNS=1 reproduces it. The last faults were:\n"
-            + "\n".join(weather.log[-30:])
+            + "\n".join(scenario.log[-30:])
         )
         raise
-    return weather
+    return scenario
 
 
 def test_short():
@@ -30,16 +30,16 @@ def test_short():
     scenarios = [play(seed) for seed in range(SEEDS)]
     assert sum(scenario.group.committed.last_index for scenario in scenarios) > 5 * SEEDS
     assert sum(len(scenario.group.leaders.by_term) for scenario in scenarios) > SEEDS
-    assert sum(scenario.group.promises.reads_answered for scenario in scenarios) > 10
+    assert sum(scenario.group.requests.reads_answered for scenario in scenarios) > 10
 
 
 def test_same_seed_gives_same_run_in_another_process():
     """SyncObj iterates over sets, whose order differs between processes."""
     code = (
-        "from tests.simulation.cluster.weather import Weather\n"
-        "weather = Weather(6)\n"
-        "weather.play(1_500)\n"
-        "print(weather.group.now_ms, weather.group.network.sent, weather.group.committed.last_index, *weather.log)"
+        "from tests.simulation.cluster.group_scenario import GroupScenario\n"
+        "scenario = GroupScenario(6)\n"
+        "scenario.play(1_500)\n"
+        "print(scenario.group.now_ms, scenario.group.network.sent, scenario.group.committed.last_index, *scenario.log)"
     )
     runs = [
         subprocess.run(

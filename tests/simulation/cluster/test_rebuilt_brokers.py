@@ -9,7 +9,12 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end, leader_and_followers, started
+from tests.simulation.cluster.test_cluster_scripts import (
+    ScriptClient,
+    assert_replicas_equal,
+    leader_and_followers,
+    started,
+)
 from tests.unit.broker.rig import task_id
 from tq.broker.offline import rebuild
 from tq.errors import ConfigError, InvalidRequest, NotLeader
@@ -25,26 +30,26 @@ def lose_disk(cluster: SimCluster, name: str) -> tuple[SimDisk, MemoryStore]:
     return cluster.hosts[name].lose_disk()
 
 
-def replace(cluster: SimCluster, talk: Talk, name: str, incarnation: bytes | None) -> Any:
+def replace(cluster: SimCluster, script_client: ScriptClient, name: str, incarnation: bytes | None) -> Any:
     """Request a node replacement, retrying like a client until there is a response."""
     for _ in range(50):
         try:
-            return talk.call(m.ChangeCluster, "replace", {"node": name, "incarnation": incarnation}).answer
+            return script_client.call(m.ChangeCluster, "replace", {"node": name, "incarnation": incarnation}).answer
         except NotLeader:
             cluster.run(100)
     pytest.fail("never answered")
 
 
-def rebuilt(cluster: SimCluster, talk: Talk, name: str) -> None:
+def rebuilt(cluster: SimCluster, script_client: ScriptClient, name: str) -> None:
     """Rebuild a node, as an operator does with ``tq cluster rebuild``."""
     host = cluster.hosts[name]
-    assert replace(cluster, talk, name, None) == {}
+    assert replace(cluster, script_client, name, None) == {}
     incarnation, _ = rebuild.begin(host.disk, host.random.fork(), name)
     with pytest.raises(ConfigError, match="being rebuilt"):
         host.start()
     host.disk.unlock()
-    answer = replace(cluster, talk, name, incarnation)
-    assert replace(cluster, talk, name, incarnation) == answer
+    answer = replace(cluster, script_client, name, incarnation)
+    assert replace(cluster, script_client, name, incarnation) == answer
     rebuild.finish(host.disk, answer["cluster"], answer["members"], answer["index"])
     cluster.start(name)
 
@@ -56,41 +61,41 @@ def test_rebuilt_broker_catches_up_and_forms_quorum(is_cut: bool) -> None:
         host.segment_bytes, host.keep_bytes = (1_500, 0) if is_cut else (host.segment_bytes, host.keep_bytes)
     cluster.start_all()
     leader, lost, other = leader_and_followers(cluster)
-    talk = Talk(cluster, leader)
+    script_client = ScriptClient(cluster, leader)
     for number in range(30):
-        talk.submit(number)
+        script_client.submit(number)
     lose_disk(cluster, lost)
     cluster.run(3_000)
-    rebuilt(cluster, Talk(cluster, other), lost)
-    talk.submit(100)
+    rebuilt(cluster, ScriptClient(cluster, other), lost)
+    script_client.submit(100)
     cluster.elect()
     cluster.settle()
     assert (cluster.installations > 0) == is_cut
     assert set(cluster.broker(leader).node.membership.voters) == {leader, lost, other}
     cluster.kill(leader)
     cluster.elect()
-    again = Talk(cluster, lost)
+    again = ScriptClient(cluster, lost)
     again.submit(101)
     for number in (0, 29, 100, 101):
         assert again.call(m.GetTask, task_id(number), linearizable=True).task["state"] == "pending"
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)
 
 
 def test_old_disk_is_disconnected_and_rejected() -> None:
     """In this worst case, the old node keeps running, hidden from the leader, while it is replaced."""
     cluster = started()
     leader, lost, other = leader_and_followers(cluster)
-    talk = Talk(cluster, leader)
-    talk.submit(1)
+    script_client = ScriptClient(cluster, leader)
+    script_client.submit(1)
     with pytest.raises(InvalidRequest, match="running with its current data directory"):
-        talk.call(m.ChangeCluster, "replace", {"node": lost, "incarnation": b"n" * 16})
+        script_client.call(m.ChangeCluster, "replace", {"node": lost, "incarnation": b"n" * 16})
     node = cluster.broker(leader).node
     node.replace_voter(lost, b"n" * 16)
     cluster.hosts[leader].wake_ms = cluster.now_ms
     cluster.run_until(
         lambda: lost not in cluster.hosts[leader].reachable and lost not in cluster.hosts[other].reachable, 5_000, "cut"
     )
-    talk.submit(2)
+    script_client.submit(2)
     applied = cluster.broker(lost).applied_index
     cluster.run(3_000)
     assert cluster.broker(lost).applied_index == applied
@@ -104,21 +109,21 @@ def test_old_disk_is_disconnected_and_rejected() -> None:
 def test_the_old_disk_comes_back_in_place_of_the_rebuilt_one() -> None:
     cluster = started()
     leader, lost, _other = leader_and_followers(cluster)
-    talk = Talk(cluster, leader)
-    talk.submit(1)
+    script_client = ScriptClient(cluster, leader)
+    script_client.submit(1)
     disk, store = lose_disk(cluster, lost)
     cluster.run(100)
-    rebuilt(cluster, talk, lost)
+    rebuilt(cluster, script_client, lost)
     cluster.settle()
     host = cluster.hosts[lost]
     cluster.kill(lost)
     new = host.disk, host.store, host.synced_entries
     host.disk, host.store, host.synced_entries = disk, store, SyncedEntries()
     cluster.start(lost)
-    talk.submit(2)
+    script_client.submit(2)
     cluster.run(3_000)
     assert host.reachable == []
     assert cluster.leader() == leader
     cluster.kill(lost)
     host.disk, host.store, host.synced_entries = new
-    equal_at_the_end(cluster)
+    assert_replicas_equal(cluster)

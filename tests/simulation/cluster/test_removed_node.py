@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.test_broker_membership import add, change, newcomers
-from tests.simulation.cluster.test_cluster_scripts import Talk
+from tests.simulation.cluster.test_cluster_scripts import ScriptClient
 from tq.broker.broker import REMOVED_DRAIN_MS
 from tq.broker.offline import rebuild
 from tq.errors import InvalidRequest, NotLeader
@@ -42,15 +42,15 @@ def test_every_request_is_rejected_with_the_address_of_a_member(cluster: SimClus
     cluster.run_until(lambda: rid in client.answers, 1_000, "HELLO is answered")
     assert REMOVED in client.answers[rid].features
     assert client.answers[rid].leader in members
-    talk = Talk(cluster, name)
+    script_client = ScriptClient(cluster, name)
     for request in (m.Ping, m.ClusterStatus, m.Stats, m.Queues, m.Backup, m.Subscribe):
         with pytest.raises(NotLeader) as rejected:
-            talk.call(request)
+            script_client.call(request)
         assert rejected.value.leader in members
 
 
 def test_existing_connections_are_closed(cluster: SimCluster) -> None:
-    Talk(cluster, "n4").call(m.Subscribe)
+    ScriptClient(cluster, "n4").call(m.Subscribe)
     remove(cluster, "n4")
     cluster.run(REMOVED_DRAIN_MS + 1_000)
     assert all(connection.is_closed for connection in cluster.broker("n4").connections)
@@ -64,7 +64,7 @@ def test_the_removal_outlasts_a_restart_while_no_member_is_reachable(cluster: Si
     cluster.start(name)
     cluster.run(500)
     with pytest.raises(NotLeader):
-        Talk(cluster, name).call(m.Queues)
+        ScriptClient(cluster, name).call(m.Queues)
 
 
 def test_a_node_that_is_added_again_serves_after_a_restart(cluster: SimCluster) -> None:

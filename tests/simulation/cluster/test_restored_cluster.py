@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from tests.simulation.cluster.test_cluster_scripts import (  # noqa: F401 - a fixture
-    Talk,
+    ScriptClient,
     _quiet,
-    equal_at_the_end,
+    assert_replicas_equal,
     lose_power_at_every_step,
     started,
 )
@@ -50,11 +50,11 @@ def restore(host: Host, state: bytes, index: int) -> int:
 def backed_up() -> tuple[bytes, int, list[Any]]:
     """Back up a completed, a running and a pending task. Return the state, its index and the old workers' grants."""
     old = started(7)
-    talk = Talk(old, old.elect())
-    talk.submit(1, 2, 3)
-    session = talk.register()
-    grants = talk.claim(session, n=2)
-    assert talk.report(session, complete(grants[0])) == [0]
+    script_client = ScriptClient(old, old.elect())
+    script_client.submit(1, 2, 3)
+    session = script_client.register()
+    grants = script_client.claim(session, n=2)
+    assert script_client.report(session, complete(grants[0])) == [0]
     old.run(500)
     return *copied(old.hosts[old.elect()].store), [session, grants]
 
@@ -77,16 +77,16 @@ def test_cluster_continues_from_backup_with_higher_fences(size: int) -> None:
     cluster.elect()
     cluster.settle()
     for name in cluster.hosts:
-        talk = Talk(cluster, name)
-        states = [talk.state(number, linearizable=True) for number in (1, 2, 3)]
+        script_client = ScriptClient(cluster, name)
+        states = [script_client.state(number, linearizable=True) for number in (1, 2, 3)]
         assert states == ["completed", "pending", "pending"]
-    again = {id_of(grant): grant[3] for grant in talk.claim(talk.register(2), n=3)}
+    again = {id_of(grant): grant[3] for grant in script_client.claim(script_client.register(2), n=3)}
     assert set(again) == {task_id(2), task_id(3)}
     assert min(again.values()) > START_WALL_MS * 1000 * 1024 > old[1][3]
-    task = talk.call(m.GetTask, task_id(2), linearizable=True).task
+    task = script_client.call(m.GetTask, task_id(2), linearizable=True).task
     assert task["attempt"] == 1, "what the old cluster began was not counted"
-    assert talk.report(session, complete(old[1]))[0][0] == ReportOutcome.STALE
-    equal_at_the_end(cluster)
+    assert script_client.report(session, complete(old[1]))[0][0] == ReportOutcome.STALE
+    assert_replicas_equal(cluster)
 
 
 def test_any_two_of_three_form_quorum() -> None:
@@ -98,8 +98,8 @@ def test_any_two_of_three_form_quorum() -> None:
         cluster.kill(gone)
         cluster.run(2_000)
         cluster.elect()
-        Talk(cluster, cluster.elect()).submit(4)
-        equal_at_the_end(cluster)
+        ScriptClient(cluster, cluster.elect()).submit(4)
+        assert_replicas_equal(cluster)
 
 
 def test_empty_nodes_never_bootstrap_without_restored_node() -> None:
@@ -111,18 +111,18 @@ def test_empty_nodes_never_bootstrap_without_restored_node() -> None:
         cluster.kill("n1")
         cluster.run(3_000)
         leader = cluster.leader()
-        assert leader is None or Talk(cluster, leader).state(3) == "pending"
+        assert leader is None or ScriptClient(cluster, leader).state(3) == "pending"
         cluster.start("n1")
-    assert Talk(cluster, cluster.elect()).state(3, linearizable=True) == "pending"
-    equal_at_the_end(cluster)
+    assert ScriptClient(cluster, cluster.elect()).state(3, linearizable=True) == "pending"
+    assert_replicas_equal(cluster)
 
 
 def test_cluster_forms_despite_power_loss_at_each_step() -> None:
     cluster, _ = restored()
     lose_power_at_every_step(cluster, 40)
     cluster.heal()
-    assert Talk(cluster, cluster.elect()).state(3, linearizable=True) == "pending"
-    equal_at_the_end(cluster)
+    assert ScriptClient(cluster, cluster.elect()).state(3, linearizable=True) == "pending"
+    assert_replicas_equal(cluster)
 
 
 def test_two_restored_nodes_do_not_bootstrap() -> None:
@@ -147,11 +147,11 @@ def test_node_of_restored_cluster_can_be_rebuilt() -> None:
         lose_disk(cluster, lost)
         cluster.run(3_000)
         leader = cluster.elect()
-        rebuilt(cluster, Talk(cluster, leader), lost)
+        rebuilt(cluster, ScriptClient(cluster, leader), lost)
         cluster.elect()
         cluster.settle()
-        assert Talk(cluster, lost).state(3, linearizable=True) == "pending"
-        equal_at_the_end(cluster)
+        assert ScriptClient(cluster, lost).state(3, linearizable=True) == "pending"
+        assert_replicas_equal(cluster)
 
 
 @pytest.mark.parametrize("seed", range(200 if os.environ.get("TQ_LONG") else 8))
@@ -174,19 +174,23 @@ def test_faults_during_bootstrap_leave_one_state(seed: int) -> None:
                 host.disk.stop_at(host.disk.steps + 1 + random.below(12))
         cluster.run(5 + random.below(1_000))
         if (leader := cluster.leader()) is not None:
-            Talk(cluster, leader).client.ask(m.SubmitTask, [task(number)])  # The checkers validate the outcome
+            ScriptClient(cluster, leader).client.ask(m.SubmitTask, [task(number)])  # The checkers validate the outcome
             number += 1
     cluster.heal()
-    talk = Talk(cluster, cluster.elect())
-    assert [talk.state(number, linearizable=True) for number in (1, 2, 3)] == ["completed", "pending", "pending"]
-    equal_at_the_end(cluster)
+    script_client = ScriptClient(cluster, cluster.elect())
+    assert [script_client.state(number, linearizable=True) for number in (1, 2, 3)] == [
+        "completed",
+        "pending",
+        "pending",
+    ]
+    assert_replicas_equal(cluster)
 
 
 def test_backup_lists_cluster_nodes() -> None:
     cluster = started(7)
-    talk = Talk(cluster, cluster.elect())
-    backup = talk.call(m.Backup, members=True).backup
-    while (part := talk.call(m.Backup, backup)).size is None:
+    script_client = ScriptClient(cluster, cluster.elect())
+    backup = script_client.call(m.Backup, members=True).backup
+    while (part := script_client.call(m.Backup, backup)).size is None:
         pass
     assert [tuple(row) for row in part.members] == [
         (entry.id, entry.peer, entry.client) for entry in cluster.hosts["n1"].config.cluster.peers

@@ -48,7 +48,7 @@ class Member:
         self.broker: Broker | None = None
         self.sync: InlineSync | DelayedSync = InlineSync(self.clock)
         self.passes: PassRunner | None = None
-        self.look_ms = 0
+        self.next_tick_ms = 0
         self.mailbox: deque[tuple[str, int, bytes]] = deque()
 
     def check_power(self) -> None:
@@ -147,16 +147,16 @@ class Brokers:
         for _ in range(PASSES_MAX):
             if not member.passes.run_once() and member.node.wait_ms() > 0:
                 break
-        if member.clock.monotonic_ms() >= member.look_ms:
-            member.look_ms = member.clock.monotonic_ms() + periodic.TICK_MS
+        if member.clock.monotonic_ms() >= member.next_tick_ms:
+            member.next_tick_ms = member.clock.monotonic_ms() + periodic.TICK_MS
             member.broker.tick()
 
-    def run_until(self, condition: Any, what: str, within_ms: int = 20_000) -> None:
+    def run_until(self, condition: Any, description: str, within_ms: int = 20_000) -> None:
         for _ in range(within_ms // STEP_MS):
             if condition():
                 return
             self.step()
-        raise AssertionError(f"not within {within_ms} ms: {what}")
+        raise AssertionError(f"not within {within_ms} ms: {description}")
 
     # ---- what happens ----------------------------------------------------------------------------------
 
@@ -200,9 +200,9 @@ class Brokers:
 
     def digests(self) -> set[bytes]:
         """Wait until all members have applied the same entries, and return their state digests."""
-        self.run_until(self._are_level, "all have applied the same")
+        self.run_until(self._have_same_index, "all have applied the same")
         return {state_digest(member.store.txn) for member in self.members.values()}
 
-    def _are_level(self) -> bool:
+    def _have_same_index(self) -> bool:
         applied = {member.broker.applied_index if member.broker else -1 for member in self.members.values()}
         return len(applied) == 1

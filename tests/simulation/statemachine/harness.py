@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from tests.simulation.statemachine import indexes, model_crons, model_notes, queried
+from tests.simulation.statemachine import indexes, model_crons, model_notes, query_checks
 from tests.simulation.statemachine.model import Model, StaleOrAlready
 from tq.errors import TqError, from_wire
 from tq.model.enums import JOB_OPERATIONS, ReportOutcome, State, SubmitOutcome
@@ -87,7 +87,7 @@ class Harness:
         indexes.check_sessions(self.store.txn, self.model)
         indexes.check_order(self.store.txn, self.model)
         indexes.check_groups(self.store.txn, self.model)
-        queried.check(self.store.txn, self.model)
+        query_checks.check(self.store.txn, self.model)
         model_crons.check(self.store.txn, self.model)
         model_notes.check(self.store.txn, self.model)
 

@@ -11,7 +11,7 @@ from typing import Any
 import cbor2
 from typer.main import get_command
 
-from tests.simulation.statemachine import wild
+from tests.simulation.statemachine import old_logs
 from tq.cli.commands.tasks import STATUS_FIELDS
 from tq.cli.main import new_app
 from tq.client.decode import task_info
@@ -56,7 +56,7 @@ def observe_existing_behaviour(formats: list[int]) -> list[Any]:
         ]
         entry = cbor2.dumps([format_, 1, [[1, raws, False], [1, raws[:1], True]]])
         answers.append(machine.apply(index, entry).responses)
-    return json.loads(json.dumps([hashes, answers, wild.replay_digests(3)], default=str))  # type: ignore[no-any-return]
+    return json.loads(json.dumps([hashes, answers, old_logs.replay_digests(3)], default=str))  # type: ignore[no-any-return]
 
 
 def check_state_machine() -> None:

@@ -18,17 +18,17 @@ from typing import Any
 
 import cbor2
 
-from tests.simulation.statemachine.model_again import run_again
-from tests.simulation.statemachine.model_askers import Retention
 from tests.simulation.statemachine.model_crons import Crons
 from tests.simulation.statemachine.model_edges import Edges
+from tests.simulation.statemachine.model_fairness import Fairness
 from tests.simulation.statemachine.model_groups import Groups
 from tests.simulation.statemachine.model_inputs import Inputs
+from tests.simulation.statemachine.model_key_limits import KeyLimits, keys_of
 from tests.simulation.statemachine.model_keys import AUDITED_COMMANDS, Keys
-from tests.simulation.statemachine.model_lanes import KeyLimits, keys_of
 from tests.simulation.statemachine.model_notes import Notes
 from tests.simulation.statemachine.model_rates import QueueLimits
-from tests.simulation.statemachine.model_turns import Fairness
+from tests.simulation.statemachine.model_rerun import run_again
+from tests.simulation.statemachine.model_retention import Retention
 from tests.simulation.statemachine.model_undos import Undos
 from tests.simulation.statemachine.model_waits import Waits, is_same_promise
 from tq import limits
@@ -1074,18 +1074,18 @@ class Model:
                 job.done += 1
         return self._status(operation)
 
-    def _cancel_some(self, job: Job, room: int) -> None:
+    def _cancel_some(self, job: Job, capacity: int) -> None:
         """Cancel a batch of tasks, highest IDs first."""
         left = sorted([id for id in self.tasks if job.last is None or id < job.last], reverse=True)
-        for id in left[: room * CANCEL_SCAN_FACTOR]:
-            if not room or job.done == job.limit:
+        for id in left[: capacity * CANCEL_SCAN_FACTOR]:
+            if not capacity or job.done == job.limit:
                 return
             job.last = id
             if self._is_to_cancel(job, id):
                 self.cancel(id, job.delay)
                 job.matched += 1
                 job.done += 1
-                room -= 1
+                capacity -= 1
 
     def _is_to_cancel(self, job: Job, id: bytes) -> bool:
         task = self.tasks[id]

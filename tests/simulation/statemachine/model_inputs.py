@@ -69,8 +69,8 @@ class Inputs:
             if taken.result is not None and taken.options.result_ttl_ms < keep:
                 taken.result_until = self.model.time + taken.options.result_ttl_ms
 
-    def inherit(self, heir: bytes, former: bytes) -> None:
+    def inherit(self, replacement: bytes, former: bytes) -> None:
         """Record a replacement before the former task's dependents are updated."""
         if self.model.tasks[former].has_children:
-            self.model.tasks[heir].has_children = True
-            self.replacements[former] = heir
+            self.model.tasks[replacement].has_children = True
+            self.replacements[former] = replacement

@@ -53,7 +53,7 @@ SETTINGS: dict[str, list[Any]] = {
 }  # fmt: skip
 
 
-class Twins:
+class ReplicaPair:
     """Two state machines that apply the same log. The second is restarted occasionally."""
 
     def __init__(self) -> None:
@@ -124,12 +124,12 @@ class Twins:
                     assert before in parents, "an undo did not wait for the one before"
 
 
-class Chance:
+class CommandGenerator:
     """A generator of random commands from users, workers and the leader."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self.nodes = Twins()
+        self.nodes = ReplicaPair()
         self.now_ms = START_MS
         self.made = 0
         self.seqs = dict.fromkeys((*SESSIONS, LAST), 0)
@@ -216,7 +216,7 @@ class Chance:
             c.Purge(operation, ids), c.JobBegin(operation, self.random.randrange(3), Filter().to_command()),
         )  # fmt: skip
 
-    def answer(self) -> c.Command:
+    def complete_promise(self) -> c.Command:
         """Generate a completion, usually for a promise. The promise may not exist yet."""
         open_promises = [task.id for task in self.tasks() if task.reason == Reason.UNANSWERED]
         new = encode(Spec(self.new_id(), "ask", b"", self.pick(*QUEUES), promise=True))
@@ -276,7 +276,7 @@ class Chance:
             items.append([task.id, task.fence, int(outcome), bodies.get(outcome)])
         return c.Report(SESSIONS[0], self.some(items, 5) if items else [], self.random.getrandbits(32))
 
-    def remember(self) -> c.Command:
+    def append_step(self) -> c.Command:
         """Generate step records, usually the next in sequence. Some have a compensation with its own options."""
         items: list[list[Any]] = []
         running = self.tasks(State.RUNNING)
@@ -312,7 +312,7 @@ class Chance:
 
     def entry(self) -> None:
         wants: list[Callable[[], c.Command]] = [
-            *[self.submit, self.claim, self.report] * 3, self.remember, self.run_again, self.submit_groups, self.act, self.answer, self.set_queue, self.cron, self.lose
+            *[self.submit, self.claim, self.report] * 3, self.append_step, self.run_again, self.submit_groups, self.act, self.complete_promise, self.set_queue, self.cron, self.lose
         ]  # fmt: skip
         commands = [self.pick(*wants)() for _ in range(self.pick(1, 1, 2, 3))] + self.due(
             self.pick(1, 500), is_all=False
@@ -373,17 +373,17 @@ def test_all_tasks_finish_and_leave_no_state(seed: int, monkeypatch: pytest.Monk
     if seed % 2:
         for name, value in SMALL.items():
             monkeypatch.setattr(limits, name, value)
-    chance = Chance(seed)
+    generator = CommandGenerator(seed)
     for n in range(ENTRIES):
-        chance.entry()
+        generator.entry()
         if n % 25 == 24:
-            chance.nodes.check()
-            chance.drain()
-            chance.nodes.check_undone()
-            chance.open(SESSIONS)
-    chance.drain()
-    chance.forget()
-    txn = chance.nodes.txn
+            generator.nodes.check()
+            generator.drain()
+            generator.nodes.check_undone()
+            generator.open(SESSIONS)
+    generator.drain()
+    generator.forget()
+    txn = generator.nodes.txn
     left = {table.name: indexes.read_table(txn, table) for table in Table if table not in (Table.META, Table.NAMES)}
     count_of_crons = (keys.CRONS, keys.pack_u64(0))
     assert {name: rows for name, rows in left.items() if rows not in ([], [count_of_crons])} == {}

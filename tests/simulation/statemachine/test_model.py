@@ -104,7 +104,7 @@ def specs(draw: st.DrawFn) -> bytes:
     if draw(st.integers(0, 19)) == 0:
         fields["priority"] = 256
     if draw(st.integers(0, 4)) == 0:
-        return written_out(task_spec.Spec(**fields))
+        return encode_with_explicit_defaults(task_spec.Spec(**fields))
     return task_spec.encode(task_spec.Spec(**fields))
 
 
@@ -118,7 +118,7 @@ def blank(raw: bytes) -> bytes:
     return task_spec.encode(template._replace(id=bytes(16)))
 
 
-def written_out(task: task_spec.Spec) -> bytes:
+def encode_with_explicit_defaults(task: task_spec.Spec) -> bytes:
     """Encode a task with an explicit result TTL and retry policy, so that queue defaults do not apply to them."""
     array = cbor2.loads(task_spec.encode(task._replace(tags=("said",))))
     array[5] |= {12: task.result_ttl_ms, 7: list(task.retry)}
@@ -220,7 +220,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.pair = Harness()
         self.waiting: list[c.Command] = []
         self.granted: list[tuple[bytes, int, bytes]] = []
-        self.made = self.groups_made = 0
+        self.task_count = self.group_count = 0
         self.seqs = dict.fromkeys(SESSIONS, 0)
         opened = [c.SessionOpen(s, "w", TYPES[: 1 + 2 * n], QUEUES[:2]) for n, s in enumerate(SESSIONS[:2])]
         plain = [task_spec.encode(task_spec.Spec(id, TYPES[n % 5], b"", QUEUES[n % 3])) for n, id in enumerate(IDS[:6])]
@@ -289,7 +289,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.issue(c.Claim(*fields) if slots is None else c.ClaimAhead(*fields, slots), alone)
 
     @rule(batch=st.lists(promises(), min_size=1, max_size=2), atomic=st.booleans(), alone=st.booleans())
-    def ask(self, batch: list[bytes], atomic: bool, alone: bool) -> None:
+    def submit_promises(self, batch: list[bytes], atomic: bool, alone: bool) -> None:
         self.issue(c.Submit(batch, atomic), alone)
 
     @rule(
@@ -297,7 +297,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         said=st.sampled_from([[0, ["t", b"yes"]], [0, ["t", b"yes"]], [0, ["t", b"no"]], [1, ["E", "m", "t"]]]),
         alone=st.booleans(),
     )
-    def answer(self, promise: bytes, said: list[object], alone: bool) -> None:
+    def complete_promise(self, promise: bytes, said: list[object], alone: bool) -> None:
         self.issue(c.Settle(promise, said, "ana"), alone)
 
     @rule(
@@ -335,7 +335,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         ),
         alone=st.booleans(),
     )  # fmt: skip
-    def remember(self, rows: list[tuple[int, int, bytes, bytes | None, bool]], alone: bool) -> None:
+    def append_step(self, rows: list[tuple[int, int, bytes, bytes | None, bool]], alone: bool) -> None:
         items: list[list[object]] = []
         for back, step, row, undo, further in rows:
             id, fence = self.grant(back)[:2]
@@ -406,7 +406,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.issue(c.CronsDeclare(session, declared), alone)
 
     @rule(retried=st.booleans(), wait=st.booleans())
-    def all_hands(self, retried: bool, wait: bool) -> None:
+    def claim_with_all_sessions(self, retried: bool, wait: bool) -> None:
         """Run every runnable task, to reach rare cases such as a third crash or a stale fencing token."""
         self.pair.time_ms += 10_000 if wait else 0
         self.issue(c.Advance(int(Timer.DUE), 500, 0), alone=False)
@@ -582,8 +582,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @rule(data=st.data(), size=st.integers(1, 4), alone=st.booleans())
     def submit_graph(self, data: st.DataObject, size: int, alone: bool) -> None:
         """Submit new tasks that depend on existing tasks and on each other."""
-        self.made += size
-        new = [b"n%d" % n for n in range(self.made - size, self.made)]
+        self.task_count += size
+        new = [b"n%d" % n for n in range(self.task_count - size, self.task_count)]
         candidates = sorted([*self.pair.model.tasks, *[name.ljust(16, b"\0") for name in new]])
         edges = st.tuples(st.sampled_from(candidates), st.sampled_from([0, 0, 0, 1, 2]))
         batch = [
@@ -605,13 +605,13 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @rule(data=st.data(), size=st.integers(0, 4), alone=st.booleans())
     def submit_groups(self, data: st.DataObject, size: int, alone: bool) -> None:
         """Submit interdependent tasks and groups, nested in new or existing groups. Occasionally resend old ones."""
-        self.made += size
+        self.task_count += size
         model, draw = self.pair.model, data.draw
-        new = [(b"n%d" % n).ljust(16, b"\0") for n in range(self.made - size, self.made)]
+        new = [(b"n%d" % n).ljust(16, b"\0") for n in range(self.task_count - size, self.task_count)]
         again = sorted(model.tasks) if draw(st.integers(0, 3)) == 0 else []
         older = sorted(model.groups.groups)
-        self.groups_made += 1
-        fresh = [(b"g%d.%d" % (self.groups_made, n)).ljust(16, b"\0") for n in range(draw(st.integers(0, 2)))]
+        self.group_count += 1
+        fresh = [(b"g%d.%d" % (self.group_count, n)).ljust(16, b"\0") for n in range(draw(st.integers(0, 2)))]
         groups = [*fresh, *draw(st.lists(st.sampled_from(older), max_size=2, unique=True) if older else st.just([]))]
         rows: list[list[Any]] = []
         for id in groups:

@@ -20,18 +20,18 @@ DRAINS = 100
 SESSION = b"session-1".ljust(16, b"\0")
 
 
-class Trouble:
+class GroupCommandGenerator:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.pair = Harness()
-        self.made = 0
+        self.id_count = 0
         self.seq = 0
         self.sent: list[c.SubmitGroups] = []
         self.pair.apply([c.SessionOpen(SESSION, "w", ["echo"], ["q1", "q2"])])
 
     def new_id(self, kind: str) -> bytes:
-        self.made += 1
-        return f"{kind}{self.made}".encode().ljust(16, b"\0")
+        self.id_count += 1
+        return f"{kind}{self.id_count}".encode().ljust(16, b"\0")
 
     def one_in(self, n: int) -> bool:
         return self.random.randrange(n) == 0
@@ -41,7 +41,7 @@ class Trouble:
         is_debounced = not edges and self.one_in(4)
         return task_spec.Spec(
             id=self.new_id("t"), type="echo", payload=b"", queue=self.random.choice(["q1", "q1", "q2"]), retry=task_spec.Retry(1),
-            unique=("u", 1) if self.one_in(12) and not is_debounced else None, debounce=("d", 5_000, 0) if is_debounced else None, idempotency_key=f"k{self.made}" if self.one_in(6) else None,
+            unique=("u", 1) if self.one_in(12) and not is_debounced else None, debounce=("d", 5_000, 0) if is_debounced else None, idempotency_key=f"k{self.id_count}" if self.one_in(6) else None,
             depends_on=tuple(sorted(edges)),
         )  # fmt: skip
 
@@ -173,11 +173,11 @@ class Trouble:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_groups_match_model(seed: int) -> None:
-    trouble = Trouble(seed)
+    generator = GroupCommandGenerator(seed)
     for n in range(ENTRIES):
-        trouble.entry()
+        generator.entry()
         if n % 10 == 0:
-            trouble.drain()
-    trouble.pair.check()
-    trouble.drain()
-    trouble.pair.check()
+            generator.drain()
+    generator.pair.check()
+    generator.drain()
+    generator.pair.check()

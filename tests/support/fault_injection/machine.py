@@ -14,10 +14,10 @@ import struct
 import subprocess
 from pathlib import Path
 
-from tests.system.powerloss.preload import compiler, why_not
+from tests.system.powerloss.preload import compiler, skip_reason
 from tq.bench.processes import Broker
 
-__all__ = ["Machine", "Machines", "why_not"]
+__all__ = ["Machine", "Machines", "skip_reason"]
 
 SOURCE = Path(__file__).with_name("faulty.c")
 

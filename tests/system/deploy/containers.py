@@ -36,7 +36,7 @@ CMD ["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prome
 """A Dockerfile that behaves like the official Prometheus image."""
 
 
-def why_not() -> str | None:
+def skip_reason() -> str | None:
     """Return the reason why container tests cannot run here, or None."""
     if not os.environ.get("TQ_CONTAINERS"):
         return "takes minutes: make containers"

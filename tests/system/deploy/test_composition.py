@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.system.deploy.containers import ROOT, Podman, eventually, why_not
+from tests.system.deploy.containers import ROOT, Podman, eventually, skip_reason
 
-pytestmark = [pytest.mark.skipif(why_not() is not None, reason=str(why_not())), pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason())), pytest.mark.timeout(1_800)]
 
 SERVICES = [
     name for name in yaml.safe_load((ROOT / "deploy" / "compose.yaml").read_text())["services"] if name != "grafana"

@@ -19,7 +19,7 @@ import yaml
 
 from tests.integration.cluster.processes import eventually
 from tests.system.hosts.cluster import Cluster
-from tests.system.hosts.network import Network, why_not
+from tests.system.hosts.network import Network, skip_reason
 from tq import Client
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
@@ -85,7 +85,7 @@ class Prometheus:
 @pytest.fixture(scope="module")
 def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
     """Return a Prometheus that scrapes three brokers and a worker, whose workload produces every kind of metric."""
-    if reason := why_not():
+    if reason := skip_reason():
         pytest.skip(reason)
     folder = tmp_path_factory.mktemp("prometheus")
     with Network(folder) as network:

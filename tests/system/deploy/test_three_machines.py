@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.system.deploy.containers import why_not
+from tests.system.deploy.containers import skip_reason
 from tests.system.deploy.machines import Machines, machines
 
-pytestmark = [pytest.mark.skipif(why_not() is not None, reason=str(why_not())), pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason())), pytest.mark.timeout(1_800)]
 
 
 @pytest.fixture(scope="module")

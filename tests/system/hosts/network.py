@@ -44,7 +44,7 @@ END_SECONDS_MAX = 10
 T = TypeVar("T")
 
 
-def why_not() -> str | None:
+def skip_reason() -> str | None:
     """Return the reason why network namespaces cannot be used here, or None."""
     if os.geteuid() != 0:
         return "network namespaces need root"

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 from tests.system.hosts.cluster import BROKERS, Cluster
-from tests.system.hosts.network import Network, why_not
+from tests.system.hosts.network import Network, skip_reason
 from tq import Client
 
-pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
 
 
 @pytest.fixture(scope="module")

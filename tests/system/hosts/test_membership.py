@@ -14,13 +14,13 @@ import pytest
 
 from tests.integration.cluster.processes import EAGER, LOAD_PAUSE_S, ROOT, eventually
 from tests.system.hosts.cluster import SHORT, ask
-from tests.system.hosts.network import Host, Network, why_not
+from tests.system.hosts.network import Host, Network, skip_reason
 from tq import Client
 from tq.bench.processes import TQ_COMMAND
 from tq.broker.server.addresses import UNIX_SOCKET_NAME
 from tq.errors import TqError
 
-pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
 
 SECTION = (ROOT / "docs" / "deployment.md").read_text().partition("\n## Adding and removing nodes\n")[2]
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.hosts.network import Host, Network, why_not
+from tests.system.hosts.network import Host, Network, skip_reason
 
-pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
 PORT = 7379
 
 

@@ -16,11 +16,11 @@ import yaml
 
 from tests.integration.cluster.processes import EAGER
 from tests.system.hosts.cluster import ask, init
-from tests.system.hosts.network import Host, Network, why_not
+from tests.system.hosts.network import Host, Network, skip_reason
 from tq import Client, limits
 from tq.bench.processes import TQ_COMMAND, pause_while_alive
 
-pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 PODS = [f"tq-{number}" for number in range(3)]

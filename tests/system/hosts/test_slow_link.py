@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from tests.integration.cluster.processes import LOAD_PAUSE_S, ROOT, eventually
-from tests.system.hosts.network import Network, why_not
+from tests.system.hosts.network import Network, skip_reason
 from tests.system.hosts.test_membership import Machines
 from tq import Client, TaskSpec, limits
 from tq.errors import TqError
 from tq.observability.node_diagnostics import describe_copy_progress
 
-pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
 
 MIB = limits.MIB
 STATE_MIB = 60 if "TQ_LONG" in os.environ else 4

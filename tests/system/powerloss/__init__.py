@@ -4,7 +4,7 @@
     strace.py     records it with strace
     preload.py    records it with an LD_PRELOAD library (preload.c), producing the same calls
     calls.py      the recorded calls
-    platter.py    the states that a disk can be in if power is lost during those calls
+    disk_model.py the states that a disk can be in if power is lost during those calls
     restart.py    starts a node from such a disk, finishes all tasks, and checks the result
     run.py        combines these; __main__.py is the long run, and test_powerloss.py the short one
 

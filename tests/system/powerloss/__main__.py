@@ -13,7 +13,7 @@ import structlog
 
 from tests.system.powerloss import run
 
-LIVES = 3
+PROCESS_COUNT = 3
 STEPS = 30
 KILLS = 3
 STEPS_AFTER_KILL = 10
@@ -30,7 +30,7 @@ def main() -> int:
         return 2
     for number in range(options.runs):
         seed = options.seed + number
-        recordings = [run.record(recorder, seed, LIVES, STEPS) for recorder in run.recorders()]
+        recordings = [run.record(recorder, seed, PROCESS_COUNT, STEPS) for recorder in run.recorders()]
         if any(recording != recordings[0] for recording in recordings):
             print(f"seed {seed}: the recorders saw different calls", file=sys.stderr)
             return 1

@@ -1,7 +1,7 @@
 """The recorded calls that change files in one directory, ordered by their start.
 
 Paths are relative to that directory. A ``Mark`` is a line that the process wrote to its acknowledgement log (the
-diary), which is outside the directory. It records what had been acknowledged at that point.
+acknowledgement log), which is outside the directory. It records what had been acknowledged at that point.
 """
 
 from __future__ import annotations
@@ -76,10 +76,10 @@ class Translator:
     Create it before the process starts, so that existing files are not recorded as created.
     """
 
-    def __init__(self, root: str, diary: str) -> None:
+    def __init__(self, root: str, ack_log: str) -> None:
         self.calls: list[Call] = []
         self._root = root
-        self._diary = diary
+        self._ack_log = ack_log
         directory = Path(root)
         self._names = (
             {str(path.relative_to(directory)) for path in directory.rglob("*")} if directory.exists() else set()
@@ -100,7 +100,7 @@ class Translator:
     def wrote(self, descriptor: int, path: str, offset: int, data: bytes) -> None:
         """Record a write. ``offset`` is ignored if the file was opened for appending."""
         flags = self._flags.get(descriptor, 0)
-        if path == self._diary:
+        if path == self._ack_log:
             self.calls += [Mark(line) for line in data.decode().splitlines()]
         elif (name := self._relative(path)) is not None:
             at = None if flags & os.O_APPEND else offset

@@ -21,14 +21,14 @@ COMPILERS = ("cc", "gcc", "clang")
 _HEAD = struct.Struct("=ciqII")
 
 
-def why_not() -> str | None:
+def skip_reason() -> str | None:
     """Return the reason why this recorder cannot be used here, or None."""
     if not sys.platform.startswith("linux"):
         return "LD_PRELOAD is for Linux"
     return None if compiler() else "no C compiler (cc, gcc, clang) is installed"
 
 
-def record(argv: list[str], root: Path, diary: Path, folder: Path) -> list[Call]:
+def record(argv: list[str], root: Path, ack_log: Path, folder: Path) -> list[Call]:
     """Run ``argv`` to completion and return its calls. Raises ``RecordingFailed``."""
     library, journal = folder / "preload.so", folder / "recorded"
     built = subprocess.run(
@@ -38,7 +38,7 @@ def record(argv: list[str], root: Path, diary: Path, folder: Path) -> list[Call]
     )
     if built.returncode != 0:
         raise RecordingFailed(built.stderr.decode())
-    translator = Translator(str(root), str(diary))
+    translator = Translator(str(root), str(ack_log))
     environ = {**os.environ, "LD_PRELOAD": str(library), "TQ_RECORD_TO": str(journal)}
     process = subprocess.run(argv, env=environ, capture_output=True, check=False)
     if process.returncode != 0:

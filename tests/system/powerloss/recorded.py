@@ -1,8 +1,8 @@
-"""The recorded process: ``python -m tests.system.powerloss.recorded ROOT DIARY SEED LIVES STEPS``.
+"""The recorded process: ``python -m tests.system.powerloss.recorded ROOT ACK_LOG SEED PROCESS_COUNT STEPS``.
 
 It runs the node of ``tests/simulation/cluster/one_node.py`` on a real disk. Before any later disk write, it appends
-each acknowledgement to the diary as one line of JSON: committed entries, terms as leader, history records and clock
-changes. If the diary is not empty, it continues where the previous process was killed.
+each acknowledgement to the acknowledgement log as one line of JSON: committed entries, terms as leader, history records
+and clock changes. If the acknowledgement log is not empty, it continues where the previous process was killed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 import structlog
 
-from tests.simulation.cluster.one_node import Life, World
+from tests.simulation.cluster.one_node import BrokerProcess, SimHost
 from tq.model.task_spec import parse
 from tq.raft.commit_queue import Entry
 from tq.raft.node import Node
@@ -27,11 +27,11 @@ STORE_DIRECTORY = "store"
 MAP_BYTES = 1 << 28
 
 
-class RealWorld(World):
-    def __init__(self, root: str, seed: int, diary: int | None) -> None:
+class RealHost(SimHost):
+    def __init__(self, root: str, seed: int, ack_log: int | None) -> None:
         super().__init__(seed, late=False, payload_bytes_max=6_000)
         self._root = root
-        self._diary = diary
+        self._ack_log = ack_log
         self._node: Node | None = None
         self._open()
 
@@ -39,10 +39,10 @@ class RealWorld(World):
         self.disk = RealDisk(self._root)
         self.store = LmdbStore.open(self.disk, STORE_DIRECTORY, self.clock, map_bytes=MAP_BYTES)
 
-    def begun(self, node: Node) -> None:
+    def on_start(self, node: Node) -> None:
         self._node = node
 
-    def stop_dead(self) -> None:
+    def crash(self) -> None:
         self.close()
         self._open()
 
@@ -56,10 +56,10 @@ class RealWorld(World):
         super().pass_time(ms)
         self._note({"wall_ms": self.clock.wall_ms()})
 
-    def remember(self, diary: Iterable[str]) -> None:
+    def load_acknowledgements(self, ack_log: Iterable[str]) -> None:
         """Load the acknowledgements recorded for an earlier process, and continue from its last time."""
         wall_ms = self.clock.wall_ms()
-        for line in diary:
+        for line in ack_log:
             note = json.loads(line)
             if "entry" in note:
                 index, term, data = note["entry"]
@@ -92,28 +92,28 @@ class RealWorld(World):
         self._note({"history": record})
 
     def _note(self, record: dict[str, Any]) -> None:
-        if self._diary is not None:
+        if self._ack_log is not None:
             line = json.dumps(record).encode() + b"\n"
-            assert os.write(self._diary, line) == len(line)
+            assert os.write(self._ack_log, line) == len(line)
 
 
 def _specs(record: dict[str, Any]) -> list[str]:
     return [row[1] for row in record["tasks"]] if record.get("call") == "submit" else []
 
 
-def main(root: str, diary: str, seed: int, lives: int, steps: int) -> None:
+def main(root: str, ack_log: str, seed: int, process_count: int, steps: int) -> None:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(40))
-    descriptor = os.open(diary, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    world = RealWorld(root, seed, descriptor)
-    world.remember(Path(diary).read_text().splitlines())
-    for _ in range(lives):
-        life = Life(world)
+    descriptor = os.open(ack_log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    host = RealHost(root, seed, descriptor)
+    host.load_acknowledgements(Path(ack_log).read_text().splitlines())
+    for _ in range(process_count):
+        process = BrokerProcess(host)
         for _ in range(steps):
-            life.step()
-        if world.random.below(2):
-            life.stop()
-        world.stop_dead()
-    world.close()
+            process.step()
+        if host.random.below(2):
+            process.stop()
+        host.crash()
+    host.close()
     print("done")
 
 

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.simulation.cluster.one_node import Life, judge
-from tests.system.powerloss.recorded import RealWorld
+from tests.simulation.cluster.one_node import BrokerProcess, verify_history
+from tests.system.powerloss.recorded import RealHost
 
 
-def restart(root: Path, diary: Iterable[str], seed: int) -> None:
-    """Check a disk against ``diary``, the lines written before the power loss.
+def restart(root: Path, ack_log: Iterable[str], seed: int) -> None:
+    """Check a disk against ``ack_log``, the lines written before the power loss.
 
     Raises ``AssertionError`` if a guarantee is violated, or ``DataDamaged`` if the node cannot start.
     """
-    world = RealWorld(str(root), seed, None)
+    host = RealHost(str(root), seed, None)
     try:
-        world.remember(diary)
-        Life(world).drain()
-        judge(world)
+        host.load_acknowledgements(ack_log)
+        BrokerProcess(host).drain()
+        verify_history(host)
     finally:
-        world.close()
+        host.close()

@@ -16,7 +16,7 @@ import attrs
 
 from tests.system.powerloss import preload, strace
 from tests.system.powerloss.calls import Call, Mark, RecordingFailed
-from tests.system.powerloss.platter import LOSSES, Platter
+from tests.system.powerloss.disk_model import LOSSES, DiskModel
 from tests.system.powerloss.restart import restart
 from tq.sim.random import SeededRandom
 
@@ -41,47 +41,47 @@ class Report:
 class Killed:
     """The disk of a killed process, whose unsynced writes are still in the kernel's page cache."""
 
-    platter: Platter
-    diary: list[str]
+    disk_model: DiskModel
+    ack_log: list[str]
 
     @staticmethod
     def at(calls: list[Call], number: int) -> Killed:
         """Return the state after the call with this index."""
-        platter = Platter()
+        disk_model = DiskModel()
         for call in calls[: number + 1]:
-            platter.begin(call)
-            platter.end(call)
-        return Killed(platter, [call.line for call in calls[: number + 1] if isinstance(call, Mark)])
+            disk_model.begin(call)
+            disk_model.end(call)
+        return Killed(disk_model, [call.line for call in calls[: number + 1] if isinstance(call, Mark)])
 
 
 def skip_reason() -> str | None:
     """Return the reason why no recorder can be used here, or None."""
-    reasons = [recorder.why_not() for recorder in RECORDERS]
+    reasons = [recorder.skip_reason() for recorder in RECORDERS]
     return None if None in reasons else "; ".join(map(str, reasons))
 
 
 def recorders() -> list[ModuleType]:
-    return [recorder for recorder in RECORDERS if recorder.why_not() is None]
+    return [recorder for recorder in RECORDERS if recorder.skip_reason() is None]
 
 
-def record(recorder: ModuleType, seed: int, lives: int, steps: int, killed: Killed | None = None) -> list[Call]:
+def record(recorder: ModuleType, seed: int, process_count: int, steps: int, killed: Killed | None = None) -> list[Call]:
     """Record one run of recorded.py, on an empty disk or on the disk of a killed process."""
     with scratch() as folder:
-        root, diary = folder / "data", folder / "diary"
+        root, ack_log = folder / "data", folder / "ack_log"
         if killed is not None:
-            killed.platter.lost("everything", SeededRandom(0)).write_to(root)
-            diary.write_text("".join(line + "\n" for line in killed.diary))
+            killed.disk_model.lost("everything", SeededRandom(0)).write_to(root)
+            ack_log.write_text("".join(line + "\n" for line in killed.ack_log))
         argv = [
             sys.executable,
             "-m",
             "tests.system.powerloss.recorded",
             str(root),
-            str(diary),
+            str(ack_log),
             str(seed),
-            str(lives),
+            str(process_count),
             str(steps),
         ]
-        calls: list[Call] = recorder.record(argv, root, diary, folder)
+        calls: list[Call] = recorder.record(argv, root, ack_log, folder)
     if not any(isinstance(call, Mark) for call in calls):
         raise RecordingFailed("the process acknowledged nothing, so the recording proves nothing")
     return calls
@@ -100,24 +100,24 @@ def lose_power(
     note that identifies the call.
     """
     random = SeededRandom(seed)
-    platter = Platter() if killed is None else killed.platter.copy()
-    diary = [] if killed is None else list(killed.diary)
+    disk_model = DiskModel() if killed is None else killed.disk_model.copy()
+    ack_log = [] if killed is None else list(killed.ack_log)
     report.calls.update(type(call).__name__ for call in calls)
     for number, call in enumerate(calls):
-        platter.begin(call)
+        disk_model.begin(call)
         if isinstance(call, Mark):
-            diary.append(call.line)
+            ack_log.append(call.line)
         else:
             modes = modes_at(number)
             report.points += bool(modes)
             for mode in modes:
                 report.starts[mode] += 1
                 try:
-                    _start(platter.lost(mode, random), diary, random.below(1 << 30))
+                    _start(disk_model.lost(mode, random), ack_log, random.below(1 << 30))
                 except BaseException as error:
                     error.add_note(f"seed {seed}, power lost in call {number} of {len(calls)}, {call}, kept: {mode}")
                     raise
-        platter.end(call)
+        disk_model.end(call)
 
 
 def everywhere(_number: int) -> tuple[str, ...]:
@@ -134,10 +134,10 @@ def some(seed: int, one_in: int) -> Callable[[int], tuple[str, ...]]:
     return modes_at
 
 
-def _start(platter: Platter, diary: list[str], seed: int) -> None:
+def _start(disk_model: DiskModel, ack_log: list[str], seed: int) -> None:
     with scratch() as folder:
-        platter.write_to(folder / "data")
-        restart(folder / "data", diary, seed)
+        disk_model.write_to(folder / "data")
+        restart(folder / "data", ack_log, seed)
 
 
 @contextmanager

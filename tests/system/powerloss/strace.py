@@ -18,14 +18,14 @@ TRACED = (
 STRING_BYTES_MAX = 100_000_000
 MAPPED_FILES = ("lock.mdb",)  # LMDB's reader table is recreated on each start.
 
-_BEGUN = re.compile(r"^(\d+) +(.*) <unfinished \.\.\.>$", re.DOTALL)
+_UNFINISHED = re.compile(r"^(\d+) +(.*) <unfinished \.\.\.>$", re.DOTALL)
 _ENDED = re.compile(r"^(\d+) +<\.\.\. \w+ resumed>(.*)$", re.DOTALL)
 _LINE = re.compile(r"^(?:\d+ +)?(\w+)\((.*)\) += (-?\d+|\?|0x[0-9a-f]+)(.*)$", re.DOTALL)
 _DESCRIPTOR = re.compile(r"^(-?\d+)<((?:\\x[0-9a-f]{2})*)>")
 _TEXT = re.compile(r'"((?:\\x[0-9a-f]{2})*)"(\.\.\.)?')
 
 
-def why_not() -> str | None:
+def skip_reason() -> str | None:
     """Return the reason why this recorder cannot be used here, or None."""
     if shutil.which("strace") is None:
         return "strace is not installed"
@@ -33,10 +33,10 @@ def why_not() -> str | None:
     return None if probe.returncode == 0 else f"strace may not trace here: {probe.stderr.decode().strip()}"
 
 
-def record(argv: list[str], root: Path, diary: Path, folder: Path) -> list[Call]:
+def record(argv: list[str], root: Path, ack_log: Path, folder: Path) -> list[Call]:
     """Run ``argv`` to completion and return its calls. Raises ``RecordingFailed``."""
     trace = folder / "strace"
-    reader = _Reader(Translator(str(root), str(diary)))
+    reader = _Reader(Translator(str(root), str(ack_log)))
     options = ["-f", "-qq", "-y", "-xx", "-s", str(STRING_BYTES_MAX), "-e", f"trace={TRACED}", "-e", "signal=none"]
     process = subprocess.run(["strace", *options, "-o", str(trace), *argv], capture_output=True, check=False)
     if process.returncode != 0:
@@ -57,14 +57,14 @@ class _Reader:
     def __init__(self, to: Translator) -> None:
         self.to = to
         self._positions: dict[int, int] = {}
-        self._begun: dict[str, str] = {}  # by thread
+        self._unfinished: dict[str, str] = {}  # by thread
 
     def take(self, line: str) -> None:
-        if (begun := _BEGUN.match(line)) is not None:
-            self._begun[begun[1]] = begun[2]
+        if (unfinished := _UNFINISHED.match(line)) is not None:
+            self._unfinished[unfinished[1]] = unfinished[2]
         elif (ended := _ENDED.match(line)) is not None:
             before = len(self.to.calls)
-            self._call(self._begun.pop(ended[1]) + ended[2])
+            self._call(self._unfinished.pop(ended[1]) + ended[2])
             if len(self.to.calls) > before:
                 raise RecordingFailed(f"two threads made concurrent calls, so their order is unknown: {line[:200]}")
         else:

@@ -20,29 +20,29 @@ import resource, sys
 import attrs
 import structlog
 from tests.simulation.cluster import one_node
-from tests.system.powerloss.recorded import RealWorld
-from tests.simulation.cluster.one_node import Life
+from tests.system.powerloss.recorded import RealHost
+from tests.simulation.cluster.one_node import BrokerProcess
 from tq.config import StorageSection
 from tq.errors import StorageFailed
 
 structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(40))
 root, seed, file_bytes_max, free_steps, checkpoint_ms = sys.argv[1], *map(int, sys.argv[2:])
 one_node.CONFIG = attrs.evolve(one_node.CONFIG, storage=StorageSection(checkpoint_ms=checkpoint_ms))
-world = RealWorld(root, seed, 1)
-life = Life(world)
+host = RealHost(root, seed, 1)
+broker_process = BrokerProcess(host)
 try:
     for step in range(1_000):
         if step == free_steps:
             resource.setrlimit(resource.RLIMIT_FSIZE, (file_bytes_max, resource.RLIM_INFINITY))
-        life.step()
+        broker_process.step()
 except StorageFailed as error:
-    told = len(world.lines)
-    for use in (life.step, life.node.turn, life.broker.replica.checkpoint):
+    recorded_count = len(host.lines)
+    for use in (broker_process.step, broker_process.node.turn, broker_process.broker.replica.checkpoint):
         try:
             use()
         except StorageFailed:
             pass
-    assert not any('"index"' in line for line in world.lines[told:]), "something was acknowledged after the disk was full"
+    assert not any('"index"' in line for line in host.lines[recorded_count:]), "something was acknowledged after the disk was full"
     print(error, file=sys.stderr)
     sys.exit(7)
 """
@@ -76,5 +76,5 @@ def test_full_disk_stops_node_before_it_acknowledges(
         process = subprocess.run(argv, capture_output=True, text=True, check=False)
         assert process.returncode == 7, process.stderr
         assert what in process.stderr
-        diary = process.stdout.splitlines()
-        restart(root, diary, 5)
+        ack_log = process.stdout.splitlines()
+        restart(root, ack_log, 5)

@@ -22,13 +22,13 @@ from tests.system.powerloss.calls import (
     Truncate,
     Write,
 )
-from tests.system.powerloss.platter import Platter
+from tests.system.powerloss.disk_model import DiskModel
 from tq.errors import DataDamaged
 from tq.sim.random import SeededRandom
 
 LONG = os.environ.get("TQ_LONG") == "1"
 SEED = int(os.environ.get("TQ_POWERLOSS_SEED", "7"))
-LIVES, STEPS = 3, 24
+PROCESS_COUNT, STEPS = 3, 24
 ONE_IN = 6  # Power is lost at one in this many calls.
 
 
@@ -44,7 +44,7 @@ def _quiet() -> Iterator[None]:
 def recording() -> list[Call]:
     if (reason := run.skip_reason()) is not None:
         pytest.skip(f"the calls of a process cannot be recorded here: {reason}")
-    return run.record(run.recorders()[0], SEED, LIVES, STEPS)
+    return run.record(run.recorders()[0], SEED, PROCESS_COUNT, STEPS)
 
 
 @pytest.mark.timeout(600)
@@ -110,23 +110,23 @@ def test_checks_fail_when_syncs_are_removed(recording: list[Call], of: str) -> N
 
 @pytest.mark.parametrize("recorder", [strace, preload], ids=["strace", "preload"])
 def test_both_recorders_produce_same_calls(recording: list[Call], recorder: ModuleType) -> None:
-    if (reason := recorder.why_not()) is not None:
+    if (reason := recorder.skip_reason()) is not None:
         pytest.skip(reason)
-    assert run.record(recorder, SEED, LIVES, STEPS) == recording
+    assert run.record(recorder, SEED, PROCESS_COUNT, STEPS) == recording
     assert any(isinstance(call, Mark) for call in recording)
 
 
-# ---- the platter ------------------------------------------------------------------------------------
+# ---- the disk model ---------------------------------------------------------------------------------
 
 
 def surviving_files(calls: list[Call], mode: str, seed: int = 0) -> dict[str, bytes]:
     """Return the files that remain if power is lost after the last call."""
-    platter = Platter()
+    disk_model = DiskModel()
     for call in calls:
-        platter.begin(call)
-        platter.end(call)
+        disk_model.begin(call)
+        disk_model.end(call)
     with run.scratch() as folder:
-        platter.lost(mode, SeededRandom(seed)).write_to(folder / "d")
+        disk_model.lost(mode, SeededRandom(seed)).write_to(folder / "d")
         return {
             str(path.relative_to(folder / "d")): path.read_bytes()
             for path in (folder / "d").rglob("*")
@@ -180,7 +180,7 @@ def hexed(text: str) -> str:
 
 
 def read_trace(*lines: str) -> list[Call]:
-    reader = strace._Reader(Translator("/d", "/diary"))
+    reader = strace._Reader(Translator("/d", "/ack_log"))
     for line in lines:
         reader.take(line)
     return reader.to.calls

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from tests.system.hosts.network import why_not
+from tests.system.hosts.network import skip_reason
 from tests.tools.torture.run import main
 from tq.bench.processes import interrupt_on_sigterm
 
@@ -16,7 +16,7 @@ parser.add_argument("--nodes", type=int, choices=(1, 3, 5, 7), default=1, help="
 parser.add_argument("--profile", choices=("default", "fast"), default="fast", help="the value of cluster.profile")
 parser.add_argument("--hosts", action="store_true", help="run each process on a simulated host, with TLS and API keys")
 options = parser.parse_args()
-if options.hosts and (reason := why_not()) is not None:
+if options.hosts and (reason := skip_reason()) is not None:
     parser.error(f"--hosts: {reason}")
 interrupt_on_sigterm()
 sys.exit(main(options.minutes * 60, options.seed, options.nodes, options.profile, on_hosts=options.hosts))

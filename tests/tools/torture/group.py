@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 
-from tests.support.fault_injection.machine import Machine, Machines, why_not
+from tests.support.fault_injection.machine import Machine, Machines, skip_reason
 from tests.tools.torture.failed import TortureFailed
 from tests.tools.torture.hosts import Hosts
 from tests.tools.torture.links import Links, Proxies
@@ -50,7 +50,7 @@ class Group:
         else:
             self.brokers = [sandbox.broker(settings)]
         self.machines: dict[str, Machine] = {}  # empty for a single node, or if machine faults are unavailable
-        if nodes > 1 and why_not() is None:
+        if nodes > 1 and skip_reason() is None:
             machines = Machines(sandbox.folder)
             self.machines = {broker.name: machines.under(broker) for broker in self.brokers}
         self.by_name = {broker.name: broker for broker in self.brokers}

@@ -26,10 +26,10 @@ from tests.tools.torture import chaos, hangs, ledger
 from tests.tools.torture.answers import Answers
 from tests.tools.torture.ends import read_ends, read_orders
 from tests.tools.torture.failed import TortureFailed
+from tests.tools.torture.fault_injector import FaultInjector
 from tests.tools.torture.group import Group
 from tests.tools.torture.ledger import Ledger
 from tests.tools.torture.recorder import Recorder
-from tests.tools.torture.torment import FaultInjector
 from tests.tools.torture.work import ORDERS, QUEUES, STOP
 from tq import Client
 from tq.bench.processes import Process, Sandbox

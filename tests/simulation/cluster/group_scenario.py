@@ -22,7 +22,7 @@ PAYLOAD_BYTES_MAX = 300
 CHANGE_WAIT_MS = 100
 
 
-class Weather:
+class GroupScenario:
     """A random fault injector for a simulated Raft group.
 
     Attributes:
@@ -46,44 +46,44 @@ class Weather:
         self._compacts = self.random.below(4) > 0
         self._changes = self.random.below(2) == 0
         self._loses_disks = self.random.below(2) == 0
-        self._wanted: list[str] | None = None  # The operator's target membership
-        self._is_blowing = True
+        self._target_members: list[str] | None = None  # The operator's target membership
+        self._is_injecting = True
         self.log: list[str] = []
         self._proposed = 0
-        self._acts: list[tuple[int, Callable[[], object]]] = [
-            (60, self._propose), (15, self._read), (3, self._transfer), (3, self._change_voters), (6, self._operate), (14, self._checkpoint), (4, self._kill), (4, self._power_loss),
-            (3, self._power_fails_soon), (14, self._restart), (4, self._pause), (8, self._go_on), (3, self._isolate),
+        self._actions: list[tuple[int, Callable[[], object]]] = [
+            (60, self._propose), (15, self._read), (3, self._transfer), (3, self._change_voters), (6, self._step_toward_target), (14, self._checkpoint), (4, self._kill), (4, self._power_loss),
+            (3, self._power_fails_soon), (14, self._restart), (4, self._pause), (8, self._resume), (3, self._isolate),
             (3, self._cut_one_way), (2, self._partition), (5, self._heal), (1, self._all_down), (2, self._lose_messages),
-            (2, self._lose_disk), (12, self._admit), (3, self._old_disk),
-            (2, self._tell_untruth),
+            (2, self._lose_disk), (12, self._admit), (3, self._toggle_old_disk),
+            (2, self._report_false_exit),
         ]  # fmt: skip
 
     def play(self, for_ms: int) -> None:
         """Inject faults for ``for_ms`` of simulated time, then check that the group recovers."""
-        self._blow(for_ms)
+        self._inject_faults(for_ms)
         self.group.finish()
 
-    def _blow(self, for_ms: int) -> None:
+    def _inject_faults(self, for_ms: int) -> None:
         group = self.group
         group.start_all()
-        total = sum(weight for weight, _ in self._acts)
+        total = sum(weight for weight, _ in self._actions)
         while group.now_ms < for_ms:
             group.run(1 + self.random.below(30))
-            chance = self.random.below(total)
-            for weight, act in self._acts:
-                chance -= weight
-                if chance < 0:
-                    act()
+            roll = self.random.below(total)
+            for weight, action in self._actions:
+                roll -= weight
+                if roll < 0:
+                    action()
                     break
 
     def _one_of(self, choices: Sequence[T]) -> T:
         return choices[self.random.below(len(choices))]
 
-    def _any(self) -> Member:
+    def _random_member(self) -> Member:
         members = list(self.group.members.values())
         return members[self.random.below(len(members))]
 
-    def _note(self, text: str) -> None:
+    def _log_action(self, text: str) -> None:
         self.log.append(f"{self.group.now_ms} {text}")
 
     # ---- clients --------------------------------------------------------------------------------------
@@ -106,18 +106,18 @@ class Weather:
 
     def _change_voters(self) -> None:
         """Remove a voter, restore one, or add a new one."""
-        if self._wanted is not None or not self._changes or self.group.unadmitted:
+        if self._target_members is not None or not self._changes or self.group.unadmitted:
             return
         name = self.group.leader()
         if name is None:
             return
         voters = list(self.group.node(name).membership.voters)
-        away = [other for other in self.group.members if other not in voters]
-        chance = self.random.below(3)
-        if chance == 0 and len(voters) > 2:
+        removed = [other for other in self.group.members if other not in voters]
+        roll = self.random.below(3)
+        if roll == 0 and len(voters) > 2:
             voters.remove(self._one_of([voter for voter in voters if voter != name]))
-        elif chance == 1 and away:
-            voters.append(self._one_of(away))
+        elif roll == 1 and removed:
+            voters.append(self._one_of(removed))
         elif len(self.group.members) < limits.RAFT_VOTERS_MAX:
             newcomer = f"n{len(self.group.members) + 1}"
             self.group.join(newcomer)
@@ -128,77 +128,77 @@ class Weather:
             self.group.change_voters(name, voters)
         except (Backpressure, InvalidRequest):
             return
-        self._note(f"voters {voters}")
+        self._log_action(f"voters {voters}")
 
     def grow(self, for_ms: int) -> None:
         """Run like ``play`` with a changing target membership, which must be reached once the faults stop."""
-        self._wanted = [f"n{number}" for number in range(1, max(3, len(self.group.members)) + 1)]
-        self._acts += [
-            (40, self._operate), (20, self._lose_machine), (10, self._trouble_in_a_change), (5, self._leave_with_followers),
-            (10, self._take_back),
+        self._target_members = [f"n{number}" for number in range(1, max(3, len(self.group.members)) + 1)]
+        self._actions += [
+            (40, self._step_toward_target), (20, self._lose_machine), (10, self._fail_during_change), (5, self._partition_leader_with_nonvoters),
+            (10, self._cancel_removal),
             (3, self._move),
         ]  # fmt: skip
-        self._blow(for_ms)
-        self._is_blowing = False
+        self._inject_faults(for_ms)
+        self._is_injecting = False
         self.group.heal()
         for member in self.group.old:
             self.group.stop_old(member)  # An old disk that is not yet replaced may be the leader
-        self.group.run_until(self._operate, 120_000, f"{self._wanted} are the members")
+        self.group.run_until(self._step_toward_target, 120_000, f"{self._target_members} are the members")
         self.group.finish()
 
-    def _operate(self) -> bool:
+    def _step_toward_target(self) -> bool:
         """Take one step toward the target membership, and return whether it has been reached."""
-        group, target = self.group, self._wanted
+        group, target = self.group, self._target_members
         if target is None:
             return True
-        if self._is_blowing and self.random.below(15) == 0:
-            self._change_mind(target)
-        records = group.seats()
+        if self._is_injecting and self.random.below(15) == 0:
+            self._choose_target(target)
+        records = group.member_records()
         here = [name for name in target if name in group.members and group.members[name].admitted_index is not None]
         for name in here:
-            if group.keep(name):
-                group.scrap(name)  # The removal has already finished, so the node rejoins with an empty disk
+            if group.cancel_removal(name):
+                group.retire(name)  # The removal has already finished, so the node rejoins with an empty disk
         new = sorted((name for name in target if name not in here), key=lambda name: name not in records)
-        gone = sorted({*group.members, *records} - {*target})
-        has_room = len(records) < limits.RAFT_MEMBERS_MAX or (bool(new) and new[0] in records)
-        if new and (not gone or (has_room and (not self._is_blowing or self.random.below(3)))):
+        unwanted = sorted({*group.members, *records} - {*target})
+        has_capacity = len(records) < limits.RAFT_MEMBERS_MAX or (bool(new) and new[0] in records)
+        if new and (not unwanted or (has_capacity and (not self._is_injecting or self.random.below(3)))):
             if new[0] not in group.members:
-                group.arrive(new[0])
+                group.provision(new[0])
             group.admit(new[0])
             return False
-        for name in gone:
+        for name in unwanted:
             if group.remove(name) and name in group.members:
-                group.scrap(name)
-        is_kept = all(record.state is not MemberState.LEAVING for record in records.values())
-        return not gone and set(records) == set(target) and is_kept
+                group.retire(name)
+        is_stable = all(record.state is not MemberState.LEAVING for record in records.values())
+        return not unwanted and set(records) == set(target) and is_stable
 
-    def _change_mind(self, wanted: list[str]) -> None:
+    def _choose_target(self, target: list[str]) -> None:
         """Choose a new target membership from current, new and previously removed members."""
         group = self.group
         size = self._one_of((1, 3, 3, 4, 5, 7))
-        retained = sorted(wanted, key=lambda _: self.random.below(100))[: max(2, size - self.random.below(2))]
+        retained = sorted(target, key=lambda _: self.random.below(100))[: max(2, size - self.random.below(2))]
         used_names = {*group.members, *(old.name for old in group.old)}
         lost = {name for name, member in group.members.items() if member.is_lost}
-        again = sorted(used_names - {*wanted, *lost})
+        again = sorted(used_names - {*target, *lost})
         if again and self.random.below(2):
             retained.append(self._one_of(again))
-        newest = max(int(name[1:]) for name in {*used_names, *wanted})
-        wanted[:] = [*retained, *(f"n{newest + number}" for number in range(1, 1 + max(3, size) - len(retained)))]
-        self._note(f"wanted: {wanted}")
+        newest = max(int(name[1:]) for name in {*used_names, *target})
+        target[:] = [*retained, *(f"n{newest + number}" for number in range(1, 1 + max(3, size) - len(retained)))]
+        self._log_action(f"wanted: {target}")
 
-    def _take_back(self) -> None:
+    def _cancel_removal(self) -> None:
         """Cancel a pending removal."""
-        target = self._wanted
+        target = self._target_members
         if target is not None and len(target) < limits.RAFT_VOTERS_MAX:
-            going = [name for name, member in self.group.members.items() if name not in target and not member.is_lost]
-            if going:
-                target.append(self._one_of(going))
-                self._note(f"wanted after all: {target[-1]}")
+            leaving = [name for name, member in self.group.members.items() if name not in target and not member.is_lost]
+            if leaving:
+                target.append(self._one_of(leaving))
+                self._log_action(f"wanted after all: {target[-1]}")
 
     def _move(self) -> None:
         """Change a member's address."""
-        name = self._any().name
-        self._note(f"{name} moves")
+        name = self._random_member().name
+        self._log_action(f"{name} moves")
         self.group.move(name, f"{name}:{self.group.now_ms}")
 
     def _transfer(self) -> None:
@@ -208,25 +208,29 @@ class Weather:
                     target = member.node.transfer_leadership()
                 except InvalidRequest:
                     continue  # There is no other voter
-                self._note(f"transfer from {member.name} to {target}")
+                self._log_action(f"transfer from {member.name} to {target}")
 
     # ---- disks ----------------------------------------------------------------------------------------
 
     def _lose_disk(self) -> None:
-        if self._loses_disks and (spare := self._can_be_lost()):
+        if self._loses_disks and (spare := self._expendable_voters()):
             name = self._one_of(spare)
-            self._note(f"the disk of {name} is lost")
+            self._log_action(f"the disk of {name} is lost")
             self.group.lose_disk(name)
 
     def _lose_machine(self) -> None:
         """Permanently lose a member that is waiting to be removed."""
-        going = [name for name in self._can_be_lost() if self._wanted is not None and name not in self._wanted]
-        if going:
-            name = self._one_of(going)
-            self._note(f"{name} is gone for good")
+        leaving = [
+            name
+            for name in self._expendable_voters()
+            if self._target_members is not None and name not in self._target_members
+        ]
+        if leaving:
+            name = self._one_of(leaving)
+            self._log_action(f"{name} is gone for good")
             self.group.lose_machine(name)
 
-    def _can_be_lost(self) -> list[str]:
+    def _expendable_voters(self) -> list[str]:
         """Return the voters whose data the group can afford to lose. Only one may be lost at a time."""
         group = self.group
         group.run(2)
@@ -245,21 +249,23 @@ class Weather:
         )
         if not is_latest or not is_settled or is_one_lost or len(node.membership.voters) < 3:
             return []
-        going = {id for id, record in node.membership.records.items() if record.state is MemberState.LEAVING}
+        leaving = {id for id, record in node.membership.records.items() if record.state is MemberState.LEAVING}
         return [
-            id for id in node.membership.peers if len(node.membership.voters) > 3 or not going - {id}
+            id for id in node.membership.peers if len(node.membership.voters) > 3 or not leaving - {id}
         ]  # Two voters need each other for a quorum
 
     def _admit(self) -> None:
         for name in self.group.unadmitted:
             if self.group.admit(name):
-                self._note(f"the new disk of {name} is admitted by entry {self.group.members[name].admitted_index}")
+                self._log_action(
+                    f"the new disk of {name} is admitted by entry {self.group.members[name].admitted_index}"
+                )
 
-    def _old_disk(self) -> None:
+    def _toggle_old_disk(self) -> None:
         """Start or stop a node on a previously lost disk."""
         if self.group.old:
             member = self._one_of(self.group.old)
-            self._note(f"the old disk {member.label} {'comes back' if member.node is None else 'goes'}")
+            self._log_action(f"the old disk {member.label} {'comes back' if member.node is None else 'goes'}")
             if member.node is None:
                 self.group.start_old(member)
             else:
@@ -268,32 +274,32 @@ class Weather:
     # ---- trouble --------------------------------------------------------------------------------------
 
     def _checkpoint(self) -> None:
-        self.group.checkpoint(self._any().name, compact=self._compacts)
+        self.group.checkpoint(self._random_member().name, compact=self._compacts)
 
     def _kill(self) -> None:
-        member = self._any()
+        member = self._random_member()
         if member.node is not None:
             self._kill_one(member.name)
 
     def _kill_one(self, name: str) -> None:
-        self._note(f"kill {name}")
+        self._log_action(f"kill {name}")
         self.group.kill(name)
 
     def _power_loss(self) -> None:
-        member = self._any()
+        member = self._random_member()
         if member.node is not None:
             self._lose_power(member.name)
 
     def _lose_power(self, name: str) -> None:
-        self._note(f"power loss at {name}")
+        self._log_action(f"power loss at {name}")
         self.group.power_loss(name)
 
     def _power_fails_soon(self) -> None:
-        member = self._any()
+        member = self._random_member()
         if member.node is not None:
             member.disk.stop_at(member.disk.steps + 1 + self.random.below(12))
 
-    def _trouble_in_a_change(self) -> None:
+    def _fail_during_change(self) -> None:
         """Inject a fault into a member with an uncommitted membership entry."""
         for _ in range(CHANGE_WAIT_MS):
             changing = [
@@ -302,69 +308,69 @@ class Weather:
                 if member.node is not None and member.node.membership.list_index > member.node.commit_queue.commit_index
             ]
             if changing:
-                strike = self._one_of((self._kill_one, self._lose_power, self._lose_power, self._cut_off))
-                strike(self._one_of(changing))
+                inject = self._one_of((self._kill_one, self._lose_power, self._lose_power, self._isolate_member))
+                inject(self._one_of(changing))
                 return
             self.group.run(1)
 
-    def _leave_with_followers(self) -> None:
+    def _partition_leader_with_nonvoters(self) -> None:
         """Partition the leader with the non-voters, which it must not count toward a quorum."""
         leader = self.group.leader()
         if leader is not None:
             voters = self.group.node(leader).membership.voters
             side = [name for name in self.group.members if name == leader or name not in voters]
-            self._note(f"partition {side}")
+            self._log_action(f"partition {side}")
             self.group.network.partition(side, [name for name in self.group.members if name not in side])
 
     def _all_down(self) -> None:
-        self._note("power loss of all")
+        self._log_action("power loss of all")
         for member in self.group.live():
             self.group.power_loss(member.name)
 
     def _restart(self) -> None:
-        member = self._any()
+        member = self._random_member()
         if member.node is None:
-            self._note(f"start {member.name}")
+            self._log_action(f"start {member.name}")
             self.group.start(member.name)
 
     def _pause(self) -> None:
-        member = self._any()
-        self._note(f"pause {member.name}")
+        member = self._random_member()
+        self._log_action(f"pause {member.name}")
         member.paused = member.node is not None
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         for member in self.group.members.values():
             member.paused = False
 
     def _isolate(self) -> None:
-        self._cut_off(self._any().name)
+        self._isolate_member(self._random_member().name)
 
-    def _cut_off(self, name: str) -> None:
-        self._note(f"isolate {name}")
+    def _isolate_member(self, name: str) -> None:
+        self._log_action(f"isolate {name}")
         self.group.network.isolate(name, self.group.members)
 
     def _cut_one_way(self) -> None:
-        sender, to = self._any().name, self._any().name
-        self._note(f"cut {sender} to {to}")
+        sender, to = self._random_member().name, self._random_member().name
+        self._log_action(f"cut {sender} to {to}")
         self.group.network.cut(sender, to)
 
     def _partition(self) -> None:
         names = sorted(self.group.members)
         side = [name for name in names if self.random.below(2)]
-        self._note(f"partition {side}")
+        self._log_action(f"partition {side}")
         self.group.network.partition(side, [name for name in names if name not in side])
 
     def _heal(self) -> None:
-        self._note("heal")
+        self._log_action("heal")
         self.group.network.heal()
 
     def _lose_messages(self) -> None:
         self.group.network.drop_all()
 
-    def _tell_untruth(self) -> None:
+    def _report_false_exit(self) -> None:
         """Notify every member that a process exited, although it may still be running."""
-        peer = self._any().name
-        self._note(f"all are told that {peer} ended")
+        peer = self._random_member().name
+        self._log_action(f"all are told that {peer} ended")
         for member in self.group.live():
             if member.name != peer and self.random.below(3):
-                self.group.tell_gone(member.name, peer)
+                self.group.notify_exit(member.name, peer)

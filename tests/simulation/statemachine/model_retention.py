@@ -22,8 +22,8 @@ class Retention:
         seen, new = {id}, self._direct_referrers(id)
         while new - seen:
             seen |= new
-            new = {asker for here in new for asker in self._direct_referrers(here)}
-        return any(self._is_retained(asker, is_over_capacity) for asker in seen - {id})
+            new = {referrer for here in new for referrer in self._direct_referrers(here)}
+        return any(self._is_retained(referrer, is_over_capacity) for referrer in seen - {id})
 
     def _direct_referrers(self, id: bytes) -> set[bytes]:
         model = self.model
@@ -35,7 +35,7 @@ class Retention:
         referrers |= {home.id} if home else set()
         if task is not None and task.state is State.SKIPPED and task.reason == "unmet" and task.skip_cause:
             referrers.add(task.skip_cause)
-        return {asker for asker in referrers if model.edges.item(asker) is not None}
+        return {referrer for referrer in referrers if model.edges.item(referrer) is not None}
 
     def kept_for(self, id: bytes) -> bytes | None:
         """Return the task that an item is retained for. A group uses its first member's value."""

@@ -1,11 +1,11 @@
 """Generates random logs in formats 1 and 2, with valid and invalid commands, whose resulting states must never change.
 
-For each seed, ``wild_states.txt`` has the state digest after each quarter of the log, recorded by the version that had
-only those formats. Never regenerate it with a later version: old and new nodes share a cluster, so they must derive the
-same state from an old log. For the same reason, the entries are built here without using ``tq``. If you change the
+For each seed, ``old_logs_states.txt`` has the state digest after each quarter of the log, recorded by the version that
+had only those formats. Never regenerate it with a later version: old and new nodes share a cluster, so they must derive
+the same state from an old log. For the same reason, the entries are built here without using ``tq``. If you change the
 generator, record new digests with:
 
-    PYTHONPATH=<tree of that version> python tests/simulation/statemachine/wild.py > wild_states.txt
+    PYTHONPATH=<tree of that version> python tests/simulation/statemachine/old_logs.py > old_logs_states.txt
 """
 
 from __future__ import annotations
@@ -258,14 +258,14 @@ class LogGenerator:
 
 def replay_digests(seed: int, kind: type[LogGenerator] = LogGenerator) -> list[str]:
     """Return an abbreviated state digest after each quarter of a generated log."""
-    wild, store = kind(seed), MemoryStore()
+    generator, store = kind(seed), MemoryStore()
     machine = StateMachine(store.txn)
     digests = []
     with pytest.MonkeyPatch.context() as patch:
         if seed in SMALL_BUDGET_SEEDS:
             patch.setattr(limits, "ENTRY_READ_BYTES_MAX", 20)
         for index in range(1, ENTRIES + 1):
-            wild.grants += machine.apply(index, wild.entry()).granted
+            generator.grants += machine.apply(index, generator.entry()).granted
             if index % (ENTRIES // 4) == 0:
                 digests.append(state_digest(store.txn).hex()[:16])
                 machine = StateMachine(store.txn)  # Its in-memory state must be derivable from the store

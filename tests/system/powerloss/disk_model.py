@@ -146,7 +146,7 @@ def _apply(names: dict[str, _Node], step: Iterable[tuple[str, _Node | None]]) ->
             names[name] = node
 
 
-class Platter:
+class DiskModel:
     """A simulated disk. Call ``begin`` and ``end`` for each call. A power loss between them interrupts the call."""
 
     def __init__(self) -> None:
@@ -185,12 +185,12 @@ class Platter:
             file = self._file(call.path)
             file.play(file.queue.pop())
 
-    def copy(self) -> Platter:
-        duplicate = Platter()
+    def copy(self) -> DiskModel:
+        duplicate = DiskModel()
         duplicate._root = self._root.copy({})
         return duplicate
 
-    def lost(self, mode: str, random: Random) -> Platter:
+    def lost(self, mode: str, random: Random) -> DiskModel:
         """Return a copy of the disk after a power loss in the given mode."""
         duplicate = self.copy()
         duplicate._root.lose(mode, random)

@@ -1,8 +1,9 @@
-"""Like ``wild.py``, but for format 3 and its workflows, whose rules changed in format 4.
+"""Like ``old_logs.py``, but for format 3 and its workflows, whose rules changed in format 4.
 
-``woven_states.txt`` was recorded with:
+``old_workflow_logs_states.txt`` was recorded with:
 
-    PYTHONPATH=<tree of 25ce1269> python tests/simulation/statemachine/woven.py > woven_states.txt
+    PYTHONPATH=<tree of 25ce1269> python tests/simulation/statemachine/old_workflow_logs.py \\
+        > old_workflow_logs_states.txt
 """
 
 from __future__ import annotations
@@ -11,7 +12,15 @@ from typing import Any
 
 import cbor2
 
-from tests.simulation.statemachine.wild import DAY_MS, OPERATIONS, QUEUES, SESSIONS, TYPES, LogGenerator, replay_digests
+from tests.simulation.statemachine.old_logs import (
+    DAY_MS,
+    OPERATIONS,
+    QUEUES,
+    SESSIONS,
+    TYPES,
+    LogGenerator,
+    replay_digests,
+)
 
 SEEDS = range(16)
 RECENT = 40

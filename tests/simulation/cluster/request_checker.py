@@ -7,7 +7,7 @@ from tq.raft.read_index import ReadResult
 from tq.sim.checkers.violation import InvariantViolation
 
 
-class RaftPromises:
+class RequestChecker:
     """A checker for the Raft layer's guarantees about proposals and reads.
 
     Attributes:
@@ -19,28 +19,28 @@ class RaftPromises:
         self._reads: dict[tuple[str, int], int] = {}
         self.reads_answered = 0
 
-    def proposed(self, term: int, index: int, data: bytes) -> None:
+    def on_proposal(self, term: int, index: int, data: bytes) -> None:
         if (term, index) in self._proposed:
             raise InvariantViolation(f"{data!r} is promised index {index} in term {term}, which another proposal has")
         self._proposed[term, index] = data
 
-    def read_began(self, life: str, ticket: int, committed_index: int) -> None:
+    def on_read_started(self, process_label: str, ticket: int, committed_index: int) -> None:
         """Record the start of a read. ``committed_index`` is the highest index that any node has delivered."""
-        self._reads[(life, ticket)] = committed_index
+        self._reads[(process_label, ticket)] = committed_index
 
-    def read_ended(self, life: str, end: ReadResult) -> None:
-        committed_index = self._reads.pop((life, end.ticket))
+    def on_read_finished(self, process_label: str, end: ReadResult) -> None:
+        committed_index = self._reads.pop((process_label, end.ticket))
         if end.index is None:
             return
         self.reads_answered += 1
         if end.index < committed_index:
             raise InvariantViolation(
-                f"{life}: a read is answered at {end.index}, but {committed_index} was committed when it came"
+                f"{process_label}: a read is answered at {end.index}, but {committed_index} was committed when it came"
             )
 
-    def died(self, life: str) -> None:
+    def on_process_exit(self, process_label: str) -> None:
         """Discard the pending reads of a process that died."""
-        self._reads = {key: index for key, index in self._reads.items() if key[0] != life}
+        self._reads = {key: index for key, index in self._reads.items() if key[0] != process_label}
 
     def check(self, committed: dict[int, Entry], waiting: set[str]) -> None:
         """Run the final checks. ``waiting`` lists the processes that are still leaders and may have pending reads."""
