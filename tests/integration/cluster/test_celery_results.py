@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import uuid
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -59,6 +60,31 @@ def test_failure_is_overwritten_by_a_rerun(app: Celery) -> None:
         assert app.AsyncResult(id).state == state
     app.backend.store_result(id, 3, states.SUCCESS)
     assert app.AsyncResult(id).state == states.SUCCESS
+
+
+def test_chord_body_receives_an_ignored_result_that_is_stored_slowly(
+    app: Celery, client: Client, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second member finishes while the first member is about to store its result."""
+    backend, store_result = app.backend, app.backend._store_chord_only_result
+    app.conf.result_chord_join_timeout = 0.1
+    header = app.GroupResult(str(uuid.uuid4()), [app.AsyncResult(str(uuid.uuid4())) for _ in range(2)])
+    backend.apply_chord((header.id, header.results), None)
+    backend.set_chord_size(header.id, 2)
+    body = app.signature("total", queue=queue, task_id=str(uuid.uuid4()))
+
+    def finish_member(index: int) -> None:
+        request = SimpleNamespace(id=header.results[index].id, group=header.id, group_index=index, chord=body.clone())
+        backend.on_chord_part_return(request, states.SUCCESS, index)
+
+    def store_after_second_member(*arguments: Any) -> None:
+        monkeypatch.setattr(backend, "_store_chord_only_result", store_result)
+        finish_member(1)
+        store_result(*arguments)
+
+    monkeypatch.setattr(backend, "_store_chord_only_result", store_after_second_member)
+    finish_member(0)
+    assert [task.id for task in client.list(queue=queue).tasks] == [body.id]
 
 
 def test_oversized_result_raises_encode_error(app: Celery) -> None:

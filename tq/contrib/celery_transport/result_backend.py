@@ -227,10 +227,11 @@ class Results(KeyValueStoreBackend):
         member_request.group = _get_call_group_id(request)  # Each call of the same chord has its own group ID.
         key = self.get_key_for_chord(member_request.group)
         member = f"{member_request.id}:{member_request.group_index}"
-        # The counter returns this member's position among the finished members. A member that runs again keeps it.
-        (self._local.chord_position,) = self.client.change_notes([("count", key, member, self._chord_ttl_s)])
+        # The result is stored before the member is counted, because the last member reads all results immediately.
         if self._local.last_stored_id != member_request.id:
             self._store_chord_only_result(key + CHORD_ONLY_SUFFIX, member, member_request, state, result)
+        # The counter returns this member's position among the finished members. A member that runs again keeps it.
+        (self._local.chord_position,) = self.client.change_notes([("count", key, member, self._chord_ttl_s)])
         size, added, chord_only_count = self.mget(
             [self.get_key_for_chord(request.group) + SIZE_SUFFIX, key + ADDED_SUFFIX, key + CHORD_ONLY_SUFFIX]
         )
