@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import uuid
 
 import pytest
 
@@ -19,8 +20,8 @@ def test_second_signal_skips_the_wait_but_stops_cleanly(sandbox: Sandbox, extra_
     with Client(broker.address) as client, Wire(broker.address, receive_bytes=64 * limits.KIB) as slow:
         task = client.submit("t", b"x" * limits.PAYLOAD_BYTES_MAX, queue="q")
         for rid in (1, 2, 3):
-            slow.send(m.GetTask(rid, task.id, 1))
-        slow.receive(1)
+            slow.send(m.GetTask(rid, uuid.UUID(task.id).bytes, 1))
+        assert isinstance(slow.receive(1)[0], m.GetReply)
         started_at = time.monotonic()
         broker.terminate()
         eventually("the broker begins to stop", lambda: "broker stopping" in broker.tail(), broker)

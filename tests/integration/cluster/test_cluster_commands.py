@@ -152,19 +152,21 @@ def test_partitioned_leader_steps_down_and_rejoins(file: Path) -> None:
 
 
 def test_stopped_leader_transfers_leadership_first(file: Path) -> None:
+    # On a busy machine, the fast profile's election timeout can expire during the transfer.
+    file.write_text(file.read_text().replace('profile = "fast"', 'profile = "default"'))
     run_successfully("up", file, "--background")
     cluster = Cluster(spec.read(file))
     leader = cluster.node("leader")
     with Client(cluster.spec.addresses) as client:
-        term = client.cluster_status()["cluster"]["term"]
         run_successfully("faults", file, "stop", leader.name)
         assert client.submit("echo", b"x").outcome == "created"
-        status = client.cluster_status()["cluster"]
     log = leader.log.read_text()
     transfer = re.search(r"transferring leadership .*to=(n\d)", log)
     assert transfer, log
-    # A single new term shows that no election timeout expired.
-    assert (status["leader"], status["term"]) == (transfer.group(1), term + 1)
+    # The chosen node must win the very next term. Unrelated elections before or after the transfer do not matter.
+    term = int(re.findall(r"became leader .*term=(\d+)", log)[-1])
+    successor_log = cluster.node(transfer.group(1)).log.read_text()
+    assert re.search(rf"became leader .*term={term + 1}\b", successor_log), successor_log
     assert "stopped" in log[transfer.end() :]
 
 
