@@ -35,6 +35,8 @@ REAL_THREADS = [
 
 
 def find_violations(path: str, text: str) -> Iterator[str]:
+    if "sleep" not in text and "mock" not in text:  # Parsing every file would take several seconds.
+        return
     for line, name in parse(path, text).uses:
         if name.startswith(("unittest.mock", "mock.", "pytest_mock")):
             yield f"{path}:{line}: {name}: use a fake instead of a mock"

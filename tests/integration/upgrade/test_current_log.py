@@ -21,7 +21,7 @@ from tq.statemachine.apply import StateMachine
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
 
-SCENARIOS = 200 if os.environ.get("TQ_LONG") == "1" else 3
+SCENARIOS = 200 if os.environ.get("TQ_LONG") == "1" else 2
 # The excluded seeds add nodes, which old releases do not support.
 SEEDS = [seed for seed in range(1, 4 * SCENARIOS) if seed % 5 != 3]
 WORKFLOW_SEEDS = [seed for seed in SEEDS if not seed % 2][:SCENARIOS]

@@ -44,13 +44,18 @@ def opened(types: list[str] | None = None, queues: list[str] | None = None) -> H
     return pair
 
 
-def test_leases_per_session_and_grants_per_entry_are_limited() -> None:
+def test_leases_per_session_and_grants_per_entry_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reference model takes quadratic time, so only ``TQ_LONG=1`` uses the real limits."""
+    limit = limits.SESSION_TASKS_MAX if LONG else 100
+    monkeypatch.setattr(limits, "SESSION_TASKS_MAX", limit)
+    monkeypatch.setattr(limits, "ENTRY_GRANTS_MAX", limit)
     pair = opened()
-    for first in (0, 1_000, 2_000):
-        pair.apply([c.Submit([task(n) for n in range(first, first + 1_000)])])
-    applied = pair.apply([c.Claim(W1, 1, [], 600), c.Claim(W1, 2, [], 600), c.Claim(W2, 1, [], 10)])
-    assert [len(answer) for answer in applied.responses] == [600, 400, 0]  # type: ignore[arg-type]
-    assert [len(a) for a in pair.apply([c.Claim(W1, 3, [], 1), c.Claim(W2, 2, [], 1_000)]).responses] == [0, 1_000]  # type: ignore[arg-type]
+    for first in (0, limit, 2 * limit):
+        pair.apply([c.Submit([task(n) for n in range(first, first + limit)])])
+    applied = pair.apply([c.Claim(W1, 1, [], limit - 40), c.Claim(W1, 2, [], limit - 40), c.Claim(W2, 1, [], 10)])
+    assert [len(grants) for grants in applied.responses] == [limit - 40, 40, 0]  # type: ignore[arg-type]
+    responses = pair.apply([c.Claim(W1, 3, [], 1), c.Claim(W2, 2, [], limit)]).responses
+    assert [len(grants) for grants in responses] == [0, limit]  # type: ignore[arg-type]
     id, fence, _ = applied.granted[0]
     pair.apply([c.Report(W1, [[id, fence, int(Outcome.RELEASE), None]], 0)])
     assert len(pair.apply([c.Claim(W1, 3, [], 10)]).granted) == 1

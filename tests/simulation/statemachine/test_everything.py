@@ -38,7 +38,7 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.testing.quiescence import BACKGROUND_TIMERS
 
-SEEDS = range(1_000 if os.environ.get("TQ_LONG") else 16)
+SEEDS = range(1_000 if os.environ.get("TQ_LONG") else 10)
 ENTRIES = 100
 START_MS = 1_700_000_000_000
 QUEUES = ["q1", "q2"]

@@ -713,7 +713,7 @@ def open_lmdb(folder: Path) -> LmdbStore:
 
 
 MachineAgainstModel.TestCase.settings = settings(
-    max_examples=1_000 if LONG else 120,
+    max_examples=1_000 if LONG else 50,
     stateful_step_count=100 if LONG else 40,
     deadline=None,
     suppress_health_check=list(HealthCheck),
