@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
+from collections.abc import Generator
 
 import hypothesis
 import pytest
 
+from tests.support import fork_server
 from tests.support.completeness import CompletenessCheck
 from tq.bench import processes
 
-LONGEST_MODULES = (
+FIRST_MODULES = (
     "tests/integration/cluster/test_torture.py",
     "tests/simulation/cluster/test_cluster_random.py",
+    "tests/simulation/statemachine/test_model.py",
 )
-"""These modules start first, so that no worker is still busy with one when the other workers have finished."""
+LAST_MODULES = ("tests/simulation/",)
+"""The longest modules run first and many short ones last, so that all workers finish at about the same time."""
 
 # Hypothesis's time limits fail on a busy machine, especially while its cache is empty.
 hypothesis.settings.register_profile(
@@ -27,6 +32,10 @@ hypothesis.settings.load_profile("untimed")
 def pytest_configure(config: pytest.Config) -> None:
     # A shell starts background jobs with SIGINT ignored, and children inherit that. Some tests send SIGINT.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    # For tests that run pytest themselves: this plugin is slow to import, and no test uses it.
+    os.environ.setdefault("PYTEST_ADDOPTS", "-p no:schemathesis")
+    config.addinivalue_line("markers", "slow: takes a second or more, and runs in `make test-slow`")
+    processes.spawn = fork_server.spawn
     if hasattr(config, "workerinput"):
         # A port that is free now may be meant for a broker that another worker is about to start.
         count = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
@@ -36,5 +45,18 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(CompletenessCheck())
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from scanning the test modules and items, which live until the end of the run."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(10_000, 20, 100)
+        gc.enable()
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=lambda item: not item.nodeid.startswith(LONGEST_MODULES))
+    items.sort(key=lambda item: (not item.nodeid.startswith(FIRST_MODULES), item.nodeid.startswith(LAST_MODULES)))

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType, TracebackType
-from typing import Any, Self
+from typing import IO, Any, Self
 
 from tq.system import RealRandom
 
@@ -42,6 +42,13 @@ Settings = Mapping[str, Mapping[str, Any]]
 
 class ProcessFailed(Exception):
     """A process exited unexpectedly or timed out. The message includes the end of its log."""
+
+
+def spawn(argv: Sequence[str], cwd: Path, env: Mapping[str, str], log: IO[bytes]) -> subprocess.Popen[bytes]:
+    """Start a command in a new session, with its standard output and error in ``log``."""
+    return subprocess.Popen(
+        argv, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+    )
 
 
 class Process:
@@ -79,15 +86,7 @@ class Process:
     def start(self) -> None:
         assert not self.alive, f"{self.name} is already running"
         with self.log.open("ab") as log, defer_signals():
-            self._process = subprocess.Popen(
-                self.argv,
-                cwd=self._folder,
-                env=self.environ,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+            self._process = spawn(self.argv, self._folder, self.environ, log)
         self._paused = False
         self.starts += 1
 

@@ -16,13 +16,13 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import subprocess
 import sys
 import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.integration.cluster.processes import ROOT, Process, Sandbox, eventually, find_free_ports
+from tests.support import fork_server
 from tq import BrokerUnavailable, Client
 from tq.bench.processes import TQ_COMMAND
 
@@ -168,15 +168,7 @@ class Reader:
 
     def run(self, argv: list[str], expected: list[str]) -> None:
         environ: Mapping[str, str] = {**os.environ, **self.environ}
-        completed = subprocess.run(
-            argv,
-            cwd=self.sandbox.folder,
-            env=environ,
-            capture_output=True,
-            text=True,
-            timeout=COMMAND_SECONDS_MAX,
-            check=False,
-        )
+        completed = fork_server.run(argv, cwd=self.sandbox.folder, env=environ, timeout=COMMAND_SECONDS_MAX)
         report = f"{argv[-6:]}\n{completed.stdout}\n{completed.stderr}"
         assert completed.returncode == 0, report + "".join(
             f"\n{process.tail()}" for process in self.background.values()

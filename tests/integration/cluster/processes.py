@@ -17,6 +17,7 @@ from typing import Any, Self
 
 import pytest
 
+from tests.support import fork_server
 from tq.bench.processes import TQ_COMMAND, Broker, Process, ProcessFailed, Sandbox, find_free_ports, start_all
 from tq.cli.main import main
 from tq.protocol import messages as m
@@ -74,9 +75,7 @@ def tq(
     env = {name: value for name, value in os.environ.items() if not name.startswith("TQ_")} | environ
     if brokers is not None:
         env["TQ_BROKERS"] = brokers
-    return subprocess.run(
-        [*TQ_COMMAND, *arguments], input=text, capture_output=True, text=True, timeout=60, check=False, env=env, cwd=cwd
-    )
+    return fork_server.run([*TQ_COMMAND, *arguments], cwd=cwd, env=env, timeout=60, text=text)
 
 
 def tq_within(
