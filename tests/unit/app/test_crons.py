@@ -92,6 +92,7 @@ def test_deployment_and_rollback_both_update_the_schedule() -> None:
         assert in_force() == "0 3 * * *"
 
 
+@pytest.mark.slow
 def test_schedules_survive_leader_crashes() -> None:
     app = App()
     ran: list[float | None] = []

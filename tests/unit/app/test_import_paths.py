@@ -87,6 +87,7 @@ def in_another_process(handle: TaskHandle[Item], task: Any) -> tuple[str, bytes,
     return handle.id, task.options(delay=1).spec(Item("a", Decimal(1))).payload, handle
 
 
+@pytest.mark.slow
 def test_objects_work_in_a_process_pool() -> None:
     with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
         id, payload, back = pool.submit(in_another_process, HANDLE, first).result(timeout=60)

@@ -244,6 +244,7 @@ def test_first_takes_the_earliest_signal_and_leaves_the_losers(broker: MemoryBro
     assert handle.result() == ([[1, None], [0, 1]], [2])
 
 
+@pytest.mark.slow
 def test_task_sends_each_signal_once_across_replays() -> None:
     with inline(app):
         assert sender.submit().result() == [1, 1, 2]

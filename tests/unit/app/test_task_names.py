@@ -26,6 +26,7 @@ def test_name_includes_the_module() -> None:
         qualified_name(object())  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["script", "-m"])
 def test_main_module_uses_its_importable_name(tmp_path: Path, how: str) -> None:
     package = tmp_path / "shop" / "jobs"

@@ -94,6 +94,7 @@ def test_kept_sandbox_directory_is_not_removed(tmp_path: Path) -> None:
     folder.rmdir()
 
 
+@pytest.mark.slow
 def test_broker_that_exits_at_startup_is_reported_with_its_log() -> None:
     with Sandbox() as sandbox:
         broker = sandbox.broker()

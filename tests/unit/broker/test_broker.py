@@ -430,6 +430,7 @@ def test_many_workers_claim_and_disconnect():
     assert good.state(task_id(1)) == "pending"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_mangled_requests_are_harmless(seed):
     """Valid requests are corrupted, truncated, duplicated and mixed, and arrive in pieces of any size."""

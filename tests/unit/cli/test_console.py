@@ -28,6 +28,7 @@ app(obj=base.CliEnv(client_factory=lambda *_: FakeClient(list=Page([make_task(ty
 """
 
 
+@pytest.mark.slow
 def test_utf8_arguments_work_in_an_ascii_locale() -> None:
     """In such a locale, Python decodes non-ASCII bytes as surrogates."""
     client = FakeClient()
@@ -45,6 +46,7 @@ def listed(encoding: str, *arguments: str, terminal: bool = False) -> bytes:
     return done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "cp1252", "utf-8"])
 def test_unencodable_characters_are_replaced_or_escaped(encoding: str) -> None:
     text = listed(encoding, terminal=True).decode(encoding)
@@ -57,12 +59,14 @@ def test_unencodable_characters_are_replaced_or_escaped(encoding: str) -> None:
     assert expected.get(encoding, TYPE) in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1"])
 def test_json_and_yaml_survive_any_encoding(encoding: str) -> None:
     assert json.loads(listed(encoding, "-o", "json").decode(encoding))[0]["type"] == TYPE
     assert yaml.safe_load(listed(encoding, "-o", "yaml").decode(encoding))[0]["type"] == TYPE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", ["0<&-", "1>&-", "2>&-", "0<&- 1>&- 2>&-"])
 def test_closed_stream_does_not_fail_the_command(closed: str, tmp_path: Path) -> None:
     program = f"{sys.executable} -c 'from tq.cli.main import main; main()'"
@@ -73,6 +77,7 @@ def test_closed_stream_does_not_fail_the_command(closed: str, tmp_path: Path) ->
     assert ("node.id" in done.stdout) == ("1>&-" not in closed)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="no such device here")
 def test_unwritable_stderr_does_not_change_the_exit_code() -> None:
     program = f"{sys.executable} -c 'from tq.cli.main import main; main()'"
@@ -82,6 +87,7 @@ def test_unwritable_stderr_does_not_change_the_exit_code() -> None:
     assert done.returncode == 3
 
 
+@pytest.mark.slow
 def test_payload_from_closed_stdin_is_an_error() -> None:
     program = f"{sys.executable} -c 'from tq.cli.main import main; main()'"
     done = subprocess.run(

@@ -79,6 +79,7 @@ def test_version_and_no_arguments() -> None:
     assert "cluster-status" in run(FakeClient()).output
 
 
+@pytest.mark.slow
 def test_help_imports_no_client_or_broker_code() -> None:
     code = (
         "import sys\n"
@@ -92,6 +93,7 @@ def test_help_imports_no_client_or_broker_code() -> None:
     assert result.stdout.strip() == "[]"
 
 
+@pytest.mark.slow
 def test_unreachable_broker_exits_with_3_and_gives_advice() -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
@@ -298,6 +300,7 @@ def test_wrapping_keeps_ids_and_commands_intact() -> None:
     assert wrap_text("to see why, run `tq explain ID` now", 20) == "to see why, run\n`tq explain ID` now"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="no such device here")
 @pytest.mark.parametrize("arguments", [["config", "show"], ["config", "show", "--output", "json"], ["list", "--help"]])
 def test_unwritable_stdout_is_reported(arguments: list[str]) -> None:
@@ -330,6 +333,7 @@ def test_ctrl_c_during_imports_has_no_traceback(monkeypatch: pytest.MonkeyPatch)
     assert caught.value.code == 130
 
 
+@pytest.mark.slow
 def test_tq_runs_as_a_module() -> None:
     """This helps users whose installation is not on the PATH."""
     done = subprocess.run([sys.executable, "-m", "tq", "--version"], capture_output=True, text=True, timeout=60)

@@ -27,6 +27,8 @@ from tq.client.io import sync_driver
 from tq.errors import BrokerUnavailable, InvalidState
 from tq.protocol import messages as m
 
+pytestmark = pytest.mark.slow
+
 SEED = 20
 
 

@@ -177,6 +177,7 @@ logging.info("not asked for")
     assert logged("info", "text", code) == "mine: once\n"
 
 
+@pytest.mark.slow
 def test_startup_failure_is_logged_as_json() -> None:
     environ = {**os.environ, "TQ_LOG__FORMAT": "json", "TQ_NODE__LISTEN": "nowhere"}
     done = subprocess.run(
@@ -222,6 +223,7 @@ def test_lost_lines_are_reported_when_writing_resumes(takes: int | OSError, form
     assert (json.loads(reported)["lost"] == 2) if format_ == "json" else reported.endswith("lost=2")
 
 
+@pytest.mark.slow
 def test_process_survives_a_closed_log_pipe() -> None:
     program = """
 import sys, structlog

@@ -479,6 +479,7 @@ def test_scenario_with_memory_broker(name: str) -> None:
         SCENARIOS[name](broker)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["debounced_tasks", "schedules", "cancels", "workflows", "purges"])
 def test_scenario_with_cluster(name: str) -> None:
     ran.clear()
@@ -518,6 +519,7 @@ def test_advance_starts_no_handlers_past_the_requested_time(overlap: Any) -> Non
     assert 6 <= len(start_times) <= 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", ["queue", "allow"])
 def test_wait_ends_despite_back_to_back_scheduled_runs(overlap: Any) -> None:
     mine = App()

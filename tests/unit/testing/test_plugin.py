@@ -12,6 +12,8 @@ import pytest
 
 from tq.testing import cluster, memory_broker
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 LOADED = (cluster, memory_broker)  # Imported here, or each inner run would import them again.
 PLUGIN = "tq" if any(point.name == "tq" for point in entry_points(group="pytest11")) else "tq.testing.plugin"

@@ -14,7 +14,7 @@ import trio
 from tq import App, InvalidState, Retry, TaskFailed
 from tq.testing import Inline, MemoryBroker, cluster, inline, memory_broker, thread_scheduler
 
-pytestmark = pytest.mark.timeout(60)  # A failure here would hang forever.
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(60)]  # A failure here would hang forever.
 
 app = App()
 Send = Callable[..., Awaitable[Any]]

@@ -85,6 +85,7 @@ def test_repeated_crashes_make_a_task_poison() -> None:
         assert (info.state, info.reason) == ("dead", "poison")
 
 
+@pytest.mark.slow
 def test_heartbeats_renew_a_long_handlers_lease() -> None:
     for make in (memory_broker, cluster):
         with make(lease=4) as simulation:

@@ -47,6 +47,7 @@ def is_safe(expression: str) -> bool:
     return expression in SAFE_EXPRESSIONS or re.search(r"(^|[._])id$|^[A-Z_]+$", expression) is not None
 
 
+@pytest.mark.slow
 def test_values_in_suggested_commands_are_quoted() -> None:
     """An f-string does not quote its values, so suggested commands must be built with ``command``."""
     wrong = []

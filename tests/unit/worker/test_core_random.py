@@ -15,6 +15,8 @@ from tq.protocol.outcomes import build_failure
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_crash
 from tq.worker.core import WorkerState
 
+pytestmark = pytest.mark.slow
+
 ERRORS = [
     BrokerUnavailable("no"), NotLeader("no"), Backpressure("no", retry_after=1), DiskFull("no", retry_after=1), InternalError("no"),
 ]  # fmt: skip

@@ -109,6 +109,7 @@ def test_each_run_repeats_equal_calls_under_new_ids() -> None:
     assert len(set(calls)) == 6
 
 
+@pytest.mark.slow
 def test_crash_at_any_write_neither_skips_nor_adds_a_run() -> None:
     crash_at_each_step(subscription, 2)
 

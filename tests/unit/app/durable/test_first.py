@@ -70,6 +70,7 @@ def test_first_returns_the_earliest_candidate_whenever_a_worker_looks(
     assert handle.result(timeout=300) == expected
 
 
+@pytest.mark.slow
 def test_first_survives_a_crash_at_each_step() -> None:
     crash_at_each_step(RACES[2], 500, answers={approval: True})
 

@@ -32,6 +32,8 @@ from tq.model.step_record import Kind, rows_finished_before
 from tq.verdicts import Stopped
 from tq.worker.executors.trio_order import fifo_scheduling
 
+pytestmark = pytest.mark.slow
+
 PROGRAMS = 1_000 if os.environ.get("TQ_LONG") else 4
 RUNS_MAX = 300
 Node = tuple[Any, ...]

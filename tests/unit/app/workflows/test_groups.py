@@ -319,6 +319,7 @@ def test_task_can_add_to_its_own_group(broker: MemoryBroker) -> None:
         alone.result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flow", "result"), [("group", [1] * 1_010), ("total", 505)])
 def test_task_can_add_more_than_one_batch_to_its_group(broker: MemoryBroker, flow: str, result: object) -> None:
     assert group([aspreading.task(flow)]).submit().results() == [0, result]
@@ -329,6 +330,7 @@ def test_results_are_streamed_page_by_page(broker: MemoryBroker) -> None:
     assert flow.submit().result() == 200_000
 
 
+@pytest.mark.slow
 def test_partial_submission_is_cancelled_on_rejection() -> None:
     """After an error, the caller submits the whole group again."""
     with memory_broker() as broker, app.use(broker.client):
@@ -342,16 +344,19 @@ def test_partial_submission_is_cancelled_on_rejection() -> None:
         assert {info.state for info in broker.client.list_all()} == {"cancelled", "skipped"}
 
 
+@pytest.mark.slow
 def test_large_group_is_submitted_in_batches(broker: MemoryBroker) -> None:
     handle = group(half.task(2) for _ in range(2_500)).then(total).submit()
     assert handle.result() == 2_500
 
 
+@pytest.mark.slow
 def test_large_nested_group_is_submitted_in_batches(broker: MemoryBroker) -> None:
     rows = [group(half.task(2) for _ in range(size)) for size in (3, 1_010, 0, 2)]
     assert group(rows).then(by_row).submit().result() == [3, 1_010, 0, 2]
 
 
+@pytest.mark.slow
 def test_large_group_after_other_tasks_is_submitted_in_batches(broker: MemoryBroker) -> None:
     handle = half.task(4).then(half).then(group(half.task(2) for _ in range(1_010))).submit()
     assert handle.results() == [1] * 1_010

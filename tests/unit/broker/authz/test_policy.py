@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import attrs
+import pytest
 
 from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
 from tests.unit.broker.rig import Peer, cron_task, fail, task, task_id
@@ -225,10 +226,12 @@ def walk(one: Cluster, other: Cluster, rows: Mapping[type[m.Message], Sequence[F
         assert (one.hidden(), other.hidden()) == hidden, f"{kind.__name__} has changed what is hidden"
 
 
+@pytest.mark.slow
 def test_responses_do_not_reveal_whether_other_queues_exist() -> None:
     walk(Cluster(0), Cluster(3), ROWS)
 
 
+@pytest.mark.slow
 def test_responses_do_not_reveal_the_content_of_other_queues() -> None:
     walk(Cluster(1, is_linked=True), Cluster(3, is_linked=True), ROWS)
 

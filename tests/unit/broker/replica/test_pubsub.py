@@ -141,6 +141,7 @@ def many_messages(count: int) -> list[list[object]]:
     return [["news", "", b"%d" % n] for n in range(count)]
 
 
+@pytest.mark.slow
 def test_large_fanout_blocks_no_client(rig):
     hosts = [rig.connect() for _ in range(4)]
     for n in range(600):

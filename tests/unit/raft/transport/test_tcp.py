@@ -285,6 +285,7 @@ async def test_reconnect_replaces_older_connection(pair: tuple[Peer, Peer]) -> N
     twin.close()
 
 
+@pytest.mark.slow
 async def test_oldest_unauthenticated_connection_is_evicted(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     async with two.running(n1=one.port):

@@ -154,6 +154,7 @@ def test_bulk_retry_includes_delegates() -> None:
     assert (d.state(1), d.state(2)) == ("waiting", "pending")
 
 
+@pytest.mark.slow
 def test_long_delegation_chain_ends_promptly() -> None:
     """A handler that polls by delegating to itself builds such a chain."""
     d = Driver()

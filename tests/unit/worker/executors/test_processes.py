@@ -28,6 +28,8 @@ from tq.worker.durable.writer import Row, WriteResult
 from tq.worker.executors.processes import ProcessExecutor
 from tq.worker.executors.recycling import NO_RECYCLING, RecyclingLimits
 
+pytestmark = pytest.mark.slow
+
 MODULE = "tests.unit.worker.process_handlers"
 
 
