@@ -19,6 +19,8 @@ PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durat
 FAST_TESTS := tests/unit tests/repo/test_layers.py tests/integration/cluster/test_readme.py tests/integration/cluster/test_app.py
 FAILOVER_TEST := tests/integration/cluster/test_three_nodes.py::test_accepted_tasks_complete_after_the_leader_is_killed
 SLOW_TESTS := $(addprefix --ignore=,$(FAST_TESTS)) --deselect=$(FAILOVER_TEST)
+# Hypothesis adds its marker to every property test.
+SLOW_MARKERS := slow or hypothesis
 
 # The tests start hundreds of processes. Without cached bytecode, each process would compile all of tq.
 unexport PYTHONDONTWRITEBYTECODE
@@ -49,12 +51,13 @@ cluster-up: $(INSTALLED)  ## start three nodes in the background, and wait until
 cluster-down: $(INSTALLED)  ## stop the three nodes
 	@$(BIN)/python -m cluster.up --down
 
-test: $(INSTALLED)  ## run the unit tests, and smoke tests with real brokers and workers
-	$(PYTEST) --numprocesses=2 $(FAST_TESTS) $(FAILOVER_TEST)
+test: $(INSTALLED)  ## run the fast unit tests, and smoke tests with real brokers and workers
+	$(PYTEST) --numprocesses=2 -m 'not ($(SLOW_MARKERS))' $(FAST_TESTS) $(FAILOVER_TEST)
 
 # A machine that stalls can fail a test of real processes. RETRY=1 runs the failed tests once more, but only after a
-# complete run (exit status 1). Both runs are printed.
-test-slow: $(INSTALLED)  ## run all other tests: simulations, models, upgrades and real processes [RETRY=1]
+# complete run (exit status 1). Both runs are printed. Unit tests are never retried.
+test-slow: $(INSTALLED)  ## run all other tests: slow unit tests, simulations, models, upgrades and real processes [RETRY=1]
+	$(PYTEST) --numprocesses=2 -m '$(SLOW_MARKERS)' $(FAST_TESTS) $(FAILOVER_TEST)
 	$(PYTEST) --numprocesses=4 $(SLOW_TESTS) --cache-clear \
 		$(if $(RETRY),|| { test $$? = 1 && $(PYTEST) $(SLOW_TESTS) --last-failed --last-failed-no-failures=none; })
 

@@ -34,7 +34,6 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # For tests that run pytest themselves: this plugin is slow to import, and no test uses it.
     os.environ.setdefault("PYTEST_ADDOPTS", "-p no:schemathesis")
-    config.addinivalue_line("markers", "slow: takes a second or more, and runs in `make test-slow`")
     processes.spawn = fork_server.spawn
     if hasattr(config, "workerinput"):
         # A port that is free now may be meant for a broker that another worker is about to start.

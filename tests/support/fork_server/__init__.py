@@ -161,7 +161,8 @@ def _can_fork(argv: Sequence[str], cwd: Path, env: Mapping[str, str]) -> bool:
     """Return whether this is a plain ``tq`` command that would behave the same in a fork as in a new interpreter."""
     import_paths = [cwd, *(cwd / entry for entry in env.get("PYTHONPATH", "").split(os.pathsep) if entry)]
     return (
-        not os.environ.get("TQ_LONG")
+        sys.platform == "linux"
+        and not os.environ.get("TQ_LONG")
         and list(argv[: len(TQ_COMMAND)]) == TQ_COMMAND
         and "LD_PRELOAD" not in env
         and _current_namespaces() == _INITIAL_NAMESPACES
@@ -181,7 +182,7 @@ def _current_namespaces() -> list[str]:
     return [os.readlink(f"/proc/thread-self/ns/{kind}") for kind in ("net", "mnt")]
 
 
-_INITIAL_NAMESPACES = _current_namespaces()
+_INITIAL_NAMESPACES = _current_namespaces() if sys.platform == "linux" else []
 _servers: dict[object, _Server] = {}
 _servers_lock = threading.Lock()
 _broker_turns = itertools.cycle(range(BROKER_SERVERS))
