@@ -5,8 +5,11 @@ from __future__ import annotations
 import os
 from collections import Counter
 
+import pytest
+
 from tests.unit.app.durable.random_programs.case import Case, Counts
 
+pytestmark = pytest.mark.slow
 SCALE = 20 if os.environ.get("TQ_LONG") else 1
 VARIANTS = 12  # This many consecutive seeds cover each loop with each decorator.
 
