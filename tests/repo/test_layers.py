@@ -81,7 +81,7 @@ ACYCLIC_PACKAGES = ["broker", "raft", "client", "cli", "web"]
 ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("errors", "util"): {"tq.util.redact"},
     ("protocol", "util"): {"tq.util.redact"},
-    ("protocol", "model"): {"tq.model.cbor", "tq.model.divergence", "tq.model.enums", "tq.model.positions"},
+    ("protocol", "model"): {"tq.model.cbor", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.positions", "tq.model.views"},
     ("store", "util"): {"tq.util.redact"},
     ("store", "model"): {"tq.model.enums"},
     ("raft", "util"): {"tq.util.redact"},
@@ -92,7 +92,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("statemachine", "model"): {
         "tq.model.admin_options", "tq.model.cbor", "tq.model.cursors", "tq.model.enums", "tq.model.rates",
         "tq.model.signal_record", "tq.model.step_record", "tq.model.task_options", "tq.model.task_spec",
-        "tq.model.divergence", "tq.model.explain_facts", "tq.model.positions",
+        "tq.model.divergence", "tq.model.explain_facts", "tq.model.positions", "tq.model.views",
     },
     ("statemachine", "auth"): {"tq.auth.permissions"},
     ("statemachine", "store"): {"tq.store.txn", "tq.store.tables", "tq.store.keys"},  # no storage engine
@@ -324,7 +324,13 @@ def parse(path: str, text: str) -> Source:
         dotted = _split_dotted(node)
         if dotted is not None and dotted[0] in names:
             source.uses.append((node.lineno, ".".join([names[dotted[0]], *dotted[1:]])))
-        elif isinstance(node, ast.Name) and node.id in IMPURE_BUILTINS and node.id not in names:
+        # Only reading a name uses the builtin. Declaring a field named `open` does not.
+        elif (
+            isinstance(node, ast.Name)
+            and isinstance(node.ctx, ast.Load)
+            and node.id in IMPURE_BUILTINS
+            and node.id not in names
+        ):
             source.uses.append((node.lineno, f"builtins.{node.id}"))
     source.uses = [(line, name) for line, name in source.uses if name.split(".")[0] != "tq"]
     return source

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, cast
 
 import attrs
 
@@ -32,7 +33,9 @@ from tq.client.models import (
 from tq.client.specs import Retry
 from tq.client.task_records import DivergenceInfo, RunningStep
 from tq.model.enums import PROMISE_KEY_HEADER
+from tq.model.explain_facts import WireFacts
 from tq.model.task_spec import parse
+from tq.model.views import AttemptView, ProgressView, QueueSettingsView, QueueView, TaskView, WorkerView
 
 _TASK_FIELDS = {field.name for field in attrs.fields(TaskInfo)}
 _ATTEMPT_FIELDS = {field.name for field in attrs.fields(Attempt)}
@@ -43,7 +46,7 @@ _WORKER_FIELDS = {field.name for field in attrs.fields(WorkerInfo)}
 _TIMESTAMP_STEMS = {"created", "due", "started", "ended", "expires", "deadline", "opened", "heard", "oldest_ready"}
 
 
-def _convert_times(row: dict[str, Any]) -> dict[str, Any]:
+def _convert_times(row: Mapping[str, Any]) -> dict[str, Any]:
     """Convert ``x_ms`` fields to seconds, renaming timestamps to ``x_at`` and durations to ``x``."""
     converted: dict[str, Any] = {}
     for name, value in row.items():
@@ -66,7 +69,7 @@ def _error_tuple(value: Any) -> tuple[str, ...] | None:
     return None if value is None else tuple(value)
 
 
-def task_info(row: dict[str, Any], index: int) -> TaskInfo:
+def task_info(row: TaskView, index: int) -> TaskInfo:
     """Decode a task from a GET, LIST or WAIT reply that was read at the log index ``index``."""
     values = _collect_unknown_fields(_convert_times(row), _TASK_FIELDS)
     values["id"] = to_text(values["id"])
@@ -110,17 +113,17 @@ def _decode_durable_fields(values: dict[str, Any]) -> None:
         )
 
 
-def progress(row: dict[str, Any] | None) -> Progress | None:
+def progress(row: ProgressView | None) -> Progress | None:
     return None if row is None else Progress(row["done"], row["total"], row["note"], row["at_ms"] / 1000)
 
 
-def attempt(row: dict[str, Any]) -> Attempt:
+def attempt(row: AttemptView) -> Attempt:
     values = _collect_unknown_fields(_convert_times(row), _ATTEMPT_FIELDS)
     values["error"] = _error_tuple(values.get("error"))
     return Attempt(**values)
 
 
-def explanation(why: str, row: dict[str, Any]) -> Explanation:
+def explanation(why: str, row: WireFacts) -> Explanation:
     """Decode the broker's explanation of a task's state, converting IDs to strings and times to seconds.
 
     ``why`` is the human-readable summary, and ``row`` holds the supporting facts. Which facts are present depends on
@@ -151,14 +154,14 @@ def explanation(why: str, row: dict[str, Any]) -> Explanation:
     return Explanation(why, facts)
 
 
-def queue_info(row: dict[str, Any]) -> QueueInfo:
+def queue_info(row: QueueView) -> QueueInfo:
     values = _collect_unknown_fields(_convert_times(row), _QUEUE_FIELDS)
-    values["settings"] = queue_settings(values.get("settings") or {})
+    values["settings"] = queue_settings(cast("QueueSettingsView", values.get("settings") or {}))
     values["ready_types"] = tuple(values.get("ready_types", ()))
     return QueueInfo(**values)
 
 
-def queue_settings(row: dict[str, Any]) -> QueueSettings:
+def queue_settings(row: QueueSettingsView) -> QueueSettings:
     """Decode a queue's settings from a QUEUES or SET_QUEUE reply."""
     values = _collect_unknown_fields(_convert_times(row), _SETTINGS_FIELDS)
     pause, retry = values.get("paused"), values.get("retry")
@@ -226,7 +229,7 @@ def _timings(row: dict[str, Any]) -> Timings:
     return Timings(row["since_ms"] / 1000, row["length_ms"] / 1000, row["tasks"], row["samples"], wait, run)
 
 
-def worker_info(row: dict[str, Any]) -> WorkerInfo:
+def worker_info(row: WorkerView) -> WorkerInfo:
     values = _collect_unknown_fields(_convert_times(row), _WORKER_FIELDS)
     values["session"] = to_text(values["session"])
     values["types"] = tuple(values["types"])

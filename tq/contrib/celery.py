@@ -49,6 +49,7 @@ from tq.errors import (
     WaitTimeout,
 )
 from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES
+from tq.model.positions import ERROR_TRACEBACK
 from tq.verdicts import RetryAfter
 from tq.worker.context import Context, current
 from tq.worker.handlers import Handlers
@@ -600,7 +601,7 @@ class AsyncResult(CeleryEmulation):
     def traceback(self) -> str | None:
         """The traceback of the last failed attempt, or None."""
         info = self._fetch_info()
-        return None if info is None or not info.error else info.error[2]
+        return None if info is None or not info.error else info.error[ERROR_TRACEBACK]
 
     def revoke(self, terminate: bool = False, wait: bool = False, timeout: float | None = None) -> None:
         """Cancel the task.

@@ -2,13 +2,14 @@
 
 The state machine builds ``WireFacts``. The client converts IDs to strings and times to seconds, which gives
 ``ExplainFacts``. The field names are part of the wire protocol and of the JSON output. Which fields are present depends
-on the state, and on the broker's version. Only the fields that the explanation adds or that its consumers read are
-declared here; the facts also include the rest of the task view (``TASK_FIELDS``) or the group view.
+on the state, and on the broker's version. The facts also include the task view or the group view (``tq.model.views``).
 """
 
 from __future__ import annotations
 
 from typing import Any, Generic, TypedDict, TypeVar
+
+from tq.model.views import GroupView, QueuePauseView
 
 IdT = TypeVar("IdT", bytes, str)
 """A task or group ID: bytes on the wire, and a string in the client."""
@@ -26,44 +27,24 @@ class LimitFacts(TypedDict, Generic[IdT], total=False):
     opens_in_ms: int
 
 
-class _AttemptFields(TypedDict):
+class AttemptFacts(TypedDict):
+    """A row of a task's attempt history in the JSON output. See ``AttemptView``."""
+
     outcome: str
     fence: int
-    attempt: int  # 0 for the outcome of a promise.
-    worker: str | None
-    error: list[str] | None  # [type, message, traceback]
-    times: int  # How often a stale outcome was rejected.
-
-
-class WireAttempt(_AttemptFields):
-    """A row of a task's attempt history, as brokers send it."""
-
-    started_ms: int | None
-    ended_ms: int
-
-
-class AttemptFacts(_AttemptFields):
-    """A row of a task's attempt history in the JSON output."""
-
+    attempt: int
     started_at: float | None
     ended_at: float | None
+    worker: str | None
+    error: list[str] | None
+    times: int
 
 
 class _CommonFacts(TypedDict, Generic[IdT], total=False):
-    """The fields that have the same name before and after decoding."""
+    """The fields that an explanation adds to the view, and that have the same name before and after decoding."""
 
-    id: IdT
-    type: str
-    queue: str
-    state: str
-    reason: str | None
     repeated_steps: list[str]  # The steps that a plain task seems to have run again.
     is_error_replayed: bool  # Retries replay the latest error, because the task has handled it.
-    attempt: int
-    worker: str | None
-    cancelling: bool
-    headers: Any  # A map, or a list of [name, value] pairs.
-    history_dropped: int
     unread_signals: int
 
     # A waiting or skipped task.
@@ -77,14 +58,9 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     ahead: int | None  # How many tasks the broker handles before this one.
     ahead_is_more: bool  # Counting stopped at ``ahead``.
     limit: LimitFacts[IdT]
-    paused: dict[str, Any]  # The queue's pause, as in its settings.
+    paused: QueuePauseView | None
     queue_length: int
     queue_max_length: int
-
-    # An unfinished durable task.
-    durable_status: str
-    divergence: Any  # A map, which the client decodes as ``DivergenceInfo``.
-    running_steps: list[Any]  # Maps, which the client decodes as ``RunningStep``.
 
     # A finished durable task.
     is_undone: bool  # Its steps were compensated or taken over, so it cannot be retried.
@@ -93,22 +69,37 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     failed_undos: list[list[Any]]  # [id, type, state] of each compensation that finished without completing.
 
     # A group.
-    members: dict[str, int]  # By state, and the total.
     failed_members: list[list[Any]]  # [id, state]
     dependents: list[list[Any]]  # [id, state] of the tasks that wait for the group or were skipped because of it.
 
 
-class WireFacts(_CommonFacts[bytes], total=False):
+class WireFacts(GroupView, _CommonFacts[bytes], total=False):
     """The facts in an EXPLAIN reply."""
 
-    history: list[WireAttempt]
     due_in_ms: int
     given_up_in_ms: int  # When an open group fails unless it is closed or gets new members.
 
 
 class ExplainFacts(_CommonFacts[str], total=False):
-    """The decoded facts, as in ``Explanation.facts``. Timestamps are Unix times, and durations are in seconds."""
+    """The decoded facts, as in ``Explanation.facts``. Timestamps are Unix times, and durations are in seconds.
 
+    Of the view's fields, only those that consumers read are declared here.
+    """
+
+    id: str
+    type: str
+    queue: str
+    state: str
+    reason: str | None
+    attempt: int
+    worker: str | None
+    cancelling: bool
+    headers: Any  # A map, or a list of [name, value] pairs.
+    history_dropped: int
+    members: dict[str, int]  # A group's members by state, and the total.
+    durable_status: str
+    divergence: Any  # A ``DivergenceInfo``, which becomes a map in the JSON output.
+    running_steps: list[Any]  # ``RunningStep`` records, which become maps in the JSON output.
     created_at: float
     started_at: float | None
     ended_at: float | None

@@ -18,6 +18,8 @@ from typing import Annotated, Any, ClassVar, Final
 import attrs
 
 from tq import limits
+from tq.model.explain_facts import WireFacts
+from tq.model.views import QueueSettingsView, QueueView, TaskView, WorkerView
 from tq.protocol import fields as f
 from tq.protocol.outcomes import LOG_BYTES_MAX
 
@@ -82,7 +84,10 @@ Job = Annotated[
 ]
 Cancels = Annotated[list[list[Any]], f.array(f.row(f.id16, f.integer(), f.integer()), limits.SESSION_TASKS_MAX)]
 Leases = Annotated[list[list[Any]], f.leases]
-PlainMaps = Annotated[list[dict[str, Any]], f.array(f.plain_map, limits.NAMES_MAX)]
+_MAPS = f.array(f.plain_map, limits.NAMES_MAX)
+PlainMaps = Annotated[list[dict[str, Any]], _MAPS]
+OneTask = Annotated[TaskView, f.plain_map]
+TaskViews = Annotated[list[TaskView], _MAPS]
 
 
 @attrs.frozen
@@ -202,12 +207,12 @@ class GetTask(Message):
 
 @attrs.frozen
 class GetReply(Message):
-    """A task as a map of field names to values. See ``TASK_FIELDS`` in tq/statemachine/views/task_view.py."""
+    """A task as a map of field names to values. See ``TaskView`` in tq/model/views.py."""
 
     TYPE = 0x89
     rid: Rid
     index: Index
-    task: PlainMap
+    task: OneTask
 
 
 @attrs.frozen
@@ -258,7 +263,7 @@ class ListReply(Message):
     TYPE = 0x8A
     rid: Rid
     index: Index
-    tasks: PlainMaps
+    tasks: TaskViews
     cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))]
 
 
@@ -280,7 +285,7 @@ class WaitReply(Message):
     rid: Rid
     index: Index
     ended: Flag
-    task: PlainMap
+    task: OneTask
 
 
 @attrs.frozen
@@ -440,7 +445,7 @@ class ListDurableReply(Message):
     TYPE = 0xA9
     rid: Rid
     index: Index
-    tasks: Annotated[list[dict[str, Any]], f.array(f.plain_map, limits.LIST_TASKS_MAX)]
+    tasks: Annotated[list[TaskView], f.array(f.plain_map, limits.LIST_TASKS_MAX)]
     cursor: Annotated[bytes | None, f.nullable(f.id16)]
     counts: Annotated[dict[str, int] | None, f.nullable(f.plain_map)]
 
@@ -610,7 +615,7 @@ class DryRunReply(Message):
     index: Index
     count: Count
     is_whole: Flag
-    tasks: PlainMaps
+    tasks: TaskViews
     as_of_ms: Ms
     undos: Count = 0
 
@@ -631,7 +636,7 @@ class ExplainReply(Message):
     rid: Rid
     index: Index
     why: Text
-    facts: PlainMap
+    facts: Annotated[WireFacts, f.plain_map]
 
 
 @attrs.frozen
@@ -657,7 +662,7 @@ class GroupMembersReply(Message):
     TYPE = 0xA8
     rid: Rid
     index: Index
-    members: PlainMaps
+    members: TaskViews
     cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))]
 
 
@@ -931,7 +936,7 @@ class QueuesReply(Message):
     TYPE = 0x90
     rid: Rid
     index: Index
-    queues: PlainMaps
+    queues: Annotated[list[QueueView], _MAPS]
 
 
 @attrs.frozen
@@ -957,7 +962,7 @@ class SetQueueReply(Message):
     TYPE = 0x91
     rid: Rid
     index: Index
-    settings: PlainMap
+    settings: Annotated[QueueSettingsView, f.plain_map]
 
 
 @attrs.frozen
@@ -971,7 +976,7 @@ class WorkersReply(Message):
     TYPE = 0x92
     rid: Rid
     index: Index
-    workers: PlainMaps
+    workers: Annotated[list[WorkerView], _MAPS]
 
 
 @attrs.frozen

@@ -38,6 +38,7 @@ from tq.model.positions import (
     WAIT_MADE_PROGRESS,
 )
 from tq.model.task_spec import Spec, encode, parse, parse_each
+from tq.model.views import TaskView
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome
 from tq.sim.checkers import history_records
@@ -347,9 +348,7 @@ def _submit_record(
     )  # fmt: skip
 
 
-def _final_record(
-    id: str, task: dict[str, Any], bodies: dict[tuple[str, int], str | None]
-) -> history_records.FinalState:
+def _final_record(id: str, task: TaskView, bodies: dict[tuple[str, int], str | None]) -> history_records.FinalState:
     """Build the record of a task's final state for the guarantee checkers.
 
     ``bodies`` holds the results that workers reported, by task ID and fencing token. It supplies the result of a

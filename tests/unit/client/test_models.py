@@ -10,8 +10,9 @@ from tq.client.specs import TaskSpec, encode
 from tq.errors import Conflict, NotFound, to_wire
 from tq.model.enums import PROMISE_KEY_HEADER, State
 from tq.model.task_options import DISPLAYED_FIELDS
+from tq.model.views import AttemptView
 from tq.statemachine.attempts.history import COMPLETED
-from tq.statemachine.views.task_view import HISTORY_FIELDS, TASK_FIELDS
+from tq.statemachine.views.task_view import TASK_FIELDS
 
 ID = bytes(range(16))
 TEXT = "00010203-0405-0607-0809-0a0b0c0d0e0f"
@@ -31,7 +32,7 @@ TASK = {
 
 def test_every_task_field_is_decoded() -> None:
     assert set(TASK) == set(TASK_FIELDS)
-    assert set(TASK["history"][0]) == set(HISTORY_FIELDS)  # type: ignore[index]
+    assert set(TASK["history"][0]) == set(AttemptView.__annotations__)  # type: ignore[index]
     info = decode.task_info(TASK, 77)
     assert info.more == {}
     assert all(getattr(info, name) == "n" for name in DISPLAYED_FIELDS)

@@ -16,13 +16,14 @@ from tq.errors import ERRORS
 from tq.model import task_spec
 from tq.model.enums import EventKind, State, SubmitOutcome
 from tq.model.task_options import DISPLAYED_FIELDS
+from tq.model.views import AttemptView
 from tq.protocol import messages as m
 from tq.protocol.codec import MESSAGES, decode, message_name
 from tq.protocol.connection import BrokerConnection, ClientConnection
 from tq.protocol.connection import State as ConnectionState
 from tq.protocol.messages import Message
 from tq.statemachine.queues.queue_settings import CHECKS, FORMAT_3_SETTINGS, QueueSettings
-from tq.statemachine.views.task_view import HISTORY_FIELDS, TASK_FIELDS
+from tq.statemachine.views.task_view import TASK_FIELDS
 
 DOCUMENT = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()
 FLAT = " ".join(DOCUMENT.split())
@@ -143,7 +144,7 @@ def test_enums_match_code() -> None:
     assert ", ".join(f"{kind.value} {kind.name.lower()}" for kind in EventKind) in FLAT
     for outcome in SubmitOutcome:
         assert f"| {outcome.value} {outcome.name.lower()} |" in DOCUMENT
-    for names in ([name for name in TASK_FIELDS if name not in DISPLAYED_FIELDS], HISTORY_FIELDS):
+    for names in ([name for name in TASK_FIELDS if name not in DISPLAYED_FIELDS], AttemptView.__annotations__):
         assert ", ".join(f"`{name}`" for name in names) in FLAT
 
 

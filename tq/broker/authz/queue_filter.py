@@ -19,6 +19,7 @@ from tq.errors import InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model import task_spec
 from tq.model.enums import FAIL, FOLLOW, PROMISE_KEY_HEADER, WAIT, ReportOutcome
 from tq.model.positions import ITEM_ID
+from tq.model.views import ViewT
 from tq.statemachine.schedules.schedule_spec import NO_ID
 from tq.statemachine.views import queries
 from tq.statemachine.views.explain import HIDDEN_TASK
@@ -92,11 +93,11 @@ def check_task(txn: ReadTxn, requester: Requester, id: bytes) -> None:
         raise _not_found(id)
 
 
-def redact_task(txn: ReadTxn, requester: Requester, task: dict[str, Any]) -> dict[str, Any]:
+def redact_task(txn: ReadTxn, requester: Requester, task: ViewT) -> ViewT:
     """Remove the IDs of hidden groups and dependencies from a task view, in place, and return the view."""
     if requester.principal.queues.is_unrestricted:
         return task
-    if task.get("group") is not None and not is_task_visible(txn, requester, task["group"]):
+    if task["group"] is not None and not is_task_visible(txn, requester, task["group"]):
         task["group"] = None
     if "depends_on" in task:
         task["depends_on"] = [edge for edge in task["depends_on"] if is_task_visible(txn, requester, edge[0])]

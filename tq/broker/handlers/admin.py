@@ -27,6 +27,7 @@ from tq.errors import InvalidRequest, TqError, Unsupported
 from tq.model import cbor
 from tq.model.enums import FEATURES
 from tq.model.status import ClusterStatus
+from tq.model.views import WorkerView, count_in_state
 from tq.protocol import messages as m
 from tq.protocol.peer import NODES, REMOVED, RESTORED, RESTORED_INDEX_MIN
 from tq.statemachine.attempts.session_state import read_leases
@@ -166,7 +167,7 @@ class AdminHandlers:
             summary = yield from self._statistics.queue_summary.get()
             for queue in [queue for queue in summary.rows if queue["name"] in visible]:
                 for state in tasks:
-                    tasks[state] += sum(queue[state].values()) if state == "pending" else queue[state]
+                    tasks[state] += count_in_state(queue, state)
             fields = {"tasks": tasks, **{name: fields[name] for name in NODE_STATS}}
         requester.send_items(m.StatsReply(rid, self._replica.applied_index, fields | {"events": []}), events)
 
@@ -265,7 +266,7 @@ def _encode_worker(session: bytes, worker: WorkerSession, running: int, bytes_ma
 
     A worker with many task types or a large self-description must not prevent the others from being listed.
     """
-    row: dict[str, Any] = {
+    row: WorkerView = {
         "session": session,
         "name": worker.name,
         "types": [name for name in worker.types if name not in FEATURES],
@@ -280,7 +281,8 @@ def _encode_worker(session: bytes, worker: WorkerSession, running: int, bytes_ma
     data = cbor.dumps(row)
     if len(data) <= bytes_max:
         return data
-    omitted = {name: len(row[name]) - NAMES_SHOWN for name in ("types", "queues") if len(row[name]) > NAMES_SHOWN}
-    row |= {name: row[name][:NAMES_SHOWN] for name in omitted} | {"left_out": omitted}
+    counts = {"types": len(row["types"]), "queues": len(row["queues"])}
+    row["left_out"] = {name: count - NAMES_SHOWN for name, count in counts.items() if count > NAMES_SHOWN}
+    del row["types"][NAMES_SHOWN:], row["queues"][NAMES_SHOWN:]
     data = cbor.dumps(row)
     return data if len(data) <= bytes_max else cbor.dumps(row | {"info": {}, "stats": {}})

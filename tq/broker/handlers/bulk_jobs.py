@@ -20,6 +20,7 @@ from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
 from tq.errors import Conflict, InvalidRequest, NotFound, TqError
 from tq.model.enums import JOB_CANCEL, JOB_OPERATIONS
+from tq.model.views import TaskView
 from tq.protocol import messages as m
 from tq.statemachine import commands
 from tq.statemachine.tasks import bulk_jobs
@@ -180,7 +181,7 @@ class JobHandlers:
             )
         )
 
-    def _show_samples(self, requester: Requester, ids: list[bytes]) -> Generator[None, None, list[dict[str, Any]]]:
+    def _show_samples(self, requester: Requester, ids: list[bytes]) -> Generator[None, None, list[TaskView]]:
         """Return the views of a dry run's sample tasks, skipping any that were purged. Yield after reading a large
         task.
         """

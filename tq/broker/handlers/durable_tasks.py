@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Final
 
 import attrs
 
@@ -16,6 +16,7 @@ from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
 from tq.errors import InvalidRequest, to_wire
 from tq.model.enums import DURABLE_STATUSES
+from tq.model.views import TaskView
 from tq.protocol import messages as m
 from tq.statemachine import commands
 from tq.statemachine.views.durable_tasks import DurableQuery, list_durable_tasks
@@ -30,7 +31,7 @@ class DurableTaskHandlers:
 
     _replica: Replica
     _auditor: Auditor
-    _prepare_task: Callable[[Requester, dict[str, Any]], dict[str, Any]]
+    _prepare_task: Callable[[Requester, TaskView], TaskView]
 
     def list_tasks(self, requester: Requester, message: m.ListDurable) -> None:
         """Send one page of the durable tasks that match the request, once this node has applied ``min_index``."""

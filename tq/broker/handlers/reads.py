@@ -25,6 +25,7 @@ from tq.errors import PayloadTooLarge
 from tq.model import cbor
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.model.task_spec import parse
+from tq.model.views import TaskView, ViewT
 from tq.protocol import messages as m
 from tq.statemachine.schedules import crons
 from tq.statemachine.views import queries
@@ -90,7 +91,7 @@ class ReadHandlers:
         page = message.filter, message.limit, message.cursor
         view_options: dict[str, Any] = {"oldest_first": message.oldest_first, "payload_bytes": message.payload_bytes}
 
-        def reply(tasks: Iterable[dict[str, Any]], cursor: bytes | None) -> None:
+        def reply(tasks: Iterable[TaskView], cursor: bytes | None) -> None:
             views = [self.prepare_task(requester, task) for task in tasks]
             requester.send(m.ListReply(rid, self._replica.applied_index, views, cursor))
 
@@ -175,7 +176,7 @@ class ReadHandlers:
             )
             requester.send(
                 m.ExplainReply(
-                    message.rid, self._replica.applied_index, explanation, self.prepare_task(requester, dict(facts))
+                    message.rid, self._replica.applied_index, explanation, self.prepare_task(requester, facts)
                 )
             )
 
@@ -265,14 +266,14 @@ class ReadHandlers:
 
     # ---- task views --------------------------------------------------------------------------------
 
-    def _read_task(self, requester: Requester, id: bytes, parts: int) -> dict[str, Any]:
+    def _read_task(self, requester: Requester, id: bytes, parts: int) -> TaskView:
         """Return a task's view for the caller. ``parts`` selects the optional fields. Raise NotFound if it is not
         visible.
         """
         check_task(self._replica.txn, requester, id)
         return self.prepare_task(requester, queries.get_task(self._replica.txn, id, parts))
 
-    def prepare_task(self, requester: Requester, task: dict[str, Any]) -> dict[str, Any]:
+    def prepare_task(self, requester: Requester, task: ViewT) -> ViewT:
         """Complete a task's view for a response: add live data if the task is running, and remove what the caller may
         not see.
 

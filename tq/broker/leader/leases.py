@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from tq.errors import SessionLost
+from tq.model.views import ProgressView, RunningStepView
 from tq.system import Clock
 
 CLOCK_STEP_MS_MAX = 1_000  # Lease time advances by at most this much between two readings.
@@ -95,9 +96,9 @@ class LeaseTable:
         self._leases: dict[int, Lease] = {}  # By fencing token, in order of expiry.
         # For each lease whose expiry is proposed, when to propose it again if the lease still exists.
         self._repropose_expiry_at_ms: dict[int, int] = {}
-        self._progress: dict[int, dict[str, Any]] = {}  # The latest progress report of each lease.
+        self._progress: dict[int, ProgressView] = {}  # The latest progress report of each lease.
         # The steps that each lease's task was running at its latest heartbeat.
-        self._running_steps: dict[int, list[dict[str, Any]]] = {}
+        self._running_steps: dict[int, list[RunningStepView]] = {}
         # The three tables above, which are keyed by fencing token and are cleaned up together.
         self._tables_by_fence: tuple[dict[int, Any], ...] = (
             self._repropose_expiry_at_ms,
@@ -248,7 +249,7 @@ class LeaseTable:
         if not steps and not self._running_steps:
             return
         now_ms = self._clock.wall_ms()
-        by_fence: dict[int, list[dict[str, Any]]] = {}
+        by_fence: dict[int, list[RunningStepView]] = {}
         for fence, name, running_ms in steps:
             by_fence.setdefault(fence, []).append({"name": name, "started_ms": max(0, now_ms - running_ms)})
         for _id, fence in tasks:
@@ -260,11 +261,11 @@ class LeaseTable:
             else:
                 self._running_steps.pop(fence, None)
 
-    def running_steps_of(self, fence: int) -> list[dict[str, Any]]:
+    def running_steps_of(self, fence: int) -> list[RunningStepView]:
         """Return the running steps that the latest heartbeat reported for the lease with this fencing token."""
         return self._running_steps.get(fence, [])
 
-    def progress_of(self, fence: int) -> dict[str, Any] | None:
+    def progress_of(self, fence: int) -> ProgressView | None:
         """Return a lease's latest progress report, or None if this leader has not received one."""
         return self._progress.get(fence)
 

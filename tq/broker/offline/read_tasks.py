@@ -14,6 +14,7 @@ from typing import Any
 
 from tq import limits
 from tq.errors import ConfigError, DataDamaged, StorageFailed
+from tq.model.views import TaskView
 from tq.raft.log.journal import FIRST_BASE_INDEX
 from tq.raft.offline_reader import OfflineLogReader
 from tq.statemachine.apply import Settings, StateMachine
@@ -78,7 +79,7 @@ def describe_gap(root: str, state_index: int, log: OfflineLogReader) -> str | No
     )
 
 
-def iter_tasks(txn: ReadTxn, filter: dict[str, Any], parts: int = 0) -> Iterator[dict[str, Any]]:
+def iter_tasks(txn: ReadTxn, filter: dict[str, Any], parts: int = 0) -> Iterator[TaskView]:
     """Yield the tasks that match ``filter``, in the form that GET_TASK returns.
 
     ``filter`` and ``parts`` have their wire format. Raises InvalidRequest if the filter is invalid.

@@ -11,8 +11,9 @@ from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.broker.leader.leadership import Leadership
 from tq.broker.stats.counters import Statistics
 from tq.broker.stats.node_status import StatusReporter
-from tq.broker.stats.queue_summary import QueueSummary, Row
+from tq.broker.stats.queue_summary import QueueSummary
 from tq.model.status import ClusterStatus
+from tq.model.views import QueueView
 from tq.observability.diagnostics import CODES, scan_problems
 from tq.observability.metrics import Encoder, render
 
@@ -116,7 +117,7 @@ class _Queue:
     diverged: int
 
 
-def _queue_from_row(row: Row) -> _Queue:
+def _queue_from_row(row: QueueView) -> _Queue:
     """Convert a row of the queue summary to the form that the diagnostics expect."""
     ready, since_ms, settings = sum(row["pending"].values()), row["oldest_ready_ms"], row["settings"]
     paused = settings["paused"]

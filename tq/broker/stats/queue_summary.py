@@ -10,13 +10,14 @@ A refresh runs in chunks. Every waiting caller advances it, so it never depends 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 import attrs
 from sortedcontainers import SortedDict
 
 from tq.broker.replica.replica import Replica
 from tq.model import cbor
+from tq.model.views import QueueView
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.views import queries
 from tq.system import Clock
@@ -25,8 +26,6 @@ CACHE_MS: Final = 1_000
 IMMEDIATE_REFRESH_QUEUES_MAX: Final = 50
 ROWS_PER_CHUNK: Final = 500
 PAGE_ROWS: Final = 100
-
-Row = dict[str, Any]
 
 
 @attrs.frozen
@@ -45,10 +44,10 @@ class QueueSummary:
     start_index: int
     created_ms: int
     index: int
-    rows: Sequence[Row]
+    rows: Sequence[QueueView]
     encoded_rows: Sequence[bytes]
 
-    def pages(self) -> Iterator[Sequence[Row]]:
+    def pages(self) -> Iterator[Sequence[QueueView]]:
         """Yield the rows in small pages, so that the caller can let other work run between pages."""
         for start in range(0, len(self.rows), PAGE_ROWS):
             yield self.rows[start : start + PAGE_ROWS]
@@ -137,13 +136,14 @@ class QueueSummaryCache:
                 self._queues[row["name"]] = row, cbor.dumps(row)
             yield
         index, now_ms = self._applier.applied_index, self._log_time.now_ms()
-        rows: list[Row] = []
+        rows: list[QueueView] = []
         encoded_rows: list[bytes] = []
         for row, encoded in self._queues.values():
             since_ms = row["oldest_ready_ms"]
             if since_ms is not None:
                 age_ms = max(0, now_ms - since_ms)
-                row = {**row, "oldest_ready_age_ms": age_ms}
+                row = row.copy()
+                row["oldest_ready_age_ms"] = age_ms
                 # Patch the CBOR instead of encoding the whole row again. Its last byte is the age, which was encoded as
                 # 0.
                 encoded = encoded[:-1] + cbor.dumps_uint(age_ms)

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, cast
 
 import attrs
 
@@ -20,6 +20,7 @@ from tq.client.operations.submits import SubmitOperations, check_spec, decode_su
 from tq.client.specs import TaskSpec
 from tq.client.validation import check_integer, check_list, check_text, duration_ms
 from tq.errors import InvalidRequest, PayloadTooLarge
+from tq.model.views import GroupView
 from tq.protocol import messages as m
 
 PARTS_RESULT = 2
@@ -111,7 +112,7 @@ class GroupInfo:
     index: int = 0
 
     @classmethod
-    def of(cls, row: dict[str, Any], index: int) -> GroupInfo:
+    def of(cls, row: GroupView, index: int) -> GroupInfo:
         """Decode a group from a GET reply that was read at the log index ``index``."""
         members = dict(row["members"])
         total, failed = members.pop("total"), members.pop("failed")
@@ -238,7 +239,7 @@ class GroupOperations(SubmitOperations):
         )
         if "members" not in reply.task:
             raise InvalidRequest.of("id", to_text(raw), "must be the ID of a group, but belongs to a task")
-        return GroupInfo.of(reply.task, reply.index)
+        return GroupInfo.of(cast("GroupView", reply.task), reply.index)
 
     def group_members(
         self,

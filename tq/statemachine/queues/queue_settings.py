@@ -14,7 +14,7 @@ Deduplication compares tasks as they were submitted, without the defaults.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import attrs
 
@@ -25,6 +25,7 @@ from tq.model.enums import State
 from tq.model.rates import Rate
 from tq.model.rates import parse as parse_rate
 from tq.model.task_spec import Retry, check_name, check_retry
+from tq.model.views import QueueSettingsView
 from tq.statemachine.limits import fairness
 from tq.statemachine.table_scan import scan
 from tq.store import keys
@@ -76,19 +77,20 @@ class QueueSettings:
         """Return the queue's own retention time for tasks in this final state, or None."""
         return self.dead_keep_ms if state is State.DEAD else self.finished_keep_ms
 
-    def to_view(self) -> dict[str, Any]:
+    def to_view(self) -> QueueSettingsView:
         """Return the settings under the names by which they are set.
 
         The settings that log format 3 added are omitted unless they are set, so that older responses stay the same.
         """
         pause, retry = self.pause, self.retry
         newer_settings = {name: value for name in FORMAT_3_SETTINGS if (value := getattr(self, name)) is not None}
-        return {
+        view = {
             "paused": None if pause is None else {"by": pause.by, "since_ms": pause.since_ms, "reason": pause.reason},
             **{name: getattr(self, name) for name in _INTEGER_SETTINGS},
             "retry": None if retry is None else list(retry),
             **{name: str(value) if isinstance(value, Rate) else value for name, value in newer_settings.items()},
         }
+        return cast("QueueSettingsView", view)
 
 
 DEFAULT: Final = QueueSettings()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from tq.model.enums import FINAL_STATES, DurableStatus, Reason, State
+from tq.model.views import TaskView
 from tq.statemachine.durable import pause_record, step_log, suspension_record
 from tq.statemachine.tasks import task as t
 from tq.store.tables import Table
@@ -32,17 +33,24 @@ def durable_status(txn: ReadTxn, task: t.Task) -> DurableStatus | None:
     return DurableStatus.WAITING if suspension.ids or suspension.signals else DurableStatus.SLEEPING
 
 
-def durable_fields(txn: ReadTxn, task: t.Task) -> dict[str, Any]:
-    """Return the ``durable_status`` and ``divergence`` fields of a task view, omitting those that do not apply."""
+def add_durable_fields(txn: ReadTxn, task: t.Task, view: TaskView) -> None:
+    """Add the ``durable_status`` and ``divergence`` fields to a task's view, omitting those that do not apply."""
     status = durable_status(txn, task)
     if status is None:
-        return {}
+        return
+    view["durable_status"] = status.value
     pause = pause_record.read(txn, task.id) if status is DurableStatus.PAUSED else None
     if pause is None:
-        return {"durable_status": status.value}
+        return
     divergence = pause.divergence
-    return {
-        "durable_status": status.value,
-        "divergence": divergence._asdict()
-        | {"message": divergence.describe(), "tries": pause.tries, "since_ms": pause.since_ms},
+    view["divergence"] = {
+        "position": divergence.position,
+        "recorded": divergence.recorded,
+        "held": divergence.held,
+        "cause": divergence.cause,
+        "unmatched": divergence.unmatched,
+        "detail": divergence.detail,
+        "message": divergence.describe(),
+        "tries": pause.tries,
+        "since_ms": pause.since_ms,
     }

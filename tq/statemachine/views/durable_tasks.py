@@ -8,13 +8,14 @@ scans the task headers. That takes about a second per million retained tasks, an
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Any, Final
+from typing import Final
 
 import attrs
 
 from tq import limits
 from tq.auth.permissions import QueueScope
 from tq.model.enums import DURABLE_STATUSES, FINAL_STATES, DurableStatus
+from tq.model.views import TaskView
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.durable_status import durable_status
 from tq.statemachine.views.task_view import queue_and_type, task_view
@@ -45,7 +46,7 @@ class DurableQuery:
     with_counts: bool
 
 
-DurableListing = tuple[list[dict[str, Any]], bytes | None, dict[str, int] | None]
+DurableListing = tuple[list[TaskView], bytes | None, dict[str, int] | None]
 """The task views, the ``before`` of the next page or None, and the counts if they were requested."""
 
 
@@ -56,7 +57,7 @@ def list_durable_tasks(get_txn: Callable[[], ReadTxn], query: DurableQuery) -> G
     yield. Counting requires a full scan, which continues after the page is full.
     """
     counts = dict.fromkeys(DURABLE_STATUSES, 0)
-    views: list[dict[str, Any]] = []
+    views: list[TaskView] = []
     cursor, read_bytes = None, 0
     is_paused_only = query.status == DurableStatus.PAUSED and not query.with_counts
     scan_before = None if query.with_counts else query.before  # Counting also covers the tasks of earlier pages.

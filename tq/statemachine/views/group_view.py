@@ -1,7 +1,4 @@
-"""The user-facing view of a group, its members and its explanation.
-
-The view has the same shape as a task view, so code that displays tasks can display groups too.
-"""
+"""Builds the view of a group (``GroupView``), the views of its members, and its explanation."""
 
 from __future__ import annotations
 
@@ -12,6 +9,7 @@ from tq import limits
 from tq.errors import InvalidRequest, NotFound
 from tq.model.enums import FINAL_STATES, NO_FAILURE, PURGED, STATE_NAMES, Reason, State, final_error
 from tq.model.explain_facts import WireFacts
+from tq.model.views import GroupView, TaskView
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.task_view import task_view, view_bytes
@@ -27,7 +25,7 @@ SCANNED_MAX: Final = 1_000
 SHOWN_MAX: Final = 10
 
 
-def group_view(record: Group) -> dict[str, Any]:
+def group_view(record: Group) -> GroupView:
     """Return the view of a group. ``type`` is its name, and ``queue`` is one of its members' queues."""
     members = dict(zip(STATE_NAMES, record.counts, strict=False))
     return {
@@ -54,7 +52,7 @@ def group_view(record: Group) -> dict[str, Any]:
 
 def group_members(
     txn: ReadTxn, id: bytes, parts: int, limit: int, cursor: bytes | None
-) -> tuple[list[dict[str, Any]], bytes | None]:
+) -> tuple[list[TaskView], bytes | None]:
     """Return up to ``limit`` members in submission order, and a cursor. Large members shorten the page.
 
     A task that was submitted twice appears twice. ``step`` marks an intermediate task of a chain. A task that
@@ -68,12 +66,13 @@ def group_members(
         raise NotFound(f"there is no group {id.hex()}", detail={"purged": txn.get(Table.TOMBSTONES, id) is not None})
     if cursor is not None and len(cursor) != POSITION.size:
         raise InvalidRequest.of("cursor", cursor, "must come from the previous page of the group's members")
-    views: list[dict[str, Any]] = []
+    views: list[TaskView] = []
     size = 0
     for position, member, is_step, _is_alias in group.read_members(txn, id, cursor or b"", limit):
         view, spec_bytes = _member_view(txn, debounce.find_finished_replacement(txn, member), parts)
         view = view or _purged_view(member, id)
-        views.append({**view, "step": is_step})
+        view["step"] = is_step
+        views.append(view)
         size += spec_bytes + view_bytes(view)
         if len(views) == limit or size >= limits.LIST_READ_BYTES_MAX:
             return views, position
@@ -124,7 +123,7 @@ def explain_group(
     )
 
 
-def _member_view(txn: ReadTxn, id: bytes, parts: int) -> tuple[dict[str, Any] | None, int]:
+def _member_view(txn: ReadTxn, id: bytes, parts: int) -> tuple[TaskView | None, int]:
     """Return the view of a member task or nested group, and the size of the spec that had to be read for it.
 
     The view is None if the member was purged. ``parts`` is a combination of the ``task_view.PART_*`` flags.
@@ -137,10 +136,17 @@ def _member_view(txn: ReadTxn, id: bytes, parts: int) -> tuple[dict[str, Any] | 
     return None if nested_group is None else group_view(nested_group), 0
 
 
-def _purged_view(id: bytes, group_id: bytes) -> dict[str, Any]:
+def _purged_view(id: bytes, group_id: bytes) -> TaskView:
     """Return the view of a member that was purged."""
-    unknown = {"type": "", "queue": "", "priority": limits.PRIORITY_DEFAULT}
-    return {"id": id, **unknown, "state": PURGED, "group": group_id, "error": final_error(PURGED)}
+    return {
+        "id": id,
+        "type": "",
+        "queue": "",
+        "priority": limits.PRIORITY_DEFAULT,
+        "state": PURGED,
+        "group": group_id,
+        "error": final_error(PURGED),
+    }
 
 
 def _unfinished_members(txn: ReadTxn, record: Group) -> list[list[Any]]:

@@ -10,11 +10,13 @@ an upgrade would then make a rollback impossible.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import State
+from tq.model.positions import ERROR_MESSAGE, ERROR_TRACEBACK, ERROR_TYPE
+from tq.model.views import AttemptView
 from tq.statemachine import key_values
 from tq.statemachine.attempts import history
 from tq.statemachine.tasks import task as t
@@ -73,7 +75,7 @@ def keys_of_purged(txn: ReadTxn, id: bytes) -> list[str]:
     return [note_key(id, fence) for fence in (*cbor.loads(encoded_fences), _FENCE_LIST)]
 
 
-def add_to_history(txn: ReadTxn, id: bytes, attempts: list[dict[str, Any]]) -> None:
+def add_to_history(txn: ReadTxn, id: bytes, attempts: list[AttemptView]) -> None:
     """Add the worker's last log lines to each attempt in a task's history view that timed out or crashed.
 
     The lines take the place of the traceback. An attempt that has no error of its own gets a standard one.
@@ -81,8 +83,9 @@ def add_to_history(txn: ReadTxn, id: bytes, attempts: list[dict[str, Any]]) -> N
     for attempt in attempts:
         lines = _read_lines(txn, id, attempt["outcome"], attempt["fence"])
         if lines is not None:
-            error_type, message, *_traceback = _ERRORS_BY_OUTCOME[attempt["outcome"]] or attempt["error"]
-            attempt["error"] = [error_type, message, lines]
+            error = _ERRORS_BY_OUTCOME[attempt["outcome"]] or attempt["error"]
+            assert error is not None, "an attempt that timed out has an error"
+            attempt["error"] = [error[ERROR_TYPE], error[ERROR_MESSAGE], lines]
 
 
 def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[str] | None:
@@ -91,7 +94,7 @@ def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[st
     That attempt is the latest one with an error. A crash or a deadline records no error, so if no attempt has one, the
     latest attempt is used. Rows for outcomes that were rejected as stale are not attempts.
     """
-    if error is None or error[2]:  # The error is [type, message, traceback].
+    if error is None or error[ERROR_TRACEBACK]:
         return error
     last = None
     for row, _size in history.read_rows_reversed(txn, task):
@@ -101,7 +104,7 @@ def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[st
         if last is None and row[history.ROW_KIND] != history.STALE:
             last = row
     lines = None if last is None else _read_lines(txn, task.id, last[history.ROW_KIND], last[history.ROW_FENCE])
-    return error if lines is None else [*error[:2], lines]
+    return error if lines is None else [error[ERROR_TYPE], error[ERROR_MESSAGE], lines]
 
 
 def _read_lines(txn: ReadTxn, id: bytes, outcome: str, fence: int) -> str | None:

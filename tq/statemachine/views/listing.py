@@ -36,6 +36,7 @@ from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
 from tq.model.cursors import BY_END, BY_ID, OLDEST_FIRST
 from tq.model.enums import FINAL_STATES, State
+from tq.model.views import TaskView
 from tq.statemachine.attempts import feature_queues
 from tq.statemachine.attempts.session_state import read_worker_name
 from tq.statemachine.commands import Timer
@@ -97,7 +98,7 @@ def list_tasks(
     *,
     oldest_first: bool = False,
     payload_bytes: int = 0,
-) -> tuple[list[dict[str, Any]], bytes | None]:
+) -> tuple[list[TaskView], bytes | None]:
     """Return up to ``limit`` tasks that match a wire filter, and a cursor.
 
     The views omit the result, the history, and all but the first ``payload_bytes`` of the payload.
@@ -118,13 +119,13 @@ def list_visible_tasks(
     *,
     oldest_first: bool = False,
     payload_bytes: int = 0,
-) -> Generator[None, None, tuple[list[dict[str, Any]], bytes | None]]:
+) -> Generator[None, None, tuple[list[TaskView], bytes | None]]:
     """Return up to ``limit`` matching tasks from the queues that the caller may see (``scope``), and a cursor.
 
     A bounded scan can stop at a task that the caller may not see. Its cursor would reveal that task, so scanning
     continues in that case. This generator yields between scans, so that it does not block the broker.
     """
-    tasks: list[dict[str, Any]] = []
+    tasks: list[TaskView] = []
     page_bytes = 0
     while True:
         remaining = limit - len(tasks)
@@ -147,7 +148,7 @@ def _read_page(
     oldest_first: bool,
     payload_bytes: int,
     read_bytes: int = 0,
-) -> tuple[list[dict[str, Any]], bytes | None, bool]:
+) -> tuple[list[TaskView], bytes | None, bool]:
     """Scan for up to ``limit`` tasks that match the filter ``fields``, stopping early at a limit on work or bytes.
 
     Returns the task views, the next cursor (None at the end), and whether that cursor points at a task outside the
@@ -161,7 +162,7 @@ def _read_page(
     scan_cursor = _parse_cursor(task_filter, cursor, oldest_first)
     if matcher.is_empty:
         return [], None, False
-    tasks: list[dict[str, Any]] = []
+    tasks: list[TaskView] = []
     header_cost = 2 if scan_cursor.is_by_end_time else 1  # In end-time order, each header needs its own lookup.
     for scanned_count, (position, id, raw) in enumerate(_choose_scan(txn, task_filter, matcher, scan_cursor), 1):
         if matcher.matches(id, raw):

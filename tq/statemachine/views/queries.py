@@ -6,13 +6,14 @@ Each is bounded by one task, by a page, or by the number of names, sessions or l
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import STATE_NAMES, State
 from tq.model.positions import GRANT_SPEC
 from tq.model.task_spec import Spec, parse, parse_each
+from tq.model.views import QueueView, TaskView
 from tq.statemachine.attempts import feature_queues
 from tq.statemachine.attempts.session_state import read_leases
 from tq.statemachine.commands import Timer
@@ -56,7 +57,7 @@ QUEUE_COST: Final = 6  # The fixed cost of one queue, in such reads.
 # ---- Tasks ----
 
 
-def get_task(txn: ReadTxn, id: bytes, parts: int) -> dict[str, Any]:
+def get_task(txn: ReadTxn, id: bytes, parts: int) -> TaskView:
     """Return the view of a task or group. ``parts`` is a combination of the ``task_view.PART_*`` flags.
 
     Raises:
@@ -259,18 +260,16 @@ def count_tasks(txn: ReadTxn) -> dict[str, int]:
 
 def queue_pages(
     txn: ReadTxn, now_ms: int, numbers: Iterable[int] | None = None
-) -> Iterator[list[tuple[int, dict[str, Any]]]]:
+) -> Iterator[list[tuple[int, QueueView]]]:
     """Yield pages of ``(number, row)`` for each queue that has tasks or settings, or only for the queues in
     ``numbers``.
 
-    A row has the counts by state (``pending`` by priority band), the ``settings``, a sample of ``ready_types``, and the
-    oldest ready task's ``oldest_ready_ms`` and ``oldest_ready_age_ms`` (None and 0 if there is none). ``now_ms`` must
-    be the current log time, not that of the last entry, so that a stuck queue keeps ageing.
+    ``now_ms`` must be the current log time, not that of the last entry, so that a stuck queue keeps ageing.
 
     Each page takes about a millisecond and may be empty. Queues are not sorted by name. Entries may be applied between
     pages, so each row reflects the moment it was read.
     """
-    page: list[tuple[int, dict[str, Any]]] = []
+    page: list[tuple[int, QueueView]] = []
     reads = 0
     for number in _iter_queue_numbers(txn) if numbers is None else numbers:
         reads += QUEUE_COST
@@ -325,7 +324,7 @@ def _next_queue(txn: ReadTxn, start: int) -> int | None:
     return min(candidates, default=None)
 
 
-def _read_queue(txn: ReadTxn, number: int) -> dict[str, Any]:
+def _read_queue(txn: ReadTxn, number: int) -> QueueView:
     """Return a queue's name, settings and task counts by state.
 
     Counters are kept per *band*, which is a priority range or the special band of suspended tasks. Pending tasks are
@@ -346,7 +345,7 @@ def _read_queue(txn: ReadTxn, number: int) -> dict[str, Any]:
         if band == keys.SUSPENDED_BAND:
             row["asleep"] = keys.unpack_u64(value)
     row["diverged"] = keys.unpack_u64(txn.get(Table.COUNTS, keys.count_paused(number)))
-    return row
+    return cast("QueueView", row)  # ``queue_pages`` adds the fields about ready tasks.
 
 
 def _read_first_ready(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | None, int | None, bytes | None]:

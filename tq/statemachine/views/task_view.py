@@ -1,18 +1,14 @@
-"""The user-facing view of a task: one map that GET, LIST and WAIT all return.
-
-Times are log time in milliseconds, durations are in milliseconds, and None means unset. ``state`` is the lower-case
-name.
-"""
+"""Builds the view of a task (``TaskView``): the one map that GET, LIST and WAIT all return."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, Final
 
 from tq.model import cbor
 from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, Reason, State
 from tq.model.task_options import OPAQUE_OPTIONS
 from tq.model.task_spec import ON_NAMES, opaque_options, parse
+from tq.model.views import AttemptView, BasicTaskFields, RequestedTaskFields, TaskView
 from tq.statemachine import stored_text
 from tq.statemachine.attempts import checkpoint, history
 from tq.statemachine.attempts.error_text import unpack_error
@@ -21,7 +17,7 @@ from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views import last_log_lines
-from tq.statemachine.views.durable_status import durable_fields
+from tq.statemachine.views.durable_status import add_durable_fields
 from tq.statemachine.workflows import dependency_edges
 from tq.store import keys
 from tq.store.tables import Table
@@ -35,54 +31,21 @@ EDGE_WEIGHT_BYTES: Final = 512
 """A dependency is short, but checking that the caller may see it takes about as long as sending this many bytes."""
 
 TASK_FIELDS: Final = (
-    "id",
-    "type",
-    "queue",
-    "priority",
-    "state",
-    "attempt",  # Counted attempts, including the running one.
-    "attempts_max",
-    "crashes",
-    "snoozes",
-    "stale",  # The number of outcomes rejected as stale.
-    "fence",  # The fencing token of the last grant, or 0.
-    "created_ms",
-    "due_ms",  # When a scheduled task becomes pending or a suspended one wakes.
-    "started_ms",  # The start of the last attempt.
-    "ended_ms",
-    "expires_ms",  # The task must start by this time.
-    "deadline_ms",
-    "timeout_ms",  # The time limit for one attempt.
-    "reason",  # Why the task is dead, skipped, cancelled or waiting. See ``Reason``.
-    "replaced_by",  # The ID of its debounce replacement.
-    "cancelling",
-    "worker",  # The worker's name, if the task is running or completed.
-    "checkpoint_bytes",  # The size of the saved checkpoint.
-    "depends_on",  # [id, condition] pairs. The condition is success, failure or done.
-    "group",  # The ID of its group.
+    *BasicTaskFields.__annotations__,
     *[option.name.lower() for option in OPAQUE_OPTIONS],
-    "payload",  # With PART_PAYLOAD.
-    "result",  # With PART_RESULT. None if there is no result or it has expired.
-    "result_content_type",
-    "error",  # With PART_HISTORY or PART_RESULT: [type, message, traceback]. See ``task_error``.
-    "history",  # With PART_HISTORY: maps of HISTORY_FIELDS, oldest first.
-    "history_dropped",  # The number of older attempts that are no longer stored.
+    *RequestedTaskFields.__annotations__,
 )
-
-HISTORY_FIELDS: Final = ("outcome", "fence", "attempt", "started_ms", "ended_ms", "worker", "error", "times")
-"""``outcome`` is completed, failed, timed_out, released, followed, paused, continued, snoozed, crashed, cancelled,
-deadline or stale.
-"""
+"""The fields that the view of any task has if all parts are requested."""
 
 
-def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> dict[str, Any]:
-    """Return the TASK_FIELDS for the requested ``parts``. ``payload_start`` has the first ``payload_bytes`` bytes."""
+def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> TaskView:
+    """Return a task's view with the requested ``parts``. ``payload_start`` has the first ``payload_bytes`` bytes."""
     raw = txn.get(Table.SPECS, task.id)
     assert raw is not None, f"task {task.id.hex()} has no spec"
     spec = parse(raw)
     saved_checkpoint = checkpoint.load(txn, task)
     has_due_time = task.state is State.SCHEDULED or task.reason in SUSPENDED_REASONS
-    view: dict[str, Any] = {
+    view: TaskView = {
         "id": task.id,
         "type": spec.type,
         "queue": spec.queue,
@@ -110,10 +73,10 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> d
         if task.flags & t.HAS_PARENTS
         else [],
         "group": None if task.member is None else task.member.group,
-        **opaque_options(spec),
     }
+    view.update(opaque_options(spec))  # type: ignore[typeddict-item]  # The names come from OPAQUE_OPTIONS.
     if task.flags & t.HAS_CHECKPOINT_OR_STEPS:
-        view |= durable_fields(txn, task)
+        add_durable_fields(txn, task, view)
     if payload_bytes:
         view["payload_start"] = spec.payload[:payload_bytes]
     if parts & PART_PAYLOAD:
@@ -130,7 +93,7 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> d
     return view
 
 
-def view_bytes(view: Mapping[str, Any]) -> int:
+def view_bytes(view: TaskView) -> int:
     """Estimate the size of a task view's payload, result, errors and dependencies, to limit the size of responses."""
     errors = [view.get("error"), *[attempt["error"] for attempt in view.get("history", ())]]
     return (
@@ -156,12 +119,9 @@ def task_error(txn: ReadTxn, task: Task) -> list[str] | None:
     return t.final_state_error(task)
 
 
-def _history_view(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
-    """Return the HISTORY_FIELDS of each attempt, including the one that completed, ordered by end time.
-
-    ``times`` is how often a worker repeated an outcome that was rejected as stale. It is 1 for a real attempt.
-    """
-    attempts = [
+def _history_view(task: Task, rows: list[list[Any]]) -> list[AttemptView]:
+    """Return the view of each attempt, including the one that completed, ordered by end time."""
+    attempts: list[AttemptView] = [
         {
             "outcome": outcome,
             "fence": fence,

@@ -1,0 +1,201 @@
+"""The fields of tasks, groups, queues and workers, as brokers send them in replies.
+
+The field names are part of the wire protocol. Times are log time in milliseconds, durations are in milliseconds, and
+None means unset. A broker of another version may send more fields or fewer. ``tq.client.decode`` converts these maps to
+the client's records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NotRequired, Required, TypedDict, TypeVar, cast
+
+
+class AttemptView(TypedDict):
+    """One row of a task's attempt history."""
+
+    # The outcome is completed, failed, timed_out, released, followed, paused, continued, snoozed, crashed, cancelled,
+    # deadline or stale.
+    outcome: str
+    fence: int
+    attempt: int  # 0 for the outcome of a promise.
+    started_ms: int | None
+    ended_ms: int
+    worker: str | None
+    error: list[str] | None  # [type, message, traceback]
+    times: int  # How often a worker repeated an outcome that was rejected as stale. It is 1 for a real attempt.
+
+
+class DivergenceView(TypedDict):
+    """Why a durable task is paused: the fields of ``Divergence``, and the state of the pause."""
+
+    position: int
+    recorded: str
+    held: Sequence[str]
+    cause: str
+    unmatched: int
+    detail: str
+    message: str
+    tries: int
+    since_ms: int
+
+
+class ProgressView(TypedDict):
+    """A running task's latest progress report."""
+
+    done: int
+    total: int | None
+    note: str | None
+    at_ms: int
+
+
+class RunningStepView(TypedDict):
+    """A step that a durable task is running."""
+
+    name: str
+    started_ms: int
+
+
+class BasicTaskFields(TypedDict, total=False):
+    """The fields that every view of a task has. Only the required ones also exist for groups and purged members."""
+
+    id: Required[bytes]
+    type: Required[str]
+    queue: Required[str]
+    priority: Required[int]
+    state: Required[str]  # The name of a ``State``, in lower case.
+    attempt: int  # Counted attempts, including the running one.
+    attempts_max: int
+    crashes: int
+    snoozes: int
+    stale: int  # The number of outcomes rejected as stale.
+    fence: int  # The fencing token of the last grant, or 0.
+    created_ms: int
+    due_ms: int | None  # When a scheduled task becomes pending or a suspended one wakes.
+    started_ms: int | None  # The start of the last attempt.
+    ended_ms: int | None
+    expires_ms: int | None  # The task must start by this time.
+    deadline_ms: int | None
+    timeout_ms: int | None  # The time limit for one attempt.
+    reason: str | None  # Why the task is dead, skipped, cancelled or waiting. See ``Reason``.
+    replaced_by: bytes | None  # The ID of its debounce replacement.
+    cancelling: bool
+    worker: str | None  # The worker's name, if the task is running or completed.
+    checkpoint_bytes: int | None  # The size of the saved checkpoint.
+    depends_on: list[list[Any]]  # [id, condition] pairs. The condition is success, failure or done.
+    group: Required[bytes | None]  # The ID of its group.
+
+
+class RequestedTaskFields(TypedDict, total=False):
+    """The fields that a request selects with its ``parts`` flags."""
+
+    payload: bytes  # With PART_PAYLOAD.
+    result: bytes | None  # With PART_RESULT. None if there is no result or it has expired.
+    result_content_type: str | None
+    error: list[str] | None  # With PART_HISTORY or PART_RESULT: [type, message, traceback].
+    history: list[AttemptView]  # With PART_HISTORY, oldest first.
+    history_dropped: int  # The number of older attempts that are no longer stored.
+
+
+class TaskView(BasicTaskFields, RequestedTaskFields, total=False):
+    """A task, as GET, LIST and WAIT return it."""
+
+    # The options that the broker only stores and displays (``OPAQUE_OPTIONS``). Every view of a task has them.
+    content_type: str
+    tags: list[str]
+    headers: dict[str, str]
+
+    payload_start: bytes  # In listings and explanations: the first bytes of the payload.
+    step: bool  # In a list of group members: whether this is an intermediate task of a chain.
+
+    # An unfinished task that has a step history.
+    durable_status: str  # A ``DurableStatus``.
+    divergence: DivergenceView
+
+    # A running task. Only the leader has these data, so ``progress_known`` is False on other nodes.
+    progress_known: bool
+    progress: ProgressView | None
+    running_steps: list[RunningStepView]
+
+
+ViewT = TypeVar("ViewT", bound=TaskView)
+"""A task view, or a map that extends one."""
+
+
+class GroupView(TaskView, total=False):
+    """A group. It has the shape of a task view, so that code that displays tasks can display groups too.
+
+    ``type`` is the group's name, and ``queue`` is one of its members' queues. The fields about attempts are absent.
+    """
+
+    queues: Sequence[str]
+    open: bool  # Whether members can still be added.
+    members: dict[str, int]  # By state, and the counts ``total``, ``unneeded`` and ``failed``.
+
+
+class QueuePauseView(TypedDict):
+    """Who paused a queue, when and why."""
+
+    by: str
+    since_ms: int
+    reason: str | None
+
+
+class QueueSettingsView(TypedDict):
+    """A queue's settings, under the names by which they are set. Newer settings are omitted unless they are set."""
+
+    paused: QueuePauseView | None
+    max_length: int | None
+    timeout_ms: int | None
+    expires_in_ms: int | None
+    result_ttl_ms: int | None
+    finished_keep_ms: int | None
+    dead_keep_ms: int | None
+    retry: list[int] | None  # The fields of ``Retry``.
+    concurrency: NotRequired[int]
+    key_concurrency: NotRequired[int]
+    rate: NotRequired[str]
+    key_rate: NotRequired[str]
+    wait_max_ms: NotRequired[int]
+
+
+class QueueView(TypedDict):
+    """A queue's task counts and settings, as QUEUES returns them."""
+
+    name: str
+    waiting: int
+    scheduled: int
+    pending: dict[str, int]  # By priority range.
+    running: int
+    completed: int
+    dead: int
+    cancelled: int
+    expired: int
+    skipped: int
+    asleep: int  # The number of suspended durable tasks.
+    settings: QueueSettingsView
+    diverged: int  # The number of durable tasks that are paused because their code no longer matches their history.
+    ready_types: list[str]  # A sample of the task types that have ready tasks.
+    oldest_ready_ms: int | None
+    oldest_ready_age_ms: int  # 0 if no task is ready.
+
+
+def count_in_state(queue: QueueView, state: str) -> int:
+    """Return the number of a queue's tasks in the state with this name."""
+    return sum(queue["pending"].values()) if state == "pending" else cast("Mapping[str, int]", queue)[state]
+
+
+class WorkerView(TypedDict):
+    """A worker's session, as WORKERS returns it."""
+
+    session: bytes
+    name: str
+    types: list[str]
+    queues: list[str]
+    running: int
+    opened_ms: int
+    heard_ms: int
+    draining: bool
+    info: Mapping[str, Any]  # The worker's description of itself. Any client can send any fields.
+    stats: Mapping[str, Any]  # The statistics in its latest heartbeat, which are equally free-form.
+    left_out: NotRequired[dict[str, int]]  # How many ``types`` and ``queues`` were omitted to limit the reply's size.
