@@ -390,9 +390,13 @@ MUTANTS = (
         (
             "statemachine/durable/step_log.py",
             "task.state is not State.RUNNING or task.fence != fence",
-            "task.state in ENDS",
+            "task.state in FINAL_STATES",
         ),
-        ("statemachine/durable/step_log.py", "import ReportOutcome, State", "import ENDS, ReportOutcome, State"),
+        (
+            "statemachine/durable/step_log.py",
+            "import ReportOutcome, State",
+            "import FINAL_STATES, ReportOutcome, State",
+        ),
     ),
     _broker(
         "a long step history is truncated to its first page",

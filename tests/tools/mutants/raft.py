@@ -70,7 +70,7 @@ MUTANTS = (
 '                    return True', '                case m.PreVoteReply(granted=True):\n'
 '                    return False')),
     # ---- elections --------------------------------------------------------------------------------------
-    mutant("PreVote is skipped", ("node.py", '            self._candidate.request_prevotes(now_s)\n', '            self._candidate.campaign(now_s, transfer=False)\n')),
+    mutant("PreVote is skipped", ("node.py", '            self._candidate.request_prevotes(now_s)\n', '            self._candidate.start_election(now_s, transfer=False)\n')),
     mutant("leader stickiness is disabled", ("elections.py", 'return now_s - self._leader_contact_s < self._election_ms[0] / 1000', 'return False')),
     mutant("a leader grants prevotes", ("candidate.py", 'return self._syncobj.role is Role.LEADER or self._elections', 'return self._elections')),
     mutant("duplicate votes are counted", ("elections.py", "if self._votes is None or peer in self._votes:", "if self._votes is None:")),
@@ -143,7 +143,7 @@ MUTANTS = (
 '            _reset_to_snapshot(', '        if snapshot == (0, 0):\n'
 '            _reset_to_snapshot(')),
     mutant("the installation marker is removed before the store has the snapshot", ("commit_queue.py", '        if self.pending_snapshot is not None or is_next_entry_compacted', '        if self.pending_snapshot is not None:\n'
-'            self.on_installed()\n'
+'            self.on_snapshot_installed()\n'
 '        if self.pending_snapshot is not None or is_next_entry_compacted')),
     mutant("a snapshot replaces entries that the node already has", ("snapshot_receiver.py", 'if follower.has_entry(part.index, part.snapshot_term):', 'if part.index <= follower.match_index:')),
     mutant("a snapshot is matched by index only", ("follower.py", "if index > journal.last_index or journal.term_at(index) != term:", "if index > journal.last_index:")),
@@ -179,7 +179,7 @@ MUTANTS = (
 '            self._reconcile_membership', '        if not self.membership.is_stable and self.journal.term_at(self.membership.list_index) == self.term:\n'
 '            self._reconcile_membership')),
     mutant("replies count from any data directory", ("membership/changes.py", 'return is_eligible and (record is None or record.incarnation == incarnation)', 'return is_eligible')),
-    mutant("messages from a replaced data directory are accepted", ("membership/changes.py", 'if committed_record is None or committed_record.incarnation == incarnation or index > committed_index:', 'if committed_record is not None:')),
+    mutant("messages from a replaced data directory are accepted", ("membership/changes.py", 'if committed_record is None or committed_record.incarnation == incarnation or index > committed_index:', 'if True:')),
     mutant("a lagging node rejects an unknown data directory", ("membership/changes.py", 'or committed_record.incarnation == incarnation or index > committed_index:', 'or committed_record.incarnation == incarnation:')),
     mutant("an uncommitted voter list excludes a data directory", ("membership/changes.py", 'current_list = self._journal.membership.at(committed_index)', 'current_list = self._journal.membership.current')),
     mutant("a new data directory inherits the lost one's progress", ("leader.py", 'for peer, progress in self.progress.items() if peer not in replaced}', 'for peer, progress in self.progress.items()}')),

@@ -222,8 +222,10 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/tasks/cancel.py",
-                "        to_final(ctx, task, Event.CANCEL, State.CANCELLED)\n",
-                "        return [int(State.CANCELLED), None]\n",
+                "    cancel_task(ctx, task, grace_ms)\n    return [int(task.state), None]\n",
+                "    if task.state in QUEUED_STATES:\n"
+                "        return [int(State.CANCELLED), None]\n"
+                "    cancel_task(ctx, task, grace_ms)\n    return [int(task.state), None]\n",
             ),
         ),
     ),
