@@ -23,14 +23,15 @@ from tq.cli.base import (
     reports_errors,
 )
 from tq.cli.console import echo, echo_bytes, print_message, sanitize
-from tq.cli.options import app_lookup, completion, shared
+from tq.cli.options import app_path, completion, shared
 from tq.cli.options import payload as payloads
 from tq.cli.options.filters import strip_id
 from tq.cli.options.from_records import parse_fields, with_fields
 from tq.cli.output import render
-from tq.errors import WaitTimeout
+from tq.errors import InvalidRequest, WaitTimeout
 from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.model.task_options import FIELDS
+from tq.util.suggest import find_closest
 
 if TYPE_CHECKING:
     from tq.client.specs import After
@@ -125,7 +126,7 @@ def submit(
     declared_queue = None  # The task's queue according to --app.
     if app is not None:
         content_type = field_values["content_type"] or ""
-        declared_queue = app_lookup.validate_submission(app, type, task_payload.data, content_type)
+        declared_queue = _validate_against_app(app, type, task_payload.data, content_type)
     time_limit_s = min(filter(None, (fields.get("deadline"), fields.get("expires_in"))), default=None)
     if time_limit_s is not None and time_limit_s <= fields.get("delay", 0.0):
         print_message(
@@ -285,3 +286,31 @@ def _print_outcome(context: typer.Context, output: Format, info: Any) -> None:
         reason = f" ({info.reason})" if info.reason else ""
         message = f": {info.error[ERROR_TYPE]}: {info.error[ERROR_MESSAGE]}" if info.error else ""
         fail(f"task {info.id} is {info.state}{reason}{message}\nFor details, run `tq explain {info.id}`", EXIT_FAILED)
+
+
+def _validate_against_app(app: str, type: str, payload: bytes, content_type: str) -> str:
+    """Check that the app defines the task type and accepts the payload, and return the task's queue.
+
+    Raises:
+        ConfigError: The module or app cannot be loaded.
+        BadParameter: The app has no such task, or the payload does not match its parameters.
+    """
+    from tq.worker.lifecycle import import_errors
+
+    loaded_app = import_errors.load_or_explain(app_path.resolve_app_path(app)).app
+    tasks = getattr(loaded_app, "tasks", None)
+    if tasks is None:
+        raise typer.BadParameter(f"{app} does not define a tq.App", param_hint="--app")
+    if type not in tasks:
+        similar = [name for name in tasks if name.endswith(f".{type}")] or find_closest(type, tasks)
+        hint = f"Did you mean {similar[0]}?" if similar else f"Its tasks are: {', '.join(sorted(tasks))}"
+        raise typer.BadParameter(f"{app} has no task {type!r}. {hint}", param_hint="--type")
+    task = tasks[type]
+    definition = task.definition
+    try:
+        definition.parameters.unbind(definition.codec.decode(payload, content_type, definition.hints))
+    except InvalidRequest as error:
+        # Drop the guess about the cause, which is meant for workers.
+        message = error.message.partition(": the task was submitted by")[0]
+        raise typer.BadParameter(message, param_hint="--payload") from error
+    return str(task.queue)

@@ -15,7 +15,7 @@ would accept are rejected immediately, while the caller can still roll back.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, ParamSpec, Protocol, TypeVar, runtime_checkable
 
@@ -25,12 +25,13 @@ from tq.client.effects import AwaitReply, Operation, SendRequest, StartRequest, 
 from tq.client.ids import to_text
 from tq.client.models import Submitted
 from tq.client.operations.submits import SubmitOperations, decode_submit_reply
-from tq.errors import InvalidRequest, InvalidState
+from tq.errors import InvalidRequest, InvalidState, TqError, Unsupported
 from tq.limits import ID_BYTES
 from tq.model.cbor import dumps, loads_shaped
 from tq.model.task_spec import encode, parse
 from tq.protocol import messages as m
 from tq.protocol.addresses import format_address
+from tq.protocol.codec import decode
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -308,3 +309,28 @@ def _subtract_elapsed(raw: bytes, waited_ms: int) -> bytes:
         if spec.expires_in_ms is not None:
             changes["expires_in_ms"] = max(1, spec.expires_in_ms - waited_ms)
     return encode(spec._replace(**changes)) if changes else raw
+
+
+def check_data(data: bytes) -> None:
+    """Raise ValueError if ``data`` is not a submission.
+
+    A broker closes the connection after a malformed request, which the sender could not tell from an outage.
+    """
+    if len(data) < 2:
+        raise ValueError("the data is truncated")
+    try:
+        for spec in _parse_batch(data) if is_atomic_batch(data) else [data]:
+            with suppress(Unsupported):  # The broker may be newer than this code and support the option.
+                parse(spec)
+    except TqError as error:
+        raise ValueError(error.message) from error
+
+
+def _parse_batch(data: bytes) -> list[bytes]:
+    """Return the encoded tasks of an atomic batch, after decoding it as a broker would."""
+    match loads_shaped(data):
+        case [list(specs), list(groups)] if specs or groups:
+            rid, is_atomic = 1, True  # Any request ID will do, because this request is only validated and never sent.
+            decode(m.SubmitTask.TYPE, dumps([rid, specs, is_atomic, groups or None]))
+            return specs
+    raise ValueError("the outbox row is corrupt: its data is not an encoded list of tasks")

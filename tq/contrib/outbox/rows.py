@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import attrs
 
-from tq.client.operations.outbox_validation import check_data
+from tq.client.operations.outbox import check_data
 
 COLUMNS: Final = ("seq", "task", "type", "queue", "created_ms", "data", "sent_ms")
 _TYPES: Final = (int, str, str, str, int, bytes | memoryview, int | None)

@@ -10,6 +10,7 @@ from typing import Final, cast
 
 from tq import limits
 from tq.errors import NOT_AGAIN
+from tq.model import step_record
 from tq.model.enums import FINAL_STATES, PROMISE_HEADERS, Feature, Reason, State
 from tq.model.explain_facts import WireFacts
 from tq.model.positions import ERROR_MESSAGE, ERROR_TRACEBACK, ERROR_TYPE
@@ -24,7 +25,7 @@ from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.views import explain_steps, explain_undo
+from tq.statemachine.views import explain_undo
 from tq.statemachine.views.group_view import explain_group
 from tq.statemachine.views.task_view import PART_HISTORY, queue_and_type, task_view
 from tq.statemachine.workflows import dependency_edges, group, inputs
@@ -36,6 +37,8 @@ from tq.util.quantities import pluralize
 AHEAD_MAX: Final = 10_000  # Counting stops here, and the sentence says "more than".
 LISTED_TASKS_MAX: Final = 10
 STEP_RECORDS_WARNING: Final = limits.STEP_LOG_ROWS_MAX * 4 // 5
+REPEAT_RECORDS_CHECKED: Final = 3
+"""A run reports repeated steps as it ends, and the run that completes the task reports all of them."""
 _CONDITION_VERBS: Final = ("succeed", "fail", "finish")
 VisibilityCheck = Callable[[bytes], bool] | None
 _FEATURE_DESCRIPTIONS: Final = {
@@ -86,8 +89,8 @@ def explain(
             txn, task, facts, is_visible, _explain_compensation(txn, task, now_ms, facts, is_visible)
         )
     if state in (State.DEAD, State.SCHEDULED):
-        sentence += explain_steps.explain_replayed_error(facts)
-    sentence += explain_steps.explain_repeats(txn, task, facts)
+        sentence += _explain_replayed_error(facts)
+    sentence += _explain_repeats(txn, task, facts)
     if state is not State.WAITING and "divergence" in facts:
         sentence += f"; it is being tried again after a pause: {facts['divergence']['message']}"
     if state in queue_settings.LENGTH_STATES:
@@ -388,3 +391,39 @@ def _describe_progress(task: Task, facts: WireFacts, outcome: str) -> str:
     if task.attempt:
         return f"after {task.attempt} of {pluralize(task.attempts_max, 'attempt')}"
     return "before it started"
+
+
+def _explain_repeats(txn: ReadTxn, task: Task, facts: WireFacts) -> str:
+    """Return a clause that names the steps that may have run twice, or an empty string.
+
+    A task that is not declared durable reruns a step if a replay does not match the stored result. The worker records
+    that in one of the task's last step records.
+    """
+    count = step_log.count_records(txn, task)
+    for number in reversed(range(max(0, count - REPEAT_RECORDS_CHECKED), count)):
+        # With no byte budget, the page has exactly one record.
+        page, _cursor, _size = step_log.read_page(txn, task.id, keys.U32.pack(number), budget_bytes=0)
+        [(_time_ms, row)] = page
+        if names := step_record.repeated_steps(row):
+            facts["repeated_steps"] = names
+            return (
+                f"; {', '.join(f'`{name}`' for name in names)} may have run again, because a replay did not match a "
+                "stored result. Give the step a `key`, and use `@app.durable_task`, which pauses instead"
+            )
+    return ""
+
+
+def _explain_replayed_error(facts: WireFacts) -> str:
+    """Return a clause for a task whose latest error was replayed from its step history, or an empty string.
+
+    If the task function caught a step's error and continued, every retry raises that error again without calling the
+    step.
+    """
+    error = facts["history"][-1]["error"] if facts["history"] else None
+    if error is None or step_record.REPLAYED_ERROR not in error[ERROR_TRACEBACK]:
+        return ""
+    facts["is_error_replayed"] = True
+    return (
+        "; that error is recorded, because the task continued after it, so retries replay it without calling the step. "
+        "Use `tq run-again` to rerun the task, and `@step(retry=...)` to retry the step"
+    )
