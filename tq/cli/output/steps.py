@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final
 
 from tq.cli import times
@@ -18,19 +19,13 @@ def fetch_steps(client: Any, id: str) -> list[Any]:
 
     Return an empty list if the task has no steps, or if the broker is too old to store steps.
     """
-    from tq.client.operations.steps import merge_by_key
+    from tq.client.operations.steps import StepPager
 
-    steps: list[Any] = []
-    cursor = None
-    while True:
-        try:
-            page = client.steps(id, cursor=cursor)
-        except (NotFound, Unsupported):  # The ID is a group's, the task was purged, or the broker is too old.
-            return merge_by_key(steps)
-        steps += page.steps
-        cursor = page.cursor
-        if cursor is None:
-            return merge_by_key(steps)
+    pager = StepPager()
+    with suppress(NotFound, Unsupported):  # The ID is a group's, the task was purged, or the broker is too old.
+        while pager.has_more:
+            pager.add(client.steps(id, cursor=pager.cursor))
+    return pager.merged_steps()
 
 
 def print_steps(env: CliEnv, steps: list[Any], ended_at: float | None) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, Literal
+from collections.abc import Callable, Iterable
+from typing import Any, Literal, TypeVar
 
 import attrs
 
@@ -18,6 +18,7 @@ from tq.model.exported_history import ExportedHistory
 from tq.model.step_record import Kind, StepRecord, decode, rows_finished_before
 from tq.protocol import messages as m
 
+T = TypeVar("T")
 ListOf = list
 CURSOR_BYTES_MAX = 4
 PART_PAYLOAD = 1
@@ -85,6 +86,31 @@ class StepPage:
     index: int = 0
 
 
+@attrs.define
+class StepPager:
+    """Collects the pages of a step history for a synchronous or an asynchronous caller.
+
+    While ``has_more`` is true, call ``Client.steps`` with ``cursor`` and pass the page to ``add``.
+    """
+
+    cursor: bytes | None = None
+    page_count: int = 0
+    _steps: list[StepInfo] = attrs.field(factory=list)
+
+    @property
+    def has_more(self) -> bool:
+        return self.page_count == 0 or self.cursor is not None
+
+    def add(self, page: StepPage) -> None:
+        self._steps += page.steps
+        self.cursor = page.cursor
+        self.page_count += 1
+
+    def merged_steps(self) -> list[StepInfo]:
+        """Return the entries of all pages so far, with one entry for a step that spans two pages."""
+        return merge_by_key(self._steps)
+
+
 class StepOperations(BaseOperations):
     """The client methods for a durable task's step history."""
 
@@ -123,12 +149,7 @@ class StepOperations(BaseOperations):
             NotFound: The task does not exist.
         """
         raw_id = to_bytes("id", id)
-        rows: ListOf[ListOf[Any]] = []
-        cursor: bytes | None = b""
-        while cursor is not None:
-            page = yield from self._fetch_rows(raw_id, cursor, min_index=0, timeout=timeout)
-            rows += page.rows or ()
-            cursor = page.cursor
+        rows = yield from self._fetch_all_rows(raw_id, lambda time_ms, row: [time_ms, row], timeout)
         reply = yield from self.request(
             lambda rid: m.GetTask(rid, raw_id, PART_PAYLOAD, self.read_index()), m.GetReply, timeout
         )
@@ -183,17 +204,25 @@ class StepOperations(BaseOperations):
             key = bytes.fromhex(check_text("step", step))
         except ValueError:
             key = b""
-        steps: ListOf[StepRecord] = []
-        cursor: bytes | None = b""
-        # Read every page, because an operator's resolution of a reused row can appear anywhere in the history.
-        while key and cursor is not None:
-            reply = yield from self._fetch_rows(id, cursor, min_index=0, timeout=timeout)
-            steps += [_decode_without_result(row) for _time_ms, row in reply.rows or ()]
-            cursor = reply.cursor
-        row_numbers = rows_finished_before(steps, key)
-        if key and row_numbers is not None:
-            return row_numbers
+        if key:
+            # Read every page, because an operator's resolution of a reused row can appear anywhere in the history.
+            steps = yield from self._fetch_all_rows(id, lambda _time_ms, row: _decode_without_result(row), timeout)
+            row_numbers = rows_finished_before(steps, key)
+            if row_numbers is not None:
+                return row_numbers
         raise InvalidRequest.of("step", step, f"must be the key of a step of task {to_text(id)}")
+
+    def _fetch_all_rows(
+        self, id: bytes, convert: Callable[[int, bytes], T], timeout: float | None
+    ) -> Operation[ListOf[T]]:
+        """Fetch every page of raw history rows, and return ``convert(time_ms, row)`` for each row."""
+        rows: ListOf[T] = []
+        cursor: bytes | None = b""
+        while cursor is not None:
+            reply = yield from self._fetch_rows(id, cursor, min_index=0, timeout=timeout)
+            rows += [convert(time_ms, row) for time_ms, row in reply.rows or ()]
+            cursor = reply.cursor
+        return rows
 
     def _fetch_rows(self, id: bytes, cursor: bytes, min_index: int, timeout: float | None) -> Operation[m.StepsReply]:
         """Fetch one page of raw history rows. Raises ``NotFound`` if the task does not exist."""

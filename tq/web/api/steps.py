@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Final
 
@@ -11,7 +12,7 @@ import attrs
 from tq import limits
 from tq.client.async_client import AsyncClient
 from tq.client.models import TaskInfo
-from tq.client.operations.steps import StepInfo, merge_by_key
+from tq.client.operations.steps import StepInfo, StepPager
 from tq.client.task_records import RunningStep
 from tq.errors import NotFound, Unsupported
 from tq.util.time_format import format_rough_duration
@@ -112,18 +113,11 @@ async def load_step_table(context: RequestContext, task: TaskInfo, now: float) -
     compensation (``undo``) tasks of those steps are fetched too, so that the table can show their states.
     """
     client = context.client
-    steps: list[StepInfo] = []
-    cursor = None
-    for _ in range(PAGES_MAX):
-        try:
-            page = await client.steps(task.id, cursor=cursor)
-        except (NotFound, Unsupported):  # The task was purged, or the broker is too old to support steps.
-            break
-        steps += page.steps
-        cursor = page.cursor
-        if cursor is None:
-            break
-    steps = add_running_steps(merge_by_key(steps), task.running_steps, now)
+    pager = StepPager()
+    with suppress(NotFound, Unsupported):  # The task was purged, or the broker is too old to support steps.
+        while pager.has_more and pager.page_count < PAGES_MAX:
+            pager.add(await client.steps(task.id, cursor=pager.cursor))
+    steps = add_running_steps(pager.merged_steps(), task.running_steps, now)
     if not steps:
         return None
     shown = steps[-SHOWN_MAX:]
@@ -134,7 +128,10 @@ async def load_step_table(context: RequestContext, task: TaskInfo, now: float) -
     tasks = {other.id: other for other in related if other is not None}
     rows = build_rows(shown, tasks, task.ended_at or now)
     return StepTable(
-        rows, omitted_count=len(steps) - len(shown), is_truncated=cursor is not None, is_running=task.state == "running"
+        rows,
+        omitted_count=len(steps) - len(shown),
+        is_truncated=pager.cursor is not None,
+        is_running=task.state == "running",
     )
 
 
