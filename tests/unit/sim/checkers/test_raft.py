@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.simulation.cluster.raft_promises import RaftPromises
+from tests.simulation.cluster.request_checker import RequestChecker
 from tq.raft.commit_queue import Entry
 from tq.raft.log.journal import Journal
 from tq.raft.log.recovery import open_journal
@@ -101,26 +101,26 @@ def test_commit_requires_synced_quorum(voters):
 
 
 def test_proposal_commits_at_its_assigned_index_or_not_at_all():
-    promises = RaftPromises()
+    requests = RequestChecker()
     for index in (2, 3):
-        promises.proposed(1, index, b"%d" % index)
+        requests.on_proposal(1, index, b"%d" % index)
     with pytest.raises(InvariantViolation, match="which another proposal has"):
-        promises.proposed(1, 3, b"other")
-    promises.check({2: Entry(2, 1, b"2"), 3: Entry(3, 2, b"of a later leader")}, set())
+        requests.on_proposal(1, 3, b"other")
+    requests.check({2: Entry(2, 1, b"2"), 3: Entry(3, 2, b"of a later leader")}, set())
     with pytest.raises(InvariantViolation, match="was promised index 3 in term 1"):
-        promises.check({2: Entry(2, 1, b"2"), 3: Entry(3, 1, b"other")}, set())
+        requests.check({2: Entry(2, 1, b"2"), 3: Entry(3, 1, b"other")}, set())
 
 
 def test_reads_are_not_stale():
-    promises = RaftPromises()
-    promises.read_began("a/1", 1, 7)
-    promises.read_ended("a/1", ReadResult(1, 7))
-    promises.read_began("a/1", 2, 7)
-    promises.read_ended("a/1", ReadResult(2, None))
-    assert promises.reads_answered == 1
-    promises.read_began("a/1", 3, 7)
+    requests = RequestChecker()
+    requests.on_read_started("a/1", 1, 7)
+    requests.on_read_finished("a/1", ReadResult(1, 7))
+    requests.on_read_started("a/1", 2, 7)
+    requests.on_read_finished("a/1", ReadResult(2, None))
+    assert requests.reads_answered == 1
+    requests.on_read_started("a/1", 3, 7)
     with pytest.raises(InvariantViolation, match="answered at 6"):
-        promises.read_ended("a/1", ReadResult(3, 6))
+        requests.on_read_finished("a/1", ReadResult(3, 6))
 
 
 def lists_of(*entries: tuple[int, bytes], committed: int) -> Callable[[], None]:
