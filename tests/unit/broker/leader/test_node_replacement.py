@@ -50,9 +50,9 @@ def test_response_waits_for_the_commit_and_is_idempotent() -> None:
     requests.ask(lost)
     requests.ask(lost)  # From another connection, after a timeout.
     assert requests.answers == []
-    requests.group._ends.clear()
+    requests.group._exit_notices.clear()
     node = requests.group.node(requests.leader)
-    requests.group.promises.proposed(node.term, node.last_index + 1, b"")
+    requests.group.requests.on_proposal(node.term, node.last_index + 1, b"")
     requests.group.run_until(lambda: bool(requests.replacing.run_once() or requests.answers), 3_000, "an answer")
     first, second = requests.answers
     assert first == second
