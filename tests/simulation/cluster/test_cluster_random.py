@@ -6,7 +6,6 @@ MINUTES=m runs for m minutes. ``tq verify`` does the same without a source check
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 
 import pytest
@@ -14,7 +13,7 @@ import pytest
 from tq.sim.scenario import Scenario
 from tq.sim.scenario import play as play_scenario
 
-SHORT_SEEDS = range(20 if os.environ.get("TQ_LONG") else 6)
+SHORT_SEEDS = range(20)
 
 pytestmark = pytest.mark.usefixtures("quiet")
 
