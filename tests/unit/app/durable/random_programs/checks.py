@@ -138,6 +138,15 @@ class Checker:
         is_allowed = self.is_deployment_new or (divergence.cause == Cause.RESEMBLES and self.has_failed_attempt)
         self._expect(is_allowed, f"the task paused: {divergence.describe()}")
 
+    def on_dead(self, last_run_end: str) -> None:
+        """Check that the task died of an error.
+
+        A plain task's run that skips a stored step counts as an attempt, even if it only ends in a suspension.
+        """
+        may_have_skipped = not self._is_durable and not self._is_path_fixed
+        is_allowed = last_run_end == "failed" or (last_run_end == "suspended" and may_have_skipped)
+        self._expect(is_allowed, f"the task died after it was {last_run_end}")
+
     def on_function_finished(self) -> None:
         """Check a run that has returned or continued as new."""
         self._expect(not self._must_pause, "the task finished although a stored step was changed")

@@ -90,7 +90,9 @@ class Execution:
                 elif not await self._run_and_deploy():
                     state = "paused"
                     break
-        assert state != "dead" or self.run_ends[-1] == "failed", f"the task died after it was {self.run_ends[-1]}"
+        if state == "dead":
+            self.checker.on_dead(self.run_ends[-1])
+        assert not self.checker.violations, self.checker.violations[0]
         self.case.count("executions by final state", state)
         self.case.count("executions by number of crashes", str(self.run_ends.count("crashed")))
 
