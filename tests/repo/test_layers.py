@@ -81,11 +81,11 @@ ACYCLIC_PACKAGES = ["broker", "raft", "client", "cli", "web"]
 ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("errors", "util"): {"tq.util.redact"},
     ("protocol", "util"): {"tq.util.redact"},
-    ("protocol", "model"): {"tq.model.cbor", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.positions", "tq.model.views"},
+    ("protocol", "model"): {"tq.model.cbor", "tq.model.chart_data", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.positions", "tq.model.views"},
     ("store", "util"): {"tq.util.redact"},
     ("store", "model"): {"tq.model.enums"},
     ("raft", "util"): {"tq.util.redact"},
-    ("raft", "model"): {"tq.model.cbor", "tq.model.enums"},
+    ("raft", "model"): {"tq.model.cbor", "tq.model.enums", "tq.model.status"},
     ("raft", "protocol"): {"tq.protocol.frames"},
     ("statemachine", "util"): {"tq.util.quantities", "tq.util.redact"},
     # tq.model.cron is missing on purpose: nodes may have different time zone data.

@@ -8,7 +8,7 @@ knows other nodes moves on.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from tq.broker.authn.authentication import (
@@ -24,7 +24,7 @@ from tq.broker.core.framing import receive_data
 from tq.broker.stats.node_status import HELLO_LIMITS, waiting_node, waiting_view
 from tq.config import Config
 from tq.errors import BrokerUnavailable, TqError, Unauthenticated
-from tq.model.status import ClusterStatus, PeerStates
+from tq.model.status import ClusterStatus, PeerState, PeerStates
 from tq.protocol import messages as m
 from tq.system import Clock
 from tq.version import VERSION
@@ -185,7 +185,7 @@ class BootstrapResponder:
         )
 
 
-def _wait_reason(state: Mapping[str, Any]) -> str:
+def _wait_reason(state: PeerState) -> str:
     """Return why this node is still waiting for a peer, given the state of the connection to that peer.
 
     ``refused`` is why this node rejects the peer, and ``reason`` is why the connection is down.

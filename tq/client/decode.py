@@ -32,6 +32,7 @@ from tq.client.models import (
 )
 from tq.client.specs import Retry
 from tq.client.task_records import DivergenceInfo, RunningStep
+from tq.model.chart_data import ClusterHistory, RunTimesRow, TimingsRow
 from tq.model.enums import PROMISE_KEY_HEADER
 from tq.model.explain_facts import WireFacts
 from tq.model.task_spec import parse
@@ -193,9 +194,8 @@ def job(row: dict[str, Any]) -> Job:
     return Job(**values)
 
 
-def history(row: dict[str, Any]) -> History:
+def history(row: ClusterHistory) -> History:
     """Decode a HISTORY reply. The per-minute counts of each queue become rates per second."""
-    series = {name: tuple(row[name]) for name in ("submitted", "completed", "failed", "died", "waiting")}
     # Events to mark on a chart, such as leader changes and queue pauses.
     marks = [Mark(time_ms / 1000, kind, facts) for time_ms, kind, facts in row["marks"]]
     last_minute_rates = {
@@ -204,27 +204,31 @@ def history(row: dict[str, Any]) -> History:
     }
     oldest_pending_ages_s = tuple(None if value is None else value / 1000 for value in row.get("oldest_ms", ()))
     return History(
-        row["step_ms"] / 1000, row["first_ms"] / 1000, **series, marks=tuple(marks), lately=last_minute_rates, oldest=oldest_pending_ages_s,
+        row["step_ms"] / 1000, row["first_ms"] / 1000,
+        submitted=tuple(row["submitted"]), completed=tuple(row["completed"]), failed=tuple(row["failed"]),
+        died=tuple(row["died"]), waiting=tuple(row["waiting"]),
+        marks=tuple(marks), lately=last_minute_rates, oldest=oldest_pending_ages_s,
         run_times=tuple(map(_run_times, row.get("run_times", ()))),
         timings=tuple(map(_timings, row.get("timings", ()))),
         timing_totals=tuple(map(_timings, row.get("timing_totals", ()))),
     )  # fmt: skip
 
 
-def _run_times(row: dict[str, Any]) -> RunTimes:
+def _run_times(row: RunTimesRow) -> RunTimes:
     """Decode a task type's run time statistics, converting milliseconds to seconds.
 
     ``slow_ms`` is the 95th percentile.
     """
     trend = tuple(None if value is None else value / 1000 for value in row["trend_ms"])
-    waits = [None if row.get(name) is None else row[name] / 1000 for name in ("wait_median_ms", "wait_slow_ms")]
+    waits = [to_seconds(row.get("wait_median_ms")), to_seconds(row.get("wait_slow_ms"))]
     return RunTimes(row["queue"], row["type"], row["median_ms"] / 1000, row["slow_ms"] / 1000, trend, *waits)
 
 
-def _timings(row: dict[str, Any]) -> Timings:
+def _timings(row: TimingsRow) -> Timings:
     """Decode the wait and run time percentiles of one period, converting milliseconds to seconds."""
     wait, run = (
-        None if row[name] is None else tuple(value / 1000 for value in row[name]) for name in ("wait_ms", "run_ms")
+        None if values is None else tuple(value / 1000 for value in values)
+        for values in (row["wait_ms"], row["run_ms"])
     )
     return Timings(row["since_ms"] / 1000, row["length_ms"] / 1000, row["tasks"], row["samples"], wait, run)
 

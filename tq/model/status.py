@@ -9,7 +9,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NotRequired, TypedDict
 
-PeerStates = Mapping[str, Mapping[str, Any]]
+
+class PeerState(TypedDict, total=False):
+    """The state of a node's connection to another node. A rejected node that is not a peer has only ``refused*``."""
+
+    reachable: bool
+    reason: str | None  # Why the connection is down.
+    waiting_bytes: int  # The bytes that are queued for sending.
+    dropped: int  # The number of dropped messages.
+    refused: str | None  # Why this node rejects the other one.
+    refused_kind: str | None
+
+
+PeerStates = Mapping[str, PeerState]
 """The state of a node's connection to each peer, by the peer's ID (``PeerTable.report``)."""
 
 

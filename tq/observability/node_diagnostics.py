@@ -6,13 +6,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import attrs
 
 from tq import limits
 from tq.model.enums import RejectionKind, join_names, strip_errno
-from tq.model.status import ClusterStatus, JoiningNode, NodeStatus
+from tq.model.status import ClusterStatus, JoiningNode, NodeStatus, PeerStates
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import command as quote_command
 from tq.util.time_format import format_rough_duration
@@ -250,7 +250,7 @@ class _ClusterView:
     """
 
     nodes: Sequence[NodeStatus]
-    connections: Mapping[str, Mapping[str, Any]]
+    connections: PeerStates
     is_reachable: Mapping[str, bool]
     unreachable_voters: Sequence[str]
     standbys: Sequence[str]

@@ -18,6 +18,7 @@ from typing import Annotated, Any, ClassVar, Final
 import attrs
 
 from tq import limits
+from tq.model.chart_data import ClusterHistory
 from tq.model.explain_facts import WireFacts
 from tq.model.views import QueueSettingsView, QueueView, TaskView, WorkerView
 from tq.protocol import fields as f
@@ -1089,7 +1090,7 @@ class History(Message):
 class HistoryReply(Message):
     TYPE = 0xB4
     rid: Rid
-    history: PlainMap
+    history: Annotated[ClusterHistory, f.plain_map]
 
 
 @attrs.frozen

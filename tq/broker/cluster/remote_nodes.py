@@ -15,6 +15,7 @@ from tq.broker.cluster.relay import Relay, RelaySink
 from tq.broker.cluster.status_fanout import PeerReport, StatusFanout
 from tq.broker.core.connection import Connection
 from tq.broker.core.context import NodeContext
+from tq.model.chart_data import NodeHistory
 from tq.raft.transport.frames import CHANNEL_FORWARD, CHANNEL_STATUS
 from tq.statemachine.commands import MEMBERSHIP_FORMAT, KeyCreate
 from tq.statemachine.format_version import load
@@ -29,7 +30,7 @@ class RemoteNodes:
         open_connection: Callable[[RelaySink, str, PrincipalId | None], Connection],
         own_status: Callable[[], PeerReport],
         on_status: Callable[[str, PeerReport], None],
-        own_history: Callable[[Any], PeerReport],
+        own_history: Callable[[Any], NodeHistory],
     ) -> None:
         """Build the components that communicate with other nodes.
 

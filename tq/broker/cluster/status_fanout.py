@@ -14,6 +14,7 @@ import attrs
 from tq.broker.core.deadlines import Deadline, Deadlines
 from tq.errors import InternalError
 from tq.model import cbor
+from tq.model.chart_data import NodeHistory
 
 STATUS_REQUEST: Final = 0  # [kind, query ID]
 STATUS_RESPONSE: Final = 1  # [kind, query ID, report]
@@ -47,7 +48,7 @@ class StatusFanout:
         own_status: Callable[[], PeerReport],
         deadlines: Deadlines,
         on_report: Callable[[str, PeerReport], None] = lambda _peer, _status: None,
-        own_history: Callable[[Any], PeerReport] = lambda _query: {},
+        own_history: Callable[[Any], NodeHistory] = lambda _query: {},
     ) -> None:
         """Store the callbacks.
 

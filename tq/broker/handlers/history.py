@@ -14,7 +14,8 @@ from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
 from tq.broker.stats import run_times
 from tq.broker.stats.counters import Statistics
-from tq.broker.stats.timeseries import DAY, HOUR, TOTAL, NodeHistory, merge_histories
+from tq.broker.stats.timeseries import DAY, HOUR, TOTAL, merge_histories
+from tq.model.chart_data import NodeHistory
 from tq.protocol import messages as m
 
 _NO_HISTORY: Final[NodeHistory] = {}
@@ -45,7 +46,7 @@ class HistoryHandlers:
             history["marks"] = [mark for mark in history["marks"] if _is_mark_visible(mark, visible)]
             run_or_send_error(requester, rid, lambda: requester.send(m.HistoryReply(rid, history)))
 
-        def on_peer_histories(peer_histories: Mapping[str, NodeHistory | None]) -> None:
+        def on_peer_histories(peer_histories: Mapping[str, Any]) -> None:
             send_merged(
                 [
                     self.local_history([time_span, queue]),

@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from functools import partial
 from socket import socket
 from ssl import SSLContext
-from typing import Any
 
 import structlog
 import trio
@@ -22,6 +21,7 @@ from tq.broker.server import tls
 from tq.config import Config, PeerEntry, parse_address
 from tq.errors import DataDamaged, ProtocolError
 from tq.model.enums import NOT_TRIED
+from tq.model.status import PeerStates
 from tq.raft.log.damage_messages import describe_rejected_single_voter
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
@@ -159,7 +159,7 @@ class PeerNetwork:
         self._member = None
         self._identity.check_incarnation = self._identity.is_member = self._identity.is_peer_removed = None
 
-    def statistics(self) -> dict[str, dict[str, Any]]:
+    def statistics(self) -> PeerStates:
         """Return the state of each connection; see ``PeerTable.report``."""
         return self.table.report()
 

@@ -27,6 +27,7 @@ from tq.model.status import (
     ListenerStatus,
     NodeStats,
     NodeStatus,
+    PeerState,
     PeerStates,
     ProposerStats,
     RaftStats,
@@ -368,7 +369,7 @@ def waiting_node(
         "uptime_ms": uptime_ms,
         "version": VERSION,
         "revision": revision,
-        "peers": {peer: dict(state) for peer, state in peer_states.items()},
+        "peers": {peer: state.copy() for peer, state in peer_states.items()},
     }
 
 
@@ -378,9 +379,7 @@ def _find_leader(nodes: Sequence[NodeStatus]) -> NodeStatus | None:
     return max(leaders, key=lambda node: int(node["term"]), default=None)
 
 
-def _unreachable_node(
-    peer: PeerEntry, connection_state: Mapping[str, Any], default_reason: str = NO_RESPONSE
-) -> NodeStatus:
+def _unreachable_node(peer: PeerEntry, connection_state: PeerState, default_reason: str = NO_RESPONSE) -> NodeStatus:
     """Return the status row of a node that sent no report, with the most specific reason available.
 
     In the state of the connection to that node, ``refused`` is why this node rejects it, and ``reason`` is why the

@@ -13,14 +13,15 @@ Every node measures the same tasks. For each time step, a query uses the node th
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, Literal
 
 import attrs
 
 from tq.broker.stats.duration_histogram import DurationHistogram, add_up, bucket_of, from_pairs, percentile_ms, to_pairs
 from tq.broker.stats.task_sample import TaskSample
 from tq.broker.stats.timeseries import DAY, HOUR, TOTAL
+from tq.model.chart_data import ClusterHistory, NodeHistory, RunTimesRow, TimingsRow
 from tq.model.enums import EventKind, State
 from tq.statemachine.event_batch import EventRun
 from tq.statemachine.tasks import task as t
@@ -146,7 +147,7 @@ class RunTimes:
 
     def export_types(
         self, names_of: Callable[[QueueAndType], tuple[str, str]], is_included: Callable[[str], bool]
-    ) -> dict[str, list[list[Any]]]:
+    ) -> NodeHistory:
         """Return the ``run_times`` and ``wait_times`` of each task type, for ``merge_run_times``.
 
         Each row is ``[queue, type, [[step, histogram], ...]]``. ``names_of`` returns the names of a queue and a type,
@@ -160,7 +161,7 @@ class RunTimes:
                 wait_rows.append([queue, type_, [[step, to_pairs(value.wait)] for step, value in steps.items()]])
         return {"run_times": run_rows, "wait_times": wait_rows}
 
-    def export_queues(self, time_span: int, queues: Iterable[int]) -> dict[str, list[list[Any]]]:
+    def export_queues(self, time_span: int, queues: Iterable[int]) -> NodeHistory:
         """Return the combined ``timings`` of these queues over the last ``HOUR`` or ``DAY``, for ``merge_timings``.
 
         Each row is ``[step, samples, wait histogram, run histogram]``. The queue number ``TOTAL`` means all queues.
@@ -189,7 +190,7 @@ def _combine(parts: Sequence[Measurements]) -> Measurements:
 # ---- Merging the nodes' data ----
 
 
-def merge_timings(nodes: Sequence[Mapping[str, Any]], time_span: int, now_ms: int) -> dict[str, list[dict[str, Any]]]:
+def merge_timings(nodes: Sequence[NodeHistory], time_span: int, now_ms: int) -> ClusterHistory:
     """Merge the nodes' ``timings`` over the last ``HOUR`` or ``DAY`` into percentiles.
 
     The result's ``timings`` has a row for each time step in which tasks completed. Percentiles cannot be averaged, so
@@ -204,7 +205,7 @@ def merge_timings(nodes: Sequence[Mapping[str, Any]], time_span: int, now_ms: in
             if step in recent_steps and (step not in steps or task_count > steps[step].run.total()):
                 steps[step] = Measurements(samples, from_pairs(wait_pairs), from_pairs(run_pairs))
 
-    def summarize(period: range) -> dict[str, Any]:
+    def summarize(period: range) -> TimingsRow:
         total = _combine([steps[step] for step in period if step in steps])
         return {
             "since_ms": period.start * resolution.step_ms,
@@ -221,14 +222,14 @@ def merge_timings(nodes: Sequence[Mapping[str, Any]], time_span: int, now_ms: in
     }
 
 
-def merge_run_times(nodes: Sequence[Mapping[str, Any]], now_ms: int) -> list[dict[str, Any]]:
+def merge_run_times(nodes: Sequence[NodeHistory], now_ms: int) -> list[RunTimesRow]:
     """Merge the nodes' histograms into one row of percentiles for each queue and task type, over the last hour.
 
     ``slow`` means the 95th percentile. The wait times are None if only older nodes have measured the type.
     """
     recent_steps = TYPE_RESOLUTION.recent_steps(now_ms)
     wait_times = _select_fullest(nodes, "wait_times", recent_steps)
-    rows = []
+    rows: list[RunTimesRow] = []
     for (queue, type_), steps in sorted(_select_fullest(nodes, "run_times", recent_steps).items()):
         run, wait = add_up(steps.values()), add_up(wait_times.get((queue, type_), {}).values())
         rows.append(
@@ -246,7 +247,7 @@ def merge_run_times(nodes: Sequence[Mapping[str, Any]], now_ms: int) -> list[dic
 
 
 def _select_fullest(
-    nodes: Sequence[Mapping[str, Any]], field: str, recent_steps: range
+    nodes: Sequence[NodeHistory], field: Literal["run_times", "wait_times"], recent_steps: range
 ) -> dict[tuple[str, str], dict[int, DurationHistogram]]:
     """Return the histogram with the most tasks that any node reports in ``field``, by queue and type and then by step.
 

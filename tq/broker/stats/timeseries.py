@@ -22,8 +22,9 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
+from tq.model.chart_data import ClusterHistory, NodeHistory
 from tq.model.enums import EventKind
 
 SERIES: Final = ("submitted", "completed", "failed", "died", "waiting", "oldest_ms")
@@ -52,9 +53,6 @@ _SERIES_BY_EVENT: Final = {
     int(EventKind.DEAD): 3,
 }
 FIRST_GAUGE: Final = SERIES.index("waiting")
-
-NodeHistory = dict[str, Any]
-"""One node's history: the ``first`` and ``last`` step, the ``counts`` of each series in between, and the ``marks``."""
 
 
 class _Ring:
@@ -240,7 +238,9 @@ class TimeSeries:
             self._resolutions[time_span].advance_to(
                 current_step, self._gauges()
             )  # This only refreshes the current step's gauges.
-        return (extract(self._resolutions[time_span]) or {}) | {"marks": list(self._marks)}
+        history = extract(self._resolutions[time_span]) or NodeHistory()
+        history["marks"] = list(self._marks)
+        return history
 
     def last_minute_counts(self) -> dict[int, list[int]]:
         """Return the submitted, completed and failed counts of the last minute, by queue number."""
@@ -292,7 +292,7 @@ class TimeSeries:
 _EMPTY: Final = array("I", [0] * len(SERIES))
 
 
-def merge_histories(time_span: int, nodes: Sequence[NodeHistory]) -> dict[str, Any]:
+def merge_histories(time_span: int, nodes: Sequence[NodeHistory]) -> ClusterHistory:
     """Merge the task counts that several nodes recorded over the last ``HOUR`` or ``DAY``.
 
     Every node counts the same log entries, but may have missed some while it was down. For each time step, the highest
@@ -307,13 +307,14 @@ def merge_histories(time_span: int, nodes: Sequence[NodeHistory]) -> dict[str, A
     for history in histories:
         for name, counts in zip(SERIES, history["counts"], strict=False):
             _merge_highest(series[name], counts, history["first"] - first_step)
-    return {
+    merged = {
         "step_ms": step_ms,
         "first_ms": first_step * step_ms,
         **series,
         "marks": _merge_marks(nodes, first_step * step_ms),
         "lately": _merge_last_minute(nodes),
     }
+    return cast("ClusterHistory", merged)
 
 
 def _merge_last_minute(nodes: Sequence[NodeHistory]) -> dict[str, list[int]]:

@@ -16,12 +16,13 @@ outcomes.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Final
 
 import attrs
 
 from tq import limits
 from tq.model.enums import NOT_TRIED
+from tq.model.status import PeerState
 from tq.raft.transport.handshake import Side
 from tq.raft.transport.peer_connection import Ident, PeerConnection, PeerValidator, Rejection
 from tq.raft.transport.reconnect import ReconnectBackoff
@@ -185,11 +186,11 @@ class PeerTable:
         """Return the reasons from the peers whose last connection ended with ``code``, which is REMOVED or OUTDATED."""
         return [outbound.reason for outbound in self._outbound.values() if outbound.bye_code == code]
 
-    def statistics(self) -> dict[str, dict[str, object]]:
+    def statistics(self) -> dict[str, PeerState]:
         """Return each peer's reachability, the reason if it is unreachable, its queued bytes and its
         dropped messages.
         """
-        by_peer: dict[str, dict[str, object]] = {}
+        by_peer: dict[str, PeerState] = {}
         for peer, outbound in self._outbound.items():
             connection = self._get_usable(peer)
             by_peer[peer] = {
@@ -200,14 +201,13 @@ class PeerTable:
             }
         return by_peer
 
-    def report(self) -> dict[str, dict[str, Any]]:
+    def report(self) -> dict[str, PeerState]:
         """Return ``statistics`` together with the current rejections, including those of nodes that are not peers."""
-        by_peer = {
-            peer: {**connection, "refused": None, "refused_kind": None}
-            for peer, connection in self.statistics().items()
-        }
+        by_peer = self.statistics()
+        for state in by_peer.values():
+            state["refused"] = state["refused_kind"] = None
         for peer, rejection in self.rejections.current().items():
-            by_peer.setdefault(peer, {}).update(refused=rejection.text, refused_kind=rejection.kind.value)
+            by_peer.setdefault(peer, {}).update({"refused": rejection.text, "refused_kind": rejection.kind.value})
         return by_peer
 
     # ---- methods for the driver -------------------------------------------------------------------
