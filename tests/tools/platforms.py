@@ -25,7 +25,7 @@ UNIX_ONLY = [
     "tq/worker/executors/child.py", "tq/worker/executors/forked_process.py", "tq/worker/executors/processes.py",
     "tq/worker/executors/shared_log_buffer.py", "tq/worker/lifecycle/signals.py",
     "tq/worker/process_state/*",  # applications import forks.py, but only workers install its hooks
-    "tq/worker/run.py", "tq/worker/worker.py",
+    "tq/worker/metrics/*", "tq/worker/run.py", "tq/worker/worker.py",
 ]  # fmt: skip
 """The files that may make Unix calls, because only brokers and workers reach those calls."""
 

@@ -1,9 +1,11 @@
 """The adapter that runs an unmodified PySyncObj with tq's journal, transport and clock.
 
-No other module imports PySyncObj. The adapter uses four private names of the library, and checks at import that they
+No other module imports PySyncObj. The adapter uses five private names of the library, and checks at import that they
 exist:
 
 - ``pysyncobj.syncobj.createJournal`` is replaced while the constructor runs. There is no other way to supply a journal.
+- ``pysyncobj.syncobj.createPoller`` is replaced likewise. The library has no sockets here, and its poller would call
+  ``select`` without any at each tick, which Windows rejects. ``tq.testing`` runs this code there.
 - ``pysyncobj.syncobj.monotonicTime`` is replaced with the node's clock during each call and then restored, so other
   users of the library in this process are unaffected. The clock does not advance during a call, so the library's time
   budgets never interrupt its work.
@@ -63,6 +65,7 @@ def _check_library() -> None:
         )
     has_private_names = (
         callable(getattr(library, "createJournal", None))
+        and callable(getattr(library, "createPoller", None))
         and callable(getattr(library, "monotonicTime", None))
         and callable(getattr(library.SyncObj, "_applyCommand", None))
         and _LAST_APPLIED in library.SyncObj.__init__.__code__.co_names
@@ -157,8 +160,9 @@ class SyncObjAdapter:
             fullDumpFile=None,
             onStateChanged=self._on_state,
         )
-        make_journal, clock = library.createJournal, library.monotonicTime
+        make_journal, make_poller, clock = library.createJournal, library.createPoller, library.monotonicTime
         library.createJournal = lambda _file: SyncObjLog(self._journal, self._pending_membership)
+        library.createPoller = lambda _kind: _IdlePoller()
         library.monotonicTime = self._clock
         try:
             self._syncobj = library.SyncObj(
@@ -166,7 +170,7 @@ class SyncObjAdapter:
                 transport=self._transport,
             )  # fmt: skip
         finally:
-            library.createJournal, library.monotonicTime = make_journal, clock
+            library.createJournal, library.createPoller, library.monotonicTime = make_journal, make_poller, clock
         setattr(self._syncobj, _LAST_APPLIED, applied_index)
         self._refresh_state()
         for peer in peers:
@@ -366,6 +370,13 @@ class SyncObjAdapter:
 
     def close(self) -> None:
         self._syncobj.destroy()
+
+
+class _IdlePoller:
+    """The library's socket poller, which has nothing to wait for because tq owns the connections."""
+
+    def poll(self, _timeout_s: float) -> None:
+        return
 
 
 class _Transport(Transport):  # type: ignore[misc]

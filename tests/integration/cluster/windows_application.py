@@ -33,6 +33,7 @@ async def submit_asynchronously() -> None:
     async with AsyncClient() as client:
         task = await client.submit("tasks.square", b'{"number": 4}')
         assert (await client.wait(task.id, timeout=30)).result == b"16"
+        await client.submit("large", bytes(8_000_000), queue="unserved")  # This overflows the socket's buffer.
 
 
 def use_clients() -> None:

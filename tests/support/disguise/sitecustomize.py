@@ -1,7 +1,7 @@
 """Makes tq's modules see the Python API of macOS or Windows, in a process that runs on Linux.
 
-Python imports this file at startup if its directory is on PYTHONPATH. DISGUISE_AS is "darwin" or "win32". When a tq
-module imports one of the standard modules below, it gets a view in which some names are missing or behave differently.
+Python imports this file at startup if its directory is on PYTHONPATH. DISGUISE_AS is "darwin" or "win32". When tq or
+PySyncObj imports one of the standard modules below, it gets a view in which some names are missing or behave differently.
 The kernel and all other libraries are still those of Linux.
 """
 
@@ -10,6 +10,7 @@ import errno
 import fcntl
 import os
 import resource
+import select
 import socket
 import stat
 import types
@@ -67,6 +68,12 @@ def rejecting_sockets(function):
     return call
 
 
+def windows_select(reads, writes, exceptional, *timeout):
+    if not (reads or writes or exceptional):
+        raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+    return select.select(reads, writes, exceptional, *timeout)
+
+
 class WindowsSocket(socket.socket):
     def connect_ex(self, address):
         code = super().connect_ex(address)
@@ -84,6 +91,7 @@ REPLACEMENTS = {
             **{name: rejecting_sockets(getattr(os, name)) for name in ("dup", "read", "write")},
             "times": lambda: os.times_result((0.0,) * 5),
         },
+        "select": {"select": windows_select},
         "socket": {"socket": WindowsSocket},
         "sys": {"platform": "win32"},
     },
@@ -110,7 +118,7 @@ def disguise(platform):
 
     def import_for_platform(name, globals=None, *arguments, **options):
         module = real_import(name, globals, *arguments, **options)
-        if (globals or {}).get("__name__", "").partition(".")[0] != "tq":
+        if (globals or {}).get("__name__", "").partition(".")[0] not in ("tq", "pysyncobj"):
             return module
         missing = LINUX_ONLY.get(name, "").split()
         if platform == "win32":

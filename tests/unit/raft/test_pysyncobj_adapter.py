@@ -57,7 +57,7 @@ def test_other_version_is_rejected(monkeypatch):
         pysyncobj_adapter._check_library()
 
 
-@pytest.mark.parametrize("name", ["createJournal", "monotonicTime"])
+@pytest.mark.parametrize("name", ["createJournal", "createPoller", "monotonicTime"])
 def test_missing_attribute_is_rejected(monkeypatch, name):
     monkeypatch.delattr(pysyncobj.syncobj, name)
     with pytest.raises(ImportError, match="modified"):

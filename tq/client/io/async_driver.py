@@ -32,6 +32,7 @@ import anyio
 import anyio.abc
 import anyio.lowlevel
 
+from tq import portability
 from tq.client.core import Call, ClientCore, Close, Connect, RequestFactory, Subscription, Wait
 from tq.client.fork_safety import register_for_fork
 from tq.client.io.runner import AsyncRunner
@@ -49,6 +50,18 @@ Connector = Callable[[Address], Awaitable[ConnectedSocket]]
 
 
 ANYIO = EventLoop(anyio.create_task_group, anyio.move_on_after, anyio.wait_readable, anyio.wait_writable)
+
+
+async def _wait_writable_while_reading(sock: socket.socket) -> None:
+    """Wait until a socket is writable, while another task waits for it to become readable.
+
+    With asyncio on Windows, anyio fails if one descriptor has both kinds of waiter, so this waits on a duplicate there.
+    """
+    if portability.IS_WINDOWS:
+        with socket.socket(fileno=socket.dup(sock.fileno())) as duplicate:
+            await anyio.wait_writable(duplicate)
+    else:
+        await anyio.wait_writable(sock)
 
 
 async def open_socket(address: Address, connection_options: ConnectionOptions) -> ConnectedSocket:
@@ -342,7 +355,7 @@ class AsyncDriver(AsyncRunner):
         background task is woken so that it reconnects.
         """
         while self._stream.socket is sock and self._stream.unsent:
-            await anyio.wait_writable(sock)
+            await _wait_writable_while_reading(sock)
             if not self._stream.flush():
                 self._wakeup.set()
         if self._blocked_socket is sock:
