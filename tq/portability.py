@@ -194,14 +194,31 @@ def is_needlessly_exposed(path: str | os.PathLike[str]) -> bool:
         return is_world_accessible(path) and not os.statvfs(path).f_flag & os.ST_RDONLY
 
 
+def create_memory_file(name: str) -> int | None:
+    """Return the descriptor of a new, unnamed file in memory that can be reopened through /proc. Raises OSError.
+
+    Return None if the system has no such files, as macOS and Windows do not. ``name`` appears only in /proc.
+    """
+    if sys.platform == "linux":
+        if hasattr(os, "memfd_create"):
+            return os.memfd_create(name)
+        try:  # Python builds for old C libraries, such as conda's, lack memfd_create.
+            return os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
+        except OSError:
+            return None
+    else:
+        return None
+
+
 @contextmanager
 def secret_as_path(secret: bytes) -> Iterator[str]:
     """Yield a path from which this process can read ``secret``, for libraries that accept only paths.
 
     On Linux, the secret stays in memory. Elsewhere, it is in a private temporary directory until the block ends.
     """
-    if sys.platform == "linux":
-        with os.fdopen(os.memfd_create("secret"), "wb") as file:
+    descriptor = create_memory_file("secret")
+    if descriptor is not None:
+        with os.fdopen(descriptor, "wb") as file:
             file.write(secret)
             file.flush()
             yield f"/proc/self/fd/{file.fileno()}"

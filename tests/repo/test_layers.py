@@ -164,7 +164,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     },
     "client": {"_thread", "anyio", "asyncio", "contextvars", "datetime", "os", "queue", "select", "socket", "sys", "threading", "warnings", "weakref"},
     "worker": {
-        "annotationlib", "asyncio", "concurrent.futures", "contextvars", "ctypes", "gc", "importlib", "locale", "logging.__file__", "mmap", "os", "platform", "psutil", "queue", "resource", "signal", "socket",
+        "annotationlib", "asyncio", "concurrent.futures", "contextvars", "ctypes", "dis", "gc", "importlib", "locale", "logging.__file__", "mmap", "os", "platform", "psutil", "queue", "resource", "signal", "socket",
         "structlog.get_logger", "subprocess", "sys", "sysconfig", "threading", "trio", "warnings", "weakref", "zlib",
     },
     "app": {"annotationlib", "anyio", "contextvars", "datetime", "os", "pathlib", "sys", "threading", "warnings"},

@@ -97,6 +97,13 @@ def test_secret_is_readable_only_inside_the_block(platform: str, monkeypatch: py
     assert not os.path.exists(path)
 
 
+def test_memory_file_does_not_need_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    with portability.secret_as_path(b"key") as path:
+        assert path.startswith("/proc/")
+        assert Path(path).read_bytes() == b"key"
+
+
 def test_socket_buffers_shrink_until_accepted() -> None:
     sizes = {}
 

@@ -28,6 +28,7 @@ from pathlib import Path
 from types import FrameType, TracebackType
 from typing import IO, Any, Self
 
+from tq import portability
 from tq.system import RealRandom
 
 TQ_COMMAND = [sys.executable, "-c", "import sys; from tq.cli.main import main; sys.exit(main())"]
@@ -130,10 +131,7 @@ class Process:
         """Kill the process and all its children."""
         if self._process is None:
             return
-        try:
-            os.killpg(self._process.pid, signal.SIGKILL)
-        except ProcessLookupError:
-            pass  # The process group has already exited.
+        portability.kill_process_group(self._process.pid)
         self._process.wait(EXIT_SECONDS_MAX)
 
     def last_line(self) -> str:
@@ -373,6 +371,9 @@ def _reserve(port: int) -> bool:
         if error.errno != errno.EADDRINUSE:
             raise
         return False
+    if not portability.IS_LINUX:  # Elsewhere, the reservation would keep the server from listening.
+        holder.close()
+        return True
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     _reserved.append(holder)
     if len(_reserved) > RESERVED_MAX:

@@ -1,8 +1,8 @@
 """Makes tq's modules see the Python API of macOS or Windows, in a process that runs on Linux.
 
 Python imports this file at startup if its directory is on PYTHONPATH. DISGUISE_AS is "darwin" or "win32". When tq or
-PySyncObj imports one of the standard modules below, it gets a view in which some names are missing or behave differently.
-The kernel and all other libraries are still those of Linux.
+PySyncObj imports one of the standard modules below, it gets a view in which some names are missing or behave
+differently. The kernel and all other libraries are still those of Linux.
 """
 
 import builtins

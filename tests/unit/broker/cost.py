@@ -24,6 +24,7 @@ def count_bytecodes(call: Callable[[], object]) -> int:
             path = frame.f_code.co_filename
             if not path.startswith(PRODUCT) or path.startswith(SIMULATOR):
                 return None
+            frame.f_trace = trace  # From Python 3.13, opcode events start immediately only if this is set first.
             frame.f_trace_opcodes = True
             frame.f_trace_lines = False
         elif event == "opcode":

@@ -7,6 +7,7 @@ import decimal
 import fractions
 import inspect
 import re
+import sys
 import uuid
 from collections.abc import Iterator
 from typing import Any
@@ -178,7 +179,8 @@ def needed(verbs: type, method: str) -> dict[str, Any]:
 
 def deep() -> list[Any]:
     value: list[Any] = []
-    for _ in range(50_000):
+    # Python 3.14 lets repr() go much deeper before it raises RecursionError, which takes quadratic time.
+    for _ in range(50_000 if sys.version_info < (3, 14) else 2_000):
         value = [value]
     return value
 

@@ -353,6 +353,8 @@ class Stalled:
 log_setup.configure('info', 'text', raw=Stalled())
 threading.Thread(target=slog.info, args=['parent']).start()
 writing.wait()
+import warnings
+warnings.simplefilter('ignore', DeprecationWarning)  # Logging Python's warning about this fork would block.
 if not os.fork():
     signal.alarm(10)
     slog.info('from the child')

@@ -8,7 +8,7 @@ large sort, but when the call returns. A hard stop requires a process.
 Not all of the standard library tolerates this. A thread that is interrupted while taking a ``logging`` or import lock
 may leave it locked, which blocks all later logging or imports. A thread that is starting another may wait forever,
 because on Python 3.11 the new thread receives the exception. A thread in such code therefore gets a moment to leave it
-first.
+first. Python 3.14 can leave the lock of any ``with`` statement locked, which ``leaked_lock.py`` repairs.
 
 Callers must follow three rules:
 - Interrupt at most once per attempt, and only a thread that may be in that attempt's handler.
@@ -25,6 +25,7 @@ import threading
 from typing import Final
 
 from tq.verdicts import Stopped
+from tq.worker.executors.leaked_lock import release_leaked_lock
 
 LOCK_HOLDING_FILES: Final = (logging.__file__, "<frozen importlib._bootstrap>")
 THREAD_START_CODE: Final = threading.Thread.start.__code__
@@ -40,6 +41,17 @@ class _DummyInterrupt(BaseException):
     pass
 
 
+class _ReleasingStopped(Stopped):
+    """A factory for ``Stopped``, which the interpreter calls in the interrupted thread, where it is interrupted."""
+
+    def __new__(cls, *_arguments: object) -> Stopped:  # type: ignore[misc]
+        release_leaked_lock(sys._getframe(1))
+        return Stopped()
+
+
+_INTERRUPT_TYPE: Final = _ReleasingStopped if sys.version_info >= (3, 14) else Stopped
+
+
 def interrupt(thread_id: int) -> None:
     """Raise ``Stopped`` in the thread. Nothing happens if the thread has exited.
 
@@ -50,7 +62,7 @@ def interrupt(thread_id: int) -> None:
         if not _is_in_critical_section(thread_id):
             break
         _NEVER.wait(POLL_S)  # This event is never set, so this is a short sleep.
-    _set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(Stopped))
+    _set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(_INTERRUPT_TYPE))
 
 
 def cancel_interrupt(thread_id: int) -> None:

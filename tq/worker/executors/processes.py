@@ -33,6 +33,7 @@ from typing import Any, Final, Protocol
 import attrs
 import trio
 
+from tq import portability
 from tq.errors import ResourceFailed, StaleFence, TqError, to_wire
 from tq.model.enums import UNSTARTED
 from tq.observability import log_setup
@@ -89,8 +90,8 @@ class SharedMemoryFile:
     """
 
     def __init__(self) -> None:
-        memfd_create = getattr(os, "memfd_create", None)
-        self.fd: int = -1 if memfd_create is None else memfd_create("tq-spare")
+        descriptor = portability.create_memory_file("tq-spare")
+        self.fd = -1 if descriptor is None else descriptor
 
     def read_frames(self) -> list[list[Any]]:
         """Return the frames that the child wrote after its pipe was closed."""

@@ -267,6 +267,7 @@ def test_child_exits_if_the_worker_is_already_dead() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel's word for it is Linux's own")
+@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="this Python was built without pidfd_open")
 def test_kernel_kills_the_child_with_its_worker(tmp_path: Path) -> None:
     """The worker is killed while the handler holds the GIL, so no thread of the child can react."""
     started_file = tmp_path / "begun"
