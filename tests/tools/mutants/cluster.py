@@ -19,6 +19,7 @@ SUITES: tuple[Suite, ...] = (
     Tests(
         (
             "tests/unit/broker",
+            "tests/unit/statemachine/durable/test_step_log.py",
             "tests/unit/statemachine/durable/test_suspend.py",
             "tests/unit/statemachine/durable/test_promises.py",
             "tests/unit/statemachine/durable/test_run_again.py",

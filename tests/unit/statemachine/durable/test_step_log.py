@@ -9,7 +9,7 @@ import pytest
 from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of
 from tq import limits
 from tq.errors import InvalidRequest
-from tq.model.enums import Feature, Outcome
+from tq.model.enums import Feature, Outcome, ReportOutcome, State
 from tq.model.positions import GRANT_INPUTS, GRANT_STEP_LOG
 from tq.model.task_spec import ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
@@ -56,6 +56,12 @@ def test_full_step_log_rejects_appends(monkeypatch: pytest.MonkeyPatch) -> None:
         b"d",
         b"e",
     ]
+
+
+def test_append_with_another_fencing_token_is_stale() -> None:
+    d, fence = running()
+    assert remember(d, fence - 1, 0, b"a") == [[ReportOutcome.STALE, State.RUNNING]]
+    assert not queries.read_steps(d.txn, id_of(1), b"")[0]
 
 
 def test_explain_warns_near_step_limit() -> None:
