@@ -175,7 +175,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "devserver": {"atexit", "os", "pathlib", "shutil", "signal", "socket", "subprocess", "sys", "tempfile", "threading", "trio"},
     "sim": {"random.Random"},
     "testing": {
-        "anyio", "asyncio", "datetime", "importlib", "pytest", "queue", "random.Random", "selectors", "threading", "trio",
+        "anyio", "asyncio", "datetime", "importlib", "pytest", "queue", "random.Random", "selectors", "threading", "trio", "warnings",
     },
     "contrib": {
         "amqp", "anyio", "argparse", "asgiref", "asyncio", "billiard", "celery", "concurrent.futures", "contextvars", "datetime", "django", "importlib", "kombu", "logging", "opentelemetry", "os", "psycopg", "pydantic", "pydantic_ai", "queue", "select", "sentry_sdk", "signal", "socket", "sqlalchemy", "sqlite3", "starlette", "sys",

@@ -104,7 +104,7 @@ class Signal(Generic[T]):
 
         Raises:
             NotFound: The task does not exist, or no task holds the unique key.
-            InvalidState: The task has finished.
+            InvalidState: The task has finished, or a transactional outbox is active.
             QueueFull: The mailbox already holds 1,000 unread signals or 16 MiB.
             Conflict: The idempotency key was already used for a different value.
             InvalidRequest: ``value`` does not have the declared type.

@@ -106,7 +106,8 @@ def _decode_durable_fields(values: dict[str, Any]) -> None:
     """
     if (row := values.get("divergence")) is not None:
         # `held` lists the names of the new calls that tq did not start, because the history has no record of them.
-        fields = row | {"held": tuple(row["held"]), "since_at": to_seconds(row["since_ms"])}
+        fields = row | {name: tuple(row[name]) for name in ("held", "may_repeat")}
+        fields["since_at"] = to_seconds(row["since_ms"])
         values["divergence"] = DivergenceInfo(**{name: fields[name] for name in attrs.fields_dict(DivergenceInfo)})
     if "running_steps" in values:
         values["running_steps"] = tuple(

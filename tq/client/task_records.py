@@ -363,6 +363,8 @@ class DivergenceInfo:
         message: A human-readable description.
         tries: The number of consecutive runs in which the code did not match the history.
         since_at: When the task was first paused, as a Unix timestamp.
+        may_repeat: The held calls that have the name of an unmatched record. Running one may repeat a stored step, so
+            ``Client.resolve`` then requires ``allow_repeat``.
     """
 
     position: int
@@ -374,6 +376,7 @@ class DivergenceInfo:
     message: str = ""
     tries: int = 1
     since_at: float | None = None
+    may_repeat: tuple[str, ...] = ()
 
 
 @attrs.frozen

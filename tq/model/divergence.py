@@ -58,6 +58,8 @@ class Divergence(NamedTuple):
         cause: A ``Cause``.
         unmatched: The number of unmatched records.
         detail: Further information, such as the type of the exception that the function raised.
+        may_repeat: The names in ``held`` that an unmatched record also has. Such a call may be the recorded one with
+            other arguments, so running it may repeat stored work.
     """
 
     position: int
@@ -66,12 +68,23 @@ class Divergence(NamedTuple):
     cause: str
     unmatched: int = 1
     detail: str = ""
+    may_repeat: Sequence[str] = ()
 
     def to_body(self) -> list[Any]:
         """Return the body of a PAUSE outcome, truncated to the protocol's limits. Repeated names are listed once."""
         held = list(dict.fromkeys(map(_truncate, self.held)))[:HELD_CALLS_MAX]
         detail = _truncate(self.detail, DETAIL_CHARS_MAX)
-        return [self.position, _truncate(self.recorded), held, str(self.cause), self.unmatched, detail]
+        may_repeat = sorted(set(map(_truncate, self.may_repeat)).intersection(held))
+        return [self.position, _truncate(self.recorded), held, str(self.cause), self.unmatched, detail, may_repeat]
+
+    def risks_repeat(self, action: Action, call: str) -> bool:
+        """Return whether resolving this divergence with ``action`` may run a recorded call again under a new step ID.
+
+        ``call`` is the held call to which the action applies. Skipping a record releases a held call of the same name.
+        """
+        if action is Action.SKIP:
+            return self.recorded in self.may_repeat
+        return action is Action.RUN_NEW and call in self.may_repeat
 
     def describe(self) -> str:
         """Return a sentence that says how a replayed task's code differed from its recorded step history.
@@ -87,7 +100,7 @@ class Divergence(NamedTuple):
         elif self.cause == Cause.RAISED:
             behaviour = "the function raised an exception before calling it"
         elif self.recorded in self.held:
-            behaviour = "the code called it with other arguments, or after another step"
+            behaviour = "the code called it with other arguments, with a new or changed `key`, or after another step"
         else:
             behaviour = f"the code called {held} instead" if held else "the code did not call it"
         detail = f" ({self.detail})" if self.detail else ""
@@ -97,16 +110,18 @@ class Divergence(NamedTuple):
 def is_divergence(body: Any) -> bool:
     """Return whether ``body`` is a well-formed report that a task's code no longer matches its step history.
 
-    A worker sends this report with the PAUSE outcome. The types and size limits of its six fields are checked.
+    A worker sends this report with the PAUSE outcome. The types and size limits of its seven fields are checked.
     """
     match body:
-        case [int(position), str(recorded), list(held), str(cause), int(unmatched), str(detail)]:
+        case [int(position), str(recorded), list(held), str(cause), int(unmatched), str(detail), list(may_repeat)]:
             return (
                 0 <= position < limits.STEP_LOG_ROWS_MAX
                 and 0 <= unmatched <= limits.STEP_LOG_ROWS_MAX
                 and len(held) <= HELD_CALLS_MAX
                 and all(type(name) is str and len(name) <= limits.NAME_CHARS_MAX for name in (recorded, cause, *held))
                 and len(detail) <= DETAIL_CHARS_MAX
+                and len(may_repeat) <= len(held)
+                and all(name in held for name in may_repeat)
             )
     return False
 

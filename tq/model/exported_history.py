@@ -9,8 +9,10 @@ from uuid import UUID
 import attrs
 
 from tq.errors import InvalidRequest
+from tq.model import cbor
 
 FORMAT: Final = 1
+NO_INPUTS: Final[list[Any]] = [[], []]
 
 
 @attrs.frozen
@@ -19,7 +21,8 @@ class ExportedHistory:
 
     Attributes:
         state: The task's state at the time of the export.
-        has_dependencies: Whether the task depends on others. Results that it receives from them are not exported.
+        inputs: ``[parameters, rows]`` for the results that the task receives from other tasks, as in a grant. None if
+            the broker could not supply them.
         rows: ``[log time, record]`` for each step record, oldest first.
     """
 
@@ -31,12 +34,13 @@ class ExportedHistory:
     payload: bytes = attrs.field(repr=False)
     content_type: str
     headers: dict[str, str]
-    has_dependencies: bool
+    inputs: list[Any] | None = attrs.field(repr=False)
     rows: list[list[Any]] = attrs.field(repr=False)
 
     def to_json(self) -> dict[str, Any]:
         rows = [[time_ms, b64encode(row).decode()] for time_ms, row in self.rows]
-        return {"format": FORMAT, **attrs.asdict(self), "payload": b64encode(self.payload).decode(), "rows": rows}
+        payload, inputs = b64encode(self.payload).decode(), b64encode(cbor.dumps(self.inputs)).decode()
+        return {"format": FORMAT, **attrs.asdict(self), "payload": payload, "inputs": inputs, "rows": rows}
 
     @classmethod
     def from_json(cls, document: Any) -> ExportedHistory:
@@ -47,6 +51,7 @@ class ExportedHistory:
             fields = {name: document[name] for name in attrs.fields_dict(cls)}
             fields["id"] = str(UUID(fields["id"]))
             fields["payload"] = b64decode(fields["payload"], validate=True)
+            fields["inputs"] = cbor.loads(b64decode(fields["inputs"], validate=True))
             fields["rows"] = [[int(time_ms), b64decode(row, validate=True)] for time_ms, row in fields["rows"]]
         except InvalidRequest:
             raise

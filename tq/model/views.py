@@ -35,6 +35,7 @@ class DivergenceView(TypedDict):
     cause: str
     unmatched: int
     detail: str
+    may_repeat: Sequence[str]
     message: str
     tries: int
     since_ms: int
@@ -111,6 +112,7 @@ class TaskView(BasicTaskFields, RequestedTaskFields, total=False):
     # An unfinished task that has a step history.
     durable_status: str  # A ``DurableStatus``.
     divergence: DivergenceView
+    inputs: list[Any] | None  # On request: [parameters, rows] of the results that the task receives from others.
 
     # A running task. Only the leader has these data, so ``progress_known`` is False on other nodes.
     progress_known: bool

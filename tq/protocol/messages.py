@@ -196,12 +196,12 @@ class SubmitReply(Message):
 
 @attrs.frozen
 class GetTask(Message):
-    """A request for one task. ``parts`` is a bit mask: 1 payload, 2 result, 4 history."""
+    """A request for one task. ``parts`` is a bit mask: 1 payload, 2 result, 4 history, 8 inputs."""
 
     TYPE = 0x09
     rid: Rid
     id: Id
-    parts: Parts = 7
+    parts: Annotated[int, f.integer(0, 15)] = 7
     min_index: Index = 0
     linearizable: Flag = False
 
@@ -404,7 +404,8 @@ class Resolve(Message):
     """A request to continue paused tasks.
 
     tasks: [id, position of the unmatched record] each. recorded: the name of that record. action: a value of
-    ``divergence.Action``. call: the name of the held call to which the action applies, or empty.
+    ``divergence.Action``. call: the name of the held call to which the action applies, or empty. allow_repeat:
+    confirms an action that may repeat a recorded step.
     """
 
     TYPE = 0x27
@@ -414,6 +415,7 @@ class Resolve(Message):
     recorded: Annotated[str, f.text(limits.NAME_CHARS_MAX)]
     action: Annotated[str, f.text(64)]
     call: Annotated[str, f.text(limits.NAME_CHARS_MAX)] = ""
+    allow_repeat: Flag = False
 
 
 @attrs.frozen

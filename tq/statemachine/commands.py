@@ -24,7 +24,6 @@ from tq.model.enums import CONTINUE, FAIL, FOLLOW, PAUSE, UNSTARTED, WAIT
 from tq.model.positions import ITEM_BODY, ITEM_OUTCOME
 from tq.model.task_spec import PREFERRED_FORMAT, format_of
 from tq.statemachine import command_fields as f
-from tq.statemachine.durable import record_ids
 from tq.statemachine.queues.queue_settings import required_format as required_settings_format
 
 FORMAT = 5
@@ -510,20 +509,14 @@ class Remember(Command):
 
     In each item, ``number`` is the record's number, and ``undo`` is the task to submit if this task does not complete.
     ``has_progressed`` resets the task's attempt and crash counts.
+
+    The records of a plain task never raise the state's format, although the newer format retains the tasks that they
+    refer to (``durable/references.py``). Raising it would end downgrades without the user adopting a new feature.
     """
 
     OP = Op.REMEMBER
     SINCE = 4
     items: f.StepAppends  # [id, fence, number, record, undo | None, has_progressed]
-
-    @property
-    def preferred_format(self) -> int:
-        """The log format to use once all voters support it.
-
-        The newer format retains the tasks that a step record (``item[3]``) refers to.
-        """
-        items: list[Any] = self.items
-        return DURABLE_FORMAT if any(record_ids.read_ids(item[3]) for item in items) else self.format
 
     @property
     def format(self) -> int:
@@ -543,6 +536,7 @@ class Resolve(Command):
         recorded: The name of the unmatched record.
         call: The name of the held call to which the action applies. Other actions ignore it.
         by: The caller's name, for display.
+        allow_repeat: Whether the caller has confirmed an action that may repeat a recorded step.
     """
 
     OP = Op.RESOLVE
@@ -553,6 +547,7 @@ class Resolve(Command):
     action: f.ResolutionAction
     call: f.Text
     by: f.Text
+    allow_repeat: f.Flag = False
 
 
 @attrs.frozen

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Self
@@ -12,6 +13,7 @@ from tq.model.step_record import Kind
 from tq.statemachine.views import queries
 from tq.testing.in_memory import MemoryBroker
 from tq.testing.worker import CrashInjector
+from tq.verdicts import Fatal, parts_of
 
 NEVER = 0  # Writes are numbered from 1, so the worker never reaches this one.
 RUN_TIMEOUT_S = 400 * 86_400.0  # In virtual time.
@@ -19,6 +21,9 @@ RUN_TIMEOUT_S = 400 * 86_400.0  # In virtual time.
 
 class _CrashRun(MemoryBroker):
     """One run of a task with two workers, one of which may be killed just before a chosen write."""
+
+    failure: TqError | None = None
+    """The error that the task's result raised, or None if the task completed."""
 
     def __enter__(self) -> Self:
         super().__enter__()
@@ -45,10 +50,19 @@ class _CrashRun(MemoryBroker):
         try:
             outcome = handle.result(timeout=0)
         except TqError as error:
+            self.failure = error
             remote: RemoteError | None = getattr(error, "remote", None)
             outcome = (type(error).__name__, None if remote is None else (remote.type, remote.message))
         self._check_replay(injector.task_id)
         return outcome, injector.count
+
+    @property
+    def has_failed_unexpectedly(self) -> bool:
+        """Whether the task did not complete, although the app's code never raised ``Fatal``."""
+        classes = {type(part) for _id, error in self.errors for part in parts_of(error) if isinstance(part, Fatal)}
+        # tq's own subclasses of `Fatal` report mistakes, such as a result that cannot be serialized.
+        is_deliberate = any(cls is Fatal or not cls.__module__.startswith("tq.") for cls in classes)
+        return self.failure is not None and not is_deliberate
 
     def _check_replay(self, id: bytes) -> None:
         """Raise ``AssertionError`` if a step ran twice, has ambiguous calls, or was skipped by the last replay."""
@@ -89,6 +103,9 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
     write. Every run uses a new in-memory broker, where sleeps pass instantly. The task's own side effects are real, and
     are repeated in every run.
 
+    A task that always fails in the same way passes the check. Unless it fails because your code raises ``Fatal``, a
+    ``UserWarning`` reports the error, because the steps after that error were not tested.
+
     Args:
         task: A function decorated with ``@app.durable_task`` or ``@app.task``.
         *args: The task's positional arguments.
@@ -112,6 +129,12 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
     answers = {key: value for key, value in answers.items() if key not in signals}
     with _CrashRun(size=1, check=False, answers=answers) as run:
         expected, count = run.run_task(task, args, kwargs, signals, crash_at=NEVER)
+        if run.has_failed_unexpectedly:
+            warnings.warn(
+                f"the task fails even without a crash, so only the steps before its error are tested: {run.failure}. "
+                "If the failure is intended, raise `Fatal` or expect this warning.",
+                stacklevel=2,
+            )
     for number in range(1, count + 1):
         with _CrashRun(size=1, check=False, answers=answers) as run:
             try:

@@ -13,6 +13,7 @@ import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis.errors import Unsatisfiable
 from schemathesis import GenerationMode
+from schemathesis.core import NOT_SET
 
 from tests.integration.cluster.http import API, WebServer, start_web_server
 from tests.integration.cluster.processes import Broker, Sandbox
@@ -20,9 +21,9 @@ from tq.web.api.http import FORM_TYPE
 from tq.web.api.routes import OPERATIONS
 
 EXAMPLES = 150 if os.environ.get("TQ_LONG") else 12
-EXCLUDED = {"follow_events", "follow_task", "stream_parts", "transfer_leadership", "set_cron", "send_signal"}
+EXCLUDED = {"follow_events", "follow_task", "stream_parts", "transfer_leadership", "set_cron"}
 """Operations that cannot be tested here. Streams never end, a single node cannot transfer leadership, and a schema
-cannot describe valid cron expressions. The schema of ``send_signal`` does not express that it needs one receiver.
+cannot describe valid cron expressions.
 """
 
 CONSTRAINED_FIELDS = {
@@ -34,6 +35,24 @@ CONSTRAINED_FIELDS = {
 """Fields with constraints that a schema cannot express. Dependencies must exist, an admin key cannot be restricted to
 queues, and an error excludes a result.
 """
+
+
+def constrain_signal(body: dict[str, Any]) -> None:
+    """Apply the rules of ``send_signal`` that its schema cannot express: one receiver, and one form of the value."""
+    body.pop("idempotency_key", None)
+    if body.get("value") is not None:
+        body.pop("value_base64", None)
+        body.pop("content_type", None)
+    elif body.get("value_base64") is not None:
+        body["content_type"] = "application/octet-stream"  # Otherwise the bytes must be JSON.
+    else:
+        body.pop("content_type", None)
+    if body.get("start") is None:
+        body["unique"] = body.get("unique") or "key"
+        return
+    body.pop("unique", None)
+    body["start"] = {name: value for name, value in body["start"].items() if name not in ("depends_on", "promise")}
+    body["start"]["unique"] = "key"
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +87,10 @@ def test_operation_conforms_to_the_openapi_document(
             if isinstance(document, dict) and mode is GenerationMode.POSITIVE:
                 document.pop(CONSTRAINED_FIELDS.get(name), None)
                 document.pop("wait", None)  # No task finishes, so waiting would only slow the test.
+        if name == "send_signal" and (mode is GenerationMode.POSITIVE or case.body is NOT_SET):
+            case.body = case.body if isinstance(case.body, dict) else {}
+            case.media_type = "application/json"
+            constrain_signal(case.body)
         case.call_and_validate()
 
     try:

@@ -26,6 +26,7 @@ from tq import (
     sleep,
     step,
 )
+from tq.client.operations.outbox import OutboxEntry, use_outbox
 from tq.testing import MemoryBroker, crash_at_each_step, inline, memory_broker
 
 app = App()
@@ -258,3 +259,14 @@ def test_misuse_is_reported() -> None:
         for call in (collect.task(1), pay.task().then(collect)):
             with pytest.raises(InvalidRequest):
                 number.send_with_start(call, 1)
+
+
+def test_signal_is_rejected_inside_an_outbox_transaction(broker: MemoryBroker) -> None:
+    class Outbox:
+        def write(self, entries: list[OutboxEntry]) -> None: ...
+
+    handle = collect.submit(1)
+    for send in (lambda: number.send(handle, 1), lambda: broker.client.signal(handle.id, "number", b"1")):
+        with use_outbox(Outbox()), pytest.raises(InvalidState):
+            send()
+    assert "unread_signals" not in broker.client.explain(handle.id).facts

@@ -93,6 +93,30 @@ def test_resolution_continues_the_task_and_survives_a_rerun(
     assert effects == ["charge", *new_effects, "ship", "ship"]
 
 
+@pytest.mark.parametrize("action", ["run-new", "skip"])
+def test_resolution_that_repeats_a_step_needs_confirmation(broker: MemoryBroker, action: Any) -> None:
+    (handle,) = pause(broker, 1, ("charge", 6))
+    with pytest.raises(Conflict) as rejection:
+        broker.client.resolve(handle.id, action)
+    broker.advance(5)
+    assert (rejection.value.detail["field"], effects) == ("allow_repeat", ["charge"])
+    broker.client.resolve(handle.id, action, allow_repeat=True)
+    broker.advance(60)
+    assert effects.count("charge") == (2 if action == "run-new" else 1)  # After a skip, the sleep is still unmatched.
+    assert broker.client.audit(what="tasks.resolve")[0].facts["allow_repeat"]
+
+
+def test_running_a_call_as_new_is_rejected_if_a_later_record_has_its_name(broker: MemoryBroker) -> None:
+    deployed[:] = [("check", 1), ("charge", 5)]
+    (handle,) = pause(broker, 1, ("charge", 6))
+    divergence = broker.client.get(handle.id).divergence
+    assert divergence is not None
+    assert (divergence.recorded, divergence.may_repeat) == ("check", ("charge",))
+    with pytest.raises(Conflict):
+        broker.client.resolve(handle.id, "run-new")
+    broker.client.resolve(handle.id, "skip")
+
+
 def test_resolution_can_cover_all_tasks_with_the_same_divergence(broker: MemoryBroker) -> None:
     deployed[:] = [("check", 1)]
     other = bill.submit(9)

@@ -186,8 +186,8 @@ CASES: list[tuple[Message, str]] = [
         "00000028 ab 8409182a1b0000018bcfe5680084041b0000018bcfe568006a746578742f706c61696e43796573",
     ),
     (
-        m.Resolve(9, SESSION, [[ID, 3]], "charge", "use-recorded", "pay"),
-        "00000040 27 860950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818250000102030405060708090a0b0c0d0e0f03666368617267656c7573652d7265636f7264656463706179",
+        m.Resolve(9, SESSION, [[ID, 3]], "charge", "use-recorded", "pay", True),
+        "00000041 27 870950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818250000102030405060708090a0b0c0d0e0f03666368617267656c7573652d7265636f7264656463706179f5",
     ),
     (
         m.ResolveReply(9, 42, [[2, None]]),

@@ -91,6 +91,16 @@ def test_deterministic_task_passes(task: Any, args: tuple[Any, ...]) -> None:
     crash_at_each_step(task, *args)
 
 
+@app.task(retry=Retry(max_attempts=1))
+def has_a_bug(order: str) -> str:
+    return charge_here(order, 1)[100]
+
+
+def test_task_that_always_fails_by_mistake_warns() -> None:
+    with pytest.warns(UserWarning, match="IndexError"):
+        crash_at_each_step(has_a_bug, "o")
+
+
 @app.task(runtime="asyncio")
 async def sends_to_threads(order: str) -> list[str]:
     return await asyncio.gather(*(asyncio.to_thread(charge_here, order, cents) for cents in (1, 2)))

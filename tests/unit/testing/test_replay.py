@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tq import App, InvalidRequest, current, resource, sleep, step
+from tq import App, InvalidRequest, current, group, resource, sleep, step
 from tq.testing import assert_replays, memory_broker
 
 RUNTIMES = pytest.mark.parametrize("runtime", ["thread", "trio", "asyncio"])
@@ -75,6 +75,31 @@ def test_changed_argument_is_reported_with_the_held_call(runtime: str) -> None:
     with pytest.raises(AssertionError, match=r"held: charge\(8\)"):
         assert_replays(build_app(runtime, amount=7), history, patience=0.02)
     assert effects == []
+
+
+@pytest.mark.parametrize("is_group", [False, True], ids=["task", "group"])
+def test_task_is_replayed_with_the_results_of_its_parents(is_group: bool) -> None:
+    app, fees = App(), [0]
+
+    @app.task(name="price")
+    def price(amount: int) -> int:
+        return amount
+
+    @app.durable_task(name="bill")
+    def bill(amounts: int | list[int]) -> None:
+        charge(fees[-1] + (sum(amounts) if isinstance(amounts, list) else amounts))
+        sleep(86_400)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        parent: Any = group([price.task(2), price.task(3)]) if is_group else price.task(5)
+        handle = parent.then(bill).submit()
+        broker.advance(60)
+        history = json.loads(json.dumps(broker.client.export_history(handle.id)))
+    assert_replays(app, history)
+    fees.append(1)
+    with pytest.raises(AssertionError, match=r"held: charge\(6\)"):
+        assert_replays(app, history, patience=0.02)
 
 
 def test_code_outside_steps_cannot_change_the_cluster() -> None:

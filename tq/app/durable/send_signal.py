@@ -11,6 +11,7 @@ from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest, task_key
 from tq.app.effects import Effects, client_call
 from tq.client.ids import TaskId, to_bytes, to_text
+from tq.client.operations.signals import reject_signal_in_outbox
 from tq.client.task_records import TaskSpec, Unique
 from tq.model import step_record
 
@@ -27,6 +28,7 @@ def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | N
     Otherwise the call is recorded, and its step ID is the default idempotency key, which covers a crash between sending
     and recording.
     """
+    reject_signal_in_outbox(signal.name)  # The client may run in another thread, which cannot see the transaction.
     signal.check_raw(value)
     content_type, data = signal.app.codec.encode(value, signal.hint)
 

@@ -101,7 +101,7 @@ class Dispatcher:
         )
         durable_tasks = DurableTaskHandlers(replica, auditor, reads.prepare_task)
         promises = PromiseHandlers(replica, leadership)
-        signals = SignalHandlers(replica, leadership, writes.check_disk)
+        signals = SignalHandlers(replica, leadership, auditor, writes.check_disk)
         workers = WorkerHandlers(replica, leadership, config.leases, context.random, auditor, statistics.add_marker)
         admin = AdminHandlers(replica, leadership, statistics, status, authenticator, auditor, router)
         keys = ApiKeyHandlers(replica, auditor, confirm, self._authorizer.revoking_keys, authenticator.last_used)

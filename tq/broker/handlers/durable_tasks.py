@@ -66,7 +66,9 @@ class DurableTaskHandlers:
         operation, by = queue_filter.scope_operation_id(requester, message.operation), requester.principal.name
         self._auditor.propose(
             requester,
-            commands.Resolve(operation, tasks, message.recorded, message.action, message.call, by),
+            commands.Resolve(
+                operation, tasks, message.recorded, message.action, message.call, by, message.allow_repeat
+            ),
             max(1, len(tasks)),
             len(tasks) * RESOLVE_ITEM_BYTES + text_bytes([message.recorded, message.action, message.call, by]),
             make_responder(

@@ -30,7 +30,7 @@ from tq.protocol import messages as m
 from tq.statemachine.schedules import crons
 from tq.statemachine.views import queries
 from tq.statemachine.views.listing import list_visible_tasks
-from tq.statemachine.views.task_view import view_bytes
+from tq.statemachine.views.task_view import PART_INPUTS, view_bytes
 
 CRONS_PER_CHUNK: Final = 50
 CRONS_SCANNED_MAX: Final = 1_000
@@ -57,7 +57,8 @@ class ReadHandlers:
 
         def reply() -> tuple[m.Message, int]:
             task = self._read_task(requester, message.id, message.parts)
-            return m.GetReply(message.rid, self._replica.applied_index, task), view_bytes(task)
+            inputs_bytes = self._add_inputs(requester, task) if message.parts & PART_INPUTS else 0
+            return m.GetReply(message.rid, self._replica.applied_index, task), view_bytes(task) + inputs_bytes
 
         self._when_readable(
             requester,
@@ -272,6 +273,14 @@ class ReadHandlers:
         """
         check_task(self._replica.txn, requester, id)
         return self.prepare_task(requester, queries.get_task(self._replica.txn, id, parts))
+
+    def _add_inputs(self, requester: Requester, task: TaskView) -> int:
+        """Add the results that a task receives from other tasks to its view, and return their size in bytes."""
+        txn, is_unrestricted = self._replica.txn, requester.principal.queues.is_unrestricted
+        task["inputs"], size_bytes = queries.read_all_inputs(
+            txn, task["id"], lambda id: is_unrestricted or is_task_visible(txn, requester, id)
+        )
+        return size_bytes
 
     def prepare_task(self, requester: Requester, task: ViewT) -> ViewT:
         """Complete a task's view for a response: add live data if the task is running, and remove what the caller may

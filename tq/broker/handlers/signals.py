@@ -8,7 +8,9 @@ from typing import Any
 import attrs
 
 from tq import limits
+from tq.auth.permissions import Permission
 from tq.broker.authz import queue_filter, scoped_ids, secret_scan
+from tq.broker.authz.auditing import Auditor
 from tq.broker.core.deferred_replies import make_responder, run_or_send_error
 from tq.broker.core.request_limits import ITEM_BYTES, check_value_count
 from tq.broker.core.requester import Requester
@@ -30,6 +32,7 @@ class SignalHandlers:
 
     _replica: Replica
     _leadership: Leadership
+    _auditor: Auditor
     _check_disk: Callable[[], None]
 
     def send(self, requester: Requester, message: m.Signal) -> None:
@@ -46,8 +49,13 @@ class SignalHandlers:
             )
             if rejected:
                 raise rejected[0]
-        queue = self._check_receiver(requester, *signals.parse_receiver(to))
+        address, spec = signals.parse_receiver(to)
+        queue = self._check_receiver(requester, address, spec)
         self._check_disk()
+        # As with cancellations, only an operator's signal is audited, because applications send signals routinely.
+        if requester.principal.name and Permission.OPERATE in requester.principal.permissions:
+            facts = {"signal": message.name, "to": address.hex() if isinstance(address, bytes) else address}
+            self._auditor.record(requester, "tasks.signal", facts, proceed=lambda: None)
         operation = queue_filter.scope_operation_id(requester, message.operation)
         command = commands.Signal(operation, to, message.name, message.content_type, message.data, queue)
 

@@ -199,9 +199,9 @@ class WorkerHandlers:
                 _content_type, data = body
                 size += len(data)
             elif outcome == PAUSE:
-                # The body describes how the task's code diverged from its step history, and ends with free text.
-                *fields, detail = body
-                body[:] = Divergence._make([*fields, mask_secrets(detail)]).to_body()
+                # The body describes how the task's code diverged from its step history. Its detail is free text.
+                divergence = Divergence(*body)
+                body[:] = divergence._replace(detail=mask_secrets(divergence.detail)).to_body()
                 size += len(cbor.dumps(body))
             elif outcome == FAIL:
                 error, *_ = body

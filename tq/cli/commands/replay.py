@@ -55,7 +55,7 @@ def replay(
             "--export",
             metavar="DIRECTORY",
             help="Also save each history there as ID.json, for tq.testing.assert_replays. The files contain the "
-            "task's arguments and step results.",
+            "task's arguments, including results of other tasks, and its step results.",
         ),
     ] = None,
     patience: Annotated[

@@ -46,6 +46,9 @@ def resolve(
     all_alike: Annotated[
         bool, typer.Option("--all", help="Also resolve all other tasks that have the same divergence.")
     ] = False,
+    allow_repeat: Annotated[
+        bool, typer.Option("--allow-repeat", help="Accept run-new or skip even if it may run a recorded step again.")
+    ] = False,
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """List paused durable tasks, or continue them.
@@ -54,14 +57,16 @@ def resolve(
     recorded one are held, which means that they have not run. Without arguments, this command lists each distinct
     divergence with an example task. tq explain ID shows the unmatched record and the held calls.
 
-    Use use-recorded if a step's arguments or name changed: the held call receives the recorded result. Use run-new if a
-    step was inserted: the held call runs. Use skip if a step was removed: its record is ignored. Use retry after you
-    have deployed fixed code, instead of waiting for the next automatic try.
+    Use use-recorded if a step's arguments, key or name changed: the held call receives the recorded result. Use run-new
+    if a step was inserted: the held call runs. Use skip if a step was removed: its record is ignored. Use retry after
+    you have deployed fixed code, instead of waiting for the next automatic try.
 
     Example: tq resolve 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 use-recorded --all
     """
-    if id is None and (call is not None or position is not None or all_alike):
-        raise typer.BadParameter("--call, --position and --all need a task ID and an action", param_hint="ID")
+    if id is None and (call is not None or position is not None or all_alike or allow_repeat):
+        raise typer.BadParameter(
+            "--call, --position, --all and --allow-repeat need a task ID and an action", param_hint="ID"
+        )
     if id is not None and action not in ACTIONS:
         raise typer.BadParameter(f"choose one of {', '.join(ACTIONS)}", param_hint="ACTION")
     with connect(context, common) as client:
@@ -69,7 +74,12 @@ def resolve(
             _print_divergences(get_env(context), client, common.output)
             return
         resolved = client.resolve(
-            filters.resolve_id(client, id), action, call=call, position=position, all_alike=all_alike
+            filters.resolve_id(client, id),
+            action,
+            call=call,
+            position=position,
+            all_alike=all_alike,
+            allow_repeat=allow_repeat,
         )
     if common.output is Format.TABLE:
         for task_id in resolved.ids:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import attrs
 import typer
 
 from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, reports_errors
-from tq.cli.options import filters, payload
+from tq.cli.console import print_message
+from tq.cli.options import completion, filters, payload
 from tq.cli.output import render
 
 
@@ -19,7 +20,9 @@ def register(app: typer.Typer) -> None:
 @reports_errors
 def signal(
     context: typer.Context,
-    task: Annotated[str, typer.Argument(metavar="TASK", help="ID of the task, or its unique key with --unique.")],
+    task: Annotated[
+        str, typer.Argument(metavar="TASK", help="ID of the task, or its unique key with --unique or --start.")
+    ],
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the signal, as passed to app.signal().")],
     value: Annotated[
         str,
@@ -29,6 +32,22 @@ def signal(
         ),
     ] = "null",
     unique: Annotated[bool, typer.Option("--unique", help="Treat TASK as a unique key instead of an ID.")] = False,
+    start: Annotated[
+        str | None,
+        typer.Option(
+            "--start",
+            metavar="TYPE",
+            help="If no unfinished task has the unique key TASK, first submit a task of this type with that key.",
+        ),
+    ] = None,
+    arguments: Annotated[
+        str | None,
+        typer.Option("--payload", metavar="TEXT|@FILE|-", help="Payload of the task to start, as for tq submit."),
+    ] = None,
+    queue: Annotated[
+        str | None,
+        typer.Option("--queue", "-q", metavar="QUEUE", help="Queue of the task to start. [default: as for tq submit]"),
+    ] = None,
     idempotency_key: Annotated[
         str | None,
         typer.Option(
@@ -44,14 +63,43 @@ def signal(
     Example: tq signal 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 change-plan '"pro"'
 
     Example: tq signal --unique customer-17 cancel
+
+    Example: tq signal cart-ana item-added '"pen"' --start carts.cart --payload '{"customer": "ana"}'
     """
     from tq.client.task_records import Unique  # `tq --help` must not load the client.
 
+    if start is None and (arguments is not None or queue is not None):
+        raise typer.BadParameter(
+            "--payload and --queue describe a task to start, so they need it", param_hint="--start"
+        )
+    if value == arguments == "-":
+        raise typer.BadParameter("standard input already supplies the signal's value", param_hint="--payload")
     data = payload.read_json(value)
     with connect(context, common) as client:
-        to = Unique(task) if unique else filters.resolve_id(client, task)
+        if start is not None:
+            to, notice = _build_task_to_start(client, start, task, arguments or "", queue)
+        else:
+            to, notice = Unique(task) if unique else filters.resolve_id(client, task), ""
         sent = client.signal(to, name, data, content_type=payload.JSON, idempotency_key=idempotency_key)
+        if sent.has_started and sent.is_new:
+            print_message(f"started task {sent.id}")
+            if notice:
+                print_message(notice)
         if common.output is Format.TABLE:
             render.print_styled(get_env(context), f"{'sent' if sent.is_new else 'already sent'} to {sent.id}")
         else:
             render.print_document(attrs.asdict(sent), common.output)
+
+
+def _build_task_to_start(client: Any, type: str, key: str, arguments: str, queue: str | None) -> tuple[Any, str]:
+    """Return the ``TaskSpec`` that the broker submits if no task has the unique key, and a notice about its queue."""
+    from tq.client.task_records import TaskSpec
+
+    completion.check_name("--start", type)
+    if queue is not None:
+        completion.check_name("--queue", queue)
+    task_payload = payload.read_payload(arguments, type, None)
+    if task_payload.warning:
+        print_message(task_payload.warning)
+    choice = completion.choose_queue(client, type, queue, can_reroute=True)
+    return TaskSpec(type, task_payload.data, queue=choice.queue, unique=key), choice.notice or ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import attrs
 
@@ -51,6 +51,15 @@ class Resolved:
 
     ids: list[str]
     rejected: dict[str, str] = attrs.field(factory=dict)
+
+
+class _Choice(NamedTuple):
+    """An operator's decision about paused tasks. The fields are the last ones of ``messages.Resolve``."""
+
+    recorded: str
+    action: str
+    call: str
+    allow_repeat: bool
 
 
 class DurableTaskOperations(BaseOperations):
@@ -106,6 +115,7 @@ class DurableTaskOperations(BaseOperations):
         call: str | None = None,
         position: int | None = None,
         all_alike: bool = False,
+        allow_repeat: bool = False,
         timeout: float | None = None,
     ) -> Operation[Resolved]:
         """Continue a durable task that is paused because its code no longer matches its step history.
@@ -118,7 +128,7 @@ class DurableTaskOperations(BaseOperations):
 
         Args:
             id: The ID of the paused task.
-            action: How to continue. If you renamed a step or changed its arguments, ``"use-recorded"`` returns the
+            action: How to continue. If you changed a step's name, arguments or ``key``, ``"use-recorded"`` returns the
                 recorded result from the held call. If you inserted a step, ``"run-new"`` runs the held call. If you
                 removed a step, ``"skip"`` ignores the record. If you have deployed fixed code, ``"retry"`` runs the
                 task again now.
@@ -128,13 +138,16 @@ class DurableTaskOperations(BaseOperations):
                 nothing is changed. By default, the current divergence is resolved.
             all_alike: If true, also resolve all other tasks of this type that are paused in the same way. Their
                 unmatched record and their held calls must have the same names as this task's.
+            allow_repeat: If true, accept ``"run-new"`` or ``"skip"`` even if it runs a call that has the name of an
+                unmatched record. That call gets a new step ID, so an idempotency key does not prevent a second effect.
             timeout: Timeout for each request, in seconds. Defaults to the client's ``timeout``.
 
         Raises:
             NotFound: The task does not exist.
             InvalidState: The task is not paused.
             InvalidRequest: ``call`` is missing, or is not one of the held calls.
-            Conflict: The task is paused at another position, or was already resolved differently.
+            Conflict: The task is paused at another position, or was already resolved differently. Also raised if the
+                action may repeat a stored step and ``allow_repeat`` is false.
         """
         raw = to_bytes("id", id)
         if check_text("action", action) not in ACTIONS:
@@ -150,7 +163,7 @@ class DurableTaskOperations(BaseOperations):
             raise InvalidState(f"cannot resolve task {task.id}: it is {task.state}, and not paused")
         if position not in (None, divergence.position):
             raise Conflict(f"cannot resolve task {task.id} at position {position}: {divergence.message}")
-        choice = divergence.recorded, str(action), _select_call(divergence, action, call)
+        choice = _Choice(divergence.recorded, str(action), _select_call(divergence, action, call), bool(allow_repeat))
         errors = yield from self._resolve_batch([task], choice, timeout)
         if errors:
             raise errors[task.id]
@@ -160,14 +173,13 @@ class DurableTaskOperations(BaseOperations):
         return resolved
 
     def _resolve_similar(
-        self, example: TaskInfo, choice: tuple[str, str, str], resolved: Resolved, timeout: float | None
+        self, example: TaskInfo, choice: _Choice, resolved: Resolved, timeout: float | None
     ) -> Operation[None]:
         """Apply an operator's choice for the paused task ``example`` to all other tasks that are paused in the same
         way.
 
-        These tasks have the same type, and the same mismatch between their code and their step history. ``choice`` is
-        the name of the unmatched history record, the action, and the name of the new call to which the action applies.
-        Successes and rejections are added to ``resolved``.
+        These tasks have the same type, and the same mismatch between their code and their step history. Successes and
+        rejections are added to ``resolved``.
         """
         cursor = None
         while True:
@@ -185,12 +197,11 @@ class DurableTaskOperations(BaseOperations):
                 return
 
     def _resolve_batch(
-        self, tasks: list[TaskInfo], choice: tuple[str, str, str], timeout: float | None
+        self, tasks: list[TaskInfo], choice: _Choice, timeout: float | None
     ) -> Operation[dict[str, TqError]]:
         """Tell the broker how to continue durable tasks that are paused because their code and step history differ.
 
-        ``choice`` is the name of the unmatched history record, the action, and the name of the new call to which the
-        action applies. Return the errors by task ID.
+        Return the errors by task ID.
         """
         operation = self.new_id()
         items = [[to_bytes("id", task.id), task.divergence.position] for task in tasks if task.divergence is not None]

@@ -10,10 +10,11 @@ from tq import limits
 from tq.client.effects import Operation
 from tq.client.ids import KeyedIdGenerator, TaskId, to_bytes, to_text
 from tq.client.operations.base import BaseOperations
+from tq.client.operations.outbox import current_outbox
 from tq.client.specs import encode
 from tq.client.task_records import CONTENT_TYPE_DEFAULT, TaskSpec, Unique
 from tq.client.validation import as_bytes, check_text
-from tq.errors import InvalidRequest, PayloadTooLarge
+from tq.errors import InvalidRequest, InvalidState, PayloadTooLarge
 from tq.protocol import messages as m
 from tq.protocol.outcomes import CONTENT_TYPE_RULE, is_valid_content_type
 
@@ -76,12 +77,13 @@ class SignalOperations(BaseOperations):
 
         Raises:
             NotFound: The task does not exist, or no task holds the unique key.
-            InvalidState: The task has finished, or it is a promise.
+            InvalidState: The task has finished, it is a promise, or a transactional outbox is active.
             QueueFull: The task's mailbox or the new task's queue is full.
             Conflict: The idempotency key was already used for a different value.
             PayloadTooLarge: The value exceeds 1 MiB.
         """
         name, data = check_signal_name(name), as_bytes("data", data)
+        reject_signal_in_outbox(name)
         if len(data) > limits.SIGNAL_BYTES_MAX:
             raise PayloadTooLarge.of("data", len(data), limits.SIGNAL_BYTES_MAX, "the signal")
         if not is_valid_content_type(content_type):
@@ -136,6 +138,16 @@ class SignalOperations(BaseOperations):
 def check_signal_name(name: str) -> str:
     """Return the name of a signal. Raises ``InvalidRequest`` if it is empty or too long."""
     return _check_key("name", name, limits.NAME_CHARS_MAX)
+
+
+def reject_signal_in_outbox(name: str) -> None:
+    """Raise ``InvalidState`` if a transactional outbox is active, because a rollback could not take the signal back."""
+    if current_outbox() is not None:
+        raise InvalidState(
+            f"cannot send the signal {name!r} inside a transaction with an outbox: the outbox stores only tasks, so the "
+            "signal would arrive before the commit, and even after a rollback. Send it after the commit, or submit a "
+            "task that sends it."
+        )
 
 
 def _check_key(field: str, value: str, chars_max: int) -> str:

@@ -14,7 +14,7 @@ from tq.client.models import Submitted, state_name
 from tq.client.operations.base import BaseOperations
 from tq.client.validation import as_bytes, check_text
 from tq.errors import InvalidRequest, NotFound
-from tq.model.exported_history import ExportedHistory
+from tq.model.exported_history import NO_INPUTS, ExportedHistory
 from tq.model.step_record import Kind, StepRecord, decode, rows_finished_before
 from tq.protocol import messages as m
 
@@ -22,6 +22,7 @@ T = TypeVar("T")
 ListOf = list
 CURSOR_BYTES_MAX = 4
 PART_PAYLOAD = 1
+PART_INPUTS = 8
 
 
 @attrs.frozen
@@ -154,6 +155,7 @@ class StepOperations(BaseOperations):
             lambda rid: m.GetTask(rid, raw_id, PART_PAYLOAD, self.read_index()), m.GetReply, timeout
         )
         task = task_info(reply.task, reply.index)
+        inputs = (yield from self._fetch_inputs(raw_id, timeout)) if task.depends_on else NO_INPUTS
         return ExportedHistory(
             id=task.id,
             type=task.type,
@@ -163,9 +165,20 @@ class StepOperations(BaseOperations):
             payload=task.payload or b"",
             content_type=task.content_type or "",
             headers=task.headers,
-            has_dependencies=bool(task.depends_on),
+            inputs=inputs,
             rows=rows,
         ).to_json()
+
+    def _fetch_inputs(self, id: bytes, timeout: float | None) -> Operation[ListOf[Any] | None]:
+        """Return ``[parameters, rows]`` for the results that a task receives from others, or None if unavailable."""
+        try:
+            reply = yield from self.request(
+                lambda rid: m.GetTask(rid, id, PART_INPUTS, self.read_index()), m.GetReply, timeout
+            )
+        except InvalidRequest:  # A broker before 0.4.0 does not know this part.
+            return None
+        inputs: ListOf[Any] | None = reply.task["inputs"]
+        return inputs
 
     def run_again(self, id: TaskId, step: str | None = None, *, timeout: float | None = None) -> Operation[Submitted]:
         """Rerun a finished task as a new task, either from the beginning or from a given step.

@@ -168,6 +168,7 @@ _DESCRIBERS: Final[dict[type[c.Command], Callable[[Any], tuple[str, Facts]]]] = 
             "action": command.action,
             "recorded": command.recorded,
             "call": command.call,
+            "allow_repeat": command.allow_repeat,
             "tasks": len(command.tasks),
             "first": command.tasks[0][0].hex() if command.tasks else None,
         },

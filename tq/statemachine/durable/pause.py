@@ -10,6 +10,7 @@ Invariants:
   is deleted when the task stores a step, waits, fails or finishes, or when a resolution is applied.
 - A resolution names the position and the record that the operator saw. It is rejected if the task has diverged
   elsewhere since.
+- A resolution that may run a recorded step again is rejected unless the operator has confirmed that.
 - A resolution is never appended while the task is running, because the worker numbers its own records. It is deferred,
   and applied if that try reports the same divergence.
 """
@@ -63,14 +64,10 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     save(ctx, task)
     emit(ctx, EventKind.WAITING, task, 0)
     if previous is not None and previous.deferred is not None:
-        action, call, operator = previous.deferred
-        resolved_divergence = previous.divergence
-        if (
-            _validate(
-                task, pause.divergence, resolved_divergence.position, resolved_divergence.recorded, Action(action), call
-            )
-            is None
-        ):
+        action, call, operator, allow_repeat = previous.deferred
+        resolved = previous.divergence
+        error = _validate(task, pause.divergence, resolved.position, resolved.recorded, Action(action), call)
+        if error is None and (allow_repeat or not pause.divergence.risks_repeat(Action(action), call)):
             _apply(ctx, task, pause.divergence, Action(action), call, operator)
 
 
@@ -118,6 +115,8 @@ def _resolve_one(ctx: ApplyContext, command: Resolve, id: bytes, position: int) 
         not_paused = InvalidState(f"cannot resolve task {id.hex()}: it is {task.state.name.lower()}, and not paused")
         return [int(task.state), to_wire(not_paused)]
     error = _validate(task, pause.divergence, position, command.recorded, action, command.call)
+    if error is None and not command.allow_repeat and pause.divergence.risks_repeat(action, command.call):
+        error = _unconfirmed_repeat_error(task, action, command.call or command.recorded)
     if error is None and task.state is State.RUNNING:
         error = _defer(ctx, task, pause, command)
     elif error is None:
@@ -147,6 +146,16 @@ def _validate(
     return None
 
 
+def _unconfirmed_repeat_error(task: Task, action: Action, name: str) -> Conflict:
+    """Return the error for a resolution that would run the held call ``name`` although it may have run already."""
+    return Conflict(
+        f"cannot resolve task {task.id.hex()} with {action}: the step history has an unmatched record of `{name}`, so "
+        "running that call may repeat its work under a new step ID. If only its arguments or its key changed, use the "
+        "recorded result (`use-recorded`). To run it anyway, allow the repeat (`--allow-repeat` or `allow_repeat`)",
+        detail={"field": "allow_repeat"},
+    )
+
+
 def _defer(ctx: ApplyContext, task: Task, pause: Pause, command: Resolve) -> TqError | None:
     """Store an operator's resolution until the task's current run has ended.
 
@@ -154,10 +163,10 @@ def _defer(ctx: ApplyContext, task: Task, pause: Pause, command: Resolve) -> TqE
     """
     choice = [command.action, command.call]
     if pause.deferred is not None:
-        earlier_action, earlier_call, _operator = pause.deferred
+        earlier_action, earlier_call, _operator, _allow_repeat = pause.deferred
         if earlier_action != Action.RETRY and [earlier_action, earlier_call] != choice:
             return Conflict(f"cannot resolve task {task.id.hex()}: it was already resolved with {earlier_action}")
-    pause_record.write(ctx, task, pause._replace(deferred=[*choice, command.by]))
+    pause_record.write(ctx, task, pause._replace(deferred=[*choice, command.by, command.allow_repeat]))
     return None
 
 

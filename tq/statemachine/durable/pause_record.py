@@ -22,14 +22,14 @@ class Pause(NamedTuple):
         tries: The number of consecutive runs that have diverged.
         since_ms: The log time at which the first of these runs diverged.
         body: The body of the PAUSE outcome.
-        deferred: ``[action, call, by]`` of a resolution that arrived while a try was running, or None.
+        deferred: ``[action, call, by, allow_repeat]`` of a resolution that arrived while a try was running, or None.
     """
 
     fence: int
     tries: int
     since_ms: int
     body: list[Any]
-    deferred: list[str] | None = None
+    deferred: list[Any] | None = None
 
     @property
     def divergence(self) -> Divergence:

@@ -50,6 +50,7 @@ def add_durable_fields(txn: ReadTxn, task: t.Task, view: TaskView) -> None:
         "cause": divergence.cause,
         "unmatched": divergence.unmatched,
         "detail": divergence.detail,
+        "may_repeat": divergence.may_repeat,
         "message": divergence.describe(),
         "tries": pause.tries,
         "since_ms": pause.since_ms,

@@ -26,6 +26,7 @@ from tq.store.txn import ReadTxn
 PART_PAYLOAD: Final = 1
 PART_RESULT: Final = 2
 PART_HISTORY: Final = 4
+PART_INPUTS: Final = 8  # The broker adds this part, because it depends on the queues that the caller may see.
 
 EDGE_WEIGHT_BYTES: Final = 512
 """A dependency is short, but checking that the caller may see it takes about as long as sending this many bytes."""

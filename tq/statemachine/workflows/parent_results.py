@@ -14,7 +14,7 @@ was submitted: OMIT_FAILED if the task runs after the group succeeds, otherwise 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from tq import limits
@@ -102,6 +102,23 @@ def read_more(txn: ReadTxn, id: bytes, fence: int, cursor: bytes) -> tuple[list[
     return _ResultReader(txn).read_rows(
         inputs.next_attempt_inputs(txn, task), first, limits.GRANT_BYTES_MAX, after, rows_min=1
     )
+
+
+def read_all(txn: ReadTxn, id: bytes, is_visible: Callable[[bytes], bool]) -> tuple[list[Any] | None, int]:
+    """Return ``[parameters, rows]`` for all parent results that a task's function receives, and their size in bytes.
+
+    The first item is None if the results do not fit into one response, if one is no longer stored, or if ``is_visible``
+    is false for a task or group that supplies one.
+    """
+    task_inputs = inputs.read_inputs(txn, id)
+    if any(not is_visible(parent) or inputs.is_result_gone(txn, parent) for parent, _parameter in task_inputs):
+        return None, 0
+    rows, cursor = _ResultReader(txn).read_rows(task_inputs, 0, limits.GRANT_BYTES_MAX)
+    size_bytes = sum(map(_row_bytes, rows))
+    # A row can describe another task than the parent, such as the one whose failure caused the parent to be skipped.
+    if cursor is not None or not all(is_visible(source) for _number, source, *_outcome in rows):
+        return None, size_bytes
+    return [_parameter_names(txn, txn.get(Table.SPECS, id) or b"", task_inputs), rows], size_bytes
 
 
 def _row_bytes(row: Row) -> int:

@@ -51,11 +51,15 @@ async def resolve_task(
     call: Annotated[str | None, String(1, limits.NAME_CHARS_MAX)] = None,
     position: Annotated[int | None, Integer(0, limits.STEP_LOG_ROWS_MAX)] = None,
     all_alike: Annotated[bool, Boolean()] = False,
+    allow_repeat: Annotated[bool, Boolean()] = False,
 ) -> Resolved:
     """Continue a durable task that is paused because its code no longer matches its step history.
 
     ``call`` selects one of the held calls. If you give the ``position`` from the task's ``divergence``, the request
     fails if the task has since paused elsewhere. ``all_alike`` also resolves the other tasks with the same divergence.
-    The API key also needs the ``read`` permission.
+    An action that may run a recorded step again is a conflict unless you set ``allow_repeat``. The API key also needs
+    the ``read`` permission.
     """
-    return await context.client.resolve(id, action, call=call, position=position, all_alike=all_alike)
+    return await context.client.resolve(
+        id, action, call=call, position=position, all_alike=all_alike, allow_repeat=allow_repeat
+    )

@@ -153,17 +153,19 @@ def is_cancellation(error: BaseException) -> bool:
 
 def reachable_frames(error: BaseException) -> frozenset[FrameType]:
     """Return the frames that the error has passed through, plus those it will pass here if it is not caught."""
-    return frozenset([*_traceback_frames(error), *_current_frames()])
+    return frozenset([*traceback_frames(error), *current_frames()])
 
 
-def _traceback_frames(error: BaseException) -> Iterator[FrameType]:
+def traceback_frames(error: BaseException) -> Iterator[FrameType]:
+    """Yield the stack frames that the error has passed through."""
     trace = error.__traceback__
     while trace is not None:
         yield trace.tb_frame
         trace = trace.tb_next
 
 
-def _current_frames() -> Iterator[FrameType]:
+def current_frames() -> Iterator[FrameType]:
+    """Yield the frames of the current call stack, innermost first."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         yield frame
@@ -185,7 +187,7 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
     The error's *holder* is the branch in which it was raised, or the ancestor to which it has since propagated. The
     holder has seen the error, and so have the branches that the holder started afterwards. Trio's task tree shows the
     holder directly. For asyncio tasks and threads, it is inferred from which tasks have finished and from the frames in
-    the error's traceback.
+    the error's traceback. Each case needs a matching clue in ``pending_errors.py``.
     """
     origin = pending.branch
     if origin is branch:
@@ -197,7 +199,7 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
     holder: Branch | None = origin
     while holder is not None and (holder.task is None or holder.task.done()):
         if holder.task is None:
-            if not _was_reraised_elsewhere(pending):
+            if not was_reraised_elsewhere(pending):
                 break
         elif getattr(holder.task, "_log_traceback", False):
             return False  # Nothing has retrieved the asyncio task's exception yet.
@@ -218,13 +220,13 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
     existing_ancestor = next(
         (
             ancestor
-            for ancestor in _ancestry(branch)
+            for ancestor in ancestry(branch)
             if ancestor.sequence < pending.sequence or ancestor.task in pending.existing_tasks
         ),
         None,
     )
     # A holder other than the origin must also have received the error, which its traceback shows.
-    return existing_ancestor is holder and (holder is origin or _was_reraised_elsewhere(pending))
+    return existing_ancestor is holder and (holder is origin or was_reraised_elsewhere(pending))
 
 
 def _is_nearest_waiter(branch: Branch, pending: PendingError) -> bool:
@@ -244,8 +246,8 @@ def is_concurrent(branch: Branch, other: Branch) -> bool:
     """Return whether ``branch`` is known to be running alongside ``other``, and neither is an ancestor of the other."""
     return (
         branch.task is not None
-        and branch not in _ancestry(other)
-        and other not in _ancestry(branch)
+        and branch not in ancestry(other)
+        and other not in ancestry(branch)
         and not _has_finished(branch.task)
     )
 
@@ -261,7 +263,7 @@ def current_asyncio_tasks() -> frozenset[Any]:
     return frozenset(sys.modules["asyncio"].all_tasks()) if current_loop_library() == "asyncio" else frozenset()
 
 
-def _ancestry(branch: Branch | None) -> Iterator[Branch]:
+def ancestry(branch: Branch | None) -> Iterator[Branch]:
     """Yield the branch and then its ancestors, nearest first."""
     while branch is not None:
         yield branch
@@ -287,7 +289,7 @@ def _is_at_or_below(branch: Branch, ancestor_task: Any) -> bool:
 
     A branch that is a thread has no trio task, so the task that started the thread is used.
     """
-    task = next((ancestor.task for ancestor in _ancestry(branch) if ancestor.task is not None), None)
+    task = next((ancestor.task for ancestor in ancestry(branch) if ancestor.task is not None), None)
     while task is not None:
         if task is ancestor_task:
             return True
@@ -295,11 +297,11 @@ def _is_at_or_below(branch: Branch, ancestor_task: Any) -> bool:
     return False
 
 
-def _was_reraised_elsewhere(pending: PendingError) -> bool:
+def was_reraised_elsewhere(pending: PendingError) -> bool:
     """Return whether the error was raised again outside its branch, in code that waited for that branch."""
-    return not pending.frames.issuperset(_traceback_frames(pending.error))
+    return not pending.frames.issuperset(traceback_frames(pending.error))
 
 
 def _has_reached_current_stack(error: BaseException) -> bool:
     """Return whether the error has passed through a function that is on the current call stack."""
-    return not set(_traceback_frames(error)).isdisjoint(_current_frames())
+    return not set(traceback_frames(error)).isdisjoint(current_frames())

@@ -28,7 +28,7 @@ from tq.model.positions import FAIL_ERROR
 from tq.protocol.outcomes import AttemptOutcome
 from tq.system import RealClock
 from tq.verdicts import Stopped
-from tq.worker.attempts.inputs import PageCallback
+from tq.worker.attempts.inputs import Inputs, PageCallback
 from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, error_type_name
 from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context
@@ -45,6 +45,10 @@ TIMEOUT_S_DEFAULT: Final = 60.0
 _UNWIND_S: Final = 1.0  # How long a function may keep running once the result of its replay is known.
 _READ_METHODS: Final = frozenset(
     {"explain", "get", "group", "group_members", "list", "new_ids", "queues", "states", "steps", "streamed", "wait"}
+)
+_INPUTS_UNAVAILABLE: Final = (
+    "the results that the task receives from other tasks could not be read. They are too large, are no longer stored, "
+    "or belong to a queue that the API key may not see"
 )
 _ARGUMENT_REPR: Final = reprlib.Repr()
 _ARGUMENT_REPR.maxstring = _ARGUMENT_REPR.maxother = 200
@@ -151,9 +155,13 @@ def replay_history(
     handler = loaded.handlers.get(history.type)
     if handler is None:
         return ReplayReport(history.id, history.type, ReplayStatus.UNCHECKED, "the app does not define this task type")
+    if history.inputs is None:
+        return ReplayReport(history.id, history.type, ReplayStatus.UNCHECKED, _INPUTS_UNAVAILABLE)
+    parameters, input_rows = history.inputs
     context = Context(
         UUID(history.id).bytes, history.type, history.queue, max(1, history.attempt), crashes=0, fence=0, deadline=None,
         headers=history.headers, channel=_DryRunChannel(), content_type=history.content_type, gives_up=handler.gives_up,
+        inputs=Inputs([parameters, input_rows, None]) if parameters else None,
         remembered=[RealClock().wall_ms(), history.rows, None],  # The step history: cluster time, rows, no next page.
     )  # fmt: skip
     step_log = context.ensure_step_log()
@@ -250,8 +258,6 @@ def _classify(history: ExportedHistory, step_log: StepLog, outcome: AttemptOutco
     kind, body = outcome
     # The codec is set just before the task function is called.
     was_called = step_log.context.codec is not None
-    if not was_called and history.has_dependencies:
-        return ReplayStatus.UNCHECKED, "the task receives results from other tasks, which only its worker can read"
     if kind in (FAIL, MISMATCHED):
         error_type, message, _traceback = body[FAIL_ERROR]
         is_expected = error_type == error_type_name(Stopped) or (was_called and history.state == "dead")

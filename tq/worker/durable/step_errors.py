@@ -6,7 +6,8 @@ from typing import Any, Final
 
 from tq.errors import InvalidRequest
 from tq.verdicts import deciding, parts_of
-from tq.worker.durable.branches import Branch, PendingError, current_asyncio_tasks, errors_seen_by
+from tq.worker.durable.branches import Branch, PendingError, current_asyncio_tasks
+from tq.worker.durable.pending_errors import PendingErrors
 
 EXACT_SNAPSHOTS: Final = 32
 """How many pending errors get their own list of asyncio tasks. Later ones share lists, which keeps the cost linear."""
@@ -16,7 +17,7 @@ class StepErrors:
     """Tracks which errors the function has handled. The step log's lock must be held for changes."""
 
     def __init__(self) -> None:
-        self.pending: list[PendingError] = []  # The errors that have not been handled.
+        self.pending = PendingErrors()
         # The keys of the failures that the next attempt retries if this one fails.
         self.unhandled_keys: dict[bytes, None] = {}
         # The errors that every later run will raise too, as `id(error) -> (error, operation name)`.
@@ -41,10 +42,9 @@ class StepErrors:
         The branch is about to start another step, so it must have caught those errors. They become final: later
         attempts raise them again instead of retrying the failed steps.
         """
-        seen = errors_seen_by(branch, self.pending)
-        handled = set(seen)
-        self.pending = [pending for pending in self.pending if pending not in handled]
+        seen = self.pending.seen_by(branch)
         for pending in seen:
+            self.pending.remove(pending)
             self.unhandled_keys.pop(pending.key, None)
             self._originals.pop(id(pending.error), None)
             if not pending.is_cancelled:

@@ -30,7 +30,7 @@ from tq.model.step_record import Kind
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import Stopped
 from tq.worker.durable.ambiguous_calls import AmbiguousCallDetector
-from tq.worker.durable.branches import Branch, create_stop_error, errors_seen_by
+from tq.worker.durable.branches import Branch, create_stop_error
 from tq.worker.durable.history import FAILURE_KINDS, AttemptHistory, Entry, History
 from tq.worker.durable.matching import Call, Matcher
 from tq.worker.durable.sequencer import Sequencer
@@ -216,7 +216,10 @@ class StepLog:
         )
         names = [call.name for call in calls]
         unmatched_count = len(matcher.unmatched) or 1  # A failed attempt's result is not in `unmatched`, but counts.
-        self.divergence = Divergence(entry.number, name, names, cause, unmatched_count, detail)
+        records = [unmatched.first_record for unmatched in (entry, *matcher.unmatched.values())]
+        # A sleep has no effect that a new call could repeat.
+        may_repeat = sorted({record.name for record in records if record.kind is not Kind.SLEEP}.intersection(names))
+        self.divergence = Divergence(entry.number, name, names, cause, unmatched_count, detail, may_repeat)
         self.sequencer.stop()
         # Unless the function has already returned or raised, ask the worker to interrupt it.
         if self.context.channel is not None and cause not in (Cause.RETURNED, Cause.RAISED):
@@ -398,7 +401,8 @@ class StepLog:
         If so, the caller must call ``record_seen_errors``, which also sets ``branch.has_called_step``. Otherwise that
         flag is set here. Errors that are already marked as handled do not count.
         """
-        has_seen = bool(self.errors.pending and errors_seen_by(branch, self.errors.pending))
+        with self._lock:
+            has_seen = bool(self.errors.pending and self.errors.pending.seen_by(branch))
         branch.has_called_step |= not has_seen
         return has_seen
 
@@ -466,7 +470,7 @@ class StepLog:
         for display only. Neither kind of record counts as progress (``continues=False``).
         """
         with self._lock:
-            keys, pending = list(self.errors.unhandled_keys), self.errors.pending
+            keys, pending = list(self.errors.unhandled_keys), list(self.errors.pending)
         if self.is_durable:
             if keys:
                 self.append(step_record.encode_retry(keys), continues=False)

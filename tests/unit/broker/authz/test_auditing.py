@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.unit.broker.authn.test_authentication import make_key
 from tests.unit.broker.handlers.test_bulk_jobs import ADMIN, Guarded
 from tests.unit.broker.rig import Peer, task, task_id
 from tq import limits
@@ -54,3 +55,12 @@ def test_rejected_cluster_change_has_its_error_code(admin: Peer) -> None:
     with pytest.raises(TqError) as rejected:
         admin.call(m.ChangeCluster, "transfer", {"to": "n9"})
     assert changes(admin) == [("cluster.transfer", {"to": "n9"}, rejected.value.code)]
+
+
+def test_signal_is_recorded_only_for_an_operator(admin: Peer) -> None:
+    admin.submit(task(40))
+    application = admin.rig.come(make_key(admin, "shop", "submit"))
+    for sender, name in ((admin, "stop"), (application, "pay")):
+        sender.call(m.Signal, name.encode().ljust(16), task_id(40), name, "", b"")
+    recorded = [facts for what, facts, _outcome in changes(admin) if what == "tasks.signal"]
+    assert recorded == [{"signal": "stop", "to": task_id(40).hex()}]

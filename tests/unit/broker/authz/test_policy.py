@@ -43,7 +43,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
         ([task(7, queue="salaries")],),
         ([task(8, queue="mail", depends_on=((HIDDEN, ON_DONE),))],),
     ],
-    m.GetTask: [(HIDDEN,), (THEIR_GROUP,), (VISIBLE,), (AFTER,)],
+    m.GetTask: [(HIDDEN,), (THEIR_GROUP,), (VISIBLE,), (AFTER,), (AFTER, 8), (HIDDEN, 8)],
     m.GetStates: [([HIDDEN, THEIR_GROUP, VISIBLE, NOWHERE],)],
     m.ListTasks: [
         *[({**filter_, **more}, limit, None, 0, False, oldest)

@@ -18,9 +18,10 @@ PAUSED = TaskInfo(ID, "bill", "default", "waiting", 150, reason="diverged", dive
 
 def test_options_are_passed_on_and_rejected_tasks_fail_the_command() -> None:
     client = FakeClient(resolve=Resolved([ID], {"other": "it is not paused"}))
-    result = run(client, "resolve", ID, "run-new", "--call", "pay", "--position", "1", "--all")
+    result = run(client, "resolve", ID, "run-new", "--call", "pay", "--position", "1", "--all", "--allow-repeat")
     assert (result.exit_code, result.stdout) == (1, f"{ID}\n")
-    assert client.requests == [("resolve", (ID, "run-new"), {"call": "pay", "position": 1, "all_alike": True})]
+    options = {"call": "pay", "position": 1, "all_alike": True, "allow_repeat": True}
+    assert client.requests == [("resolve", (ID, "run-new"), options)]
 
 
 @pytest.mark.parametrize("arguments", [[ID], [ID, "ignore"], ["--all"]])

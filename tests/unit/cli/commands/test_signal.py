@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from tests.unit.cli.fake import ID, FakeClient, run
-from tq import Signalled, Unique
+from tq import Signalled, TaskSpec, Unique
 
 
 def test_signal_sends_the_json_value_to_an_id() -> None:
@@ -22,3 +22,16 @@ def test_signal_by_unique_key_reports_a_repeat() -> None:
     assert json.loads(result.stdout) == {"id": ID, "is_new": False, "has_started": False}
     options = {"content_type": "application/json", "idempotency_key": "k"}
     assert client.requests == [("signal", (Unique("customer-1"), "stop", b"null"), options)]
+
+
+def test_signal_with_start_sends_the_task_to_submit() -> None:
+    client = FakeClient(signal=Signalled(ID, is_new=True, has_started=True))
+    result = run(client, "signal", "cart-ana", "add", "1", "--start", "carts.cart", "--payload", "{}", "-q", "shop")
+    assert (result.exit_code, result.stdout) == (0, f"sent to {ID}\n")
+    spec = TaskSpec("carts.cart", b"{}", queue="shop", unique="cart-ana")
+    assert client.requests[-1][:2] == ("signal", (spec, "add", b"1"))
+
+
+def test_task_options_without_start_are_rejected() -> None:
+    client = FakeClient()
+    assert (run(client, "signal", ID, "add", "--payload", "{}").exit_code, client.requests) == (2, [])

@@ -11,7 +11,7 @@ from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, from_wir
 from tq.model import cbor
 from tq.model.divergence import FIRST_DURABLE_KIND, Action, Cause, Divergence, encode_resolution
 from tq.model.enums import Feature, Outcome, ReportOutcome, State
-from tq.model.step_record import encode_result
+from tq.model.step_record import encode_result, encode_tasks
 from tq.model.task_spec import UNIQUE_PENDING
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
@@ -160,6 +160,11 @@ def test_only_durable_rows_need_the_new_format() -> None:
     assert formats == [c.DURABLE_FORMAT, 4, 4]
 
 
+def test_submission_by_a_plain_task_does_not_raise_the_format() -> None:
+    row = encode_tasks(b"k" * 16, "child", [id_of(2)])
+    assert c.Remember([[TASK, 1, 0, row, None, False]]).preferred_format == 4
+
+
 @pytest.mark.parametrize(
     ("action", "call", "name"),
     [(Action.USE_RECORDED, "pay", "pay"), (Action.RUN_NEW, "notify", "notify"), (Action.SKIP, "", "charge")],
@@ -195,3 +200,14 @@ def test_resolution_during_a_try_applies_if_it_diverges_alike(position: int, sta
     assert resolve(d, Action.RUN_NEW, "pay") is Conflict
     d.report(TASK, fence, Outcome.PAUSE, [position, *BODY[1:]])
     assert (d.state(1), len(added_rows(d))) == (state, row_count)
+
+
+@pytest.mark.parametrize(("allow_repeat", "row_count"), [(False, 0), (True, 1)])
+def test_resolution_during_a_try_needs_confirmation_if_that_try_reports_a_repeat(
+    allow_repeat: bool, row_count: int
+) -> None:
+    d = start_paused()
+    fence = start_try(d)
+    d.execute(c.Resolve(d.new_operation_id(), [[TASK, 1]], "charge", Action.RUN_NEW.value, "pay", "ana", allow_repeat))
+    d.report(TASK, fence, Outcome.PAUSE, Divergence(*BODY)._replace(may_repeat=["pay"]).to_body())
+    assert len(added_rows(d)) == row_count

@@ -16,3 +16,14 @@ def test_form_is_shown_only_with_its_permission(operation: str) -> None:
         operation == "resolve_task",
         operation == "signal_task",
     )
+
+
+@pytest.mark.parametrize(
+    ("recorded", "may_repeat", "count"), [("check", (), 0), ("check", ("pay",), 1), ("pay", ("pay",), 2)]
+)
+def test_actions_that_may_repeat_a_step_ask_for_confirmation(
+    recorded: str, may_repeat: tuple[str, ...], count: int
+) -> None:
+    divergence = DivergenceInfo(1, recorded, ("pay",), "blocked", may_repeat=may_repeat)
+    shown = page(permitted={"resolve_task"}, durable_status="paused", divergence=divergence)
+    assert shown.count('name="allow_repeat"') == count

@@ -1,0 +1,48 @@
+"""Deploys that change the identity of a step call."""
+
+from __future__ import annotations
+
+import functools
+
+import pytest
+
+from tests.unit.app.durable.test_replay import Deployment, audit, both_decorators, effects, reference, sell, work
+from tq import step
+from tq.model.divergence import Action
+from tq.model.step_record import repeated_steps
+
+
+@pytest.fixture(autouse=True)
+def _no_effects() -> None:
+    effects.clear()
+
+
+def test_added_key_pauses_with_a_message_that_names_it() -> None:
+    async def keyed() -> str:
+        await work("reserve")
+        return await step(key="order-1")(work.function)("charge")
+
+    task = Deployment()
+    task.completes(sell)
+    divergence = task.pauses(keyed)
+    assert "`key`" in divergence.describe()
+    task.resolve(Action.USE_RECORDED, divergence)
+    assert (task.completes(keyed), effects) == ("charge", ["reserve", "charge"])
+
+
+@both_decorators
+def test_step_inserted_before_a_generated_reference_repeats_only_in_a_plain_task(is_durable: bool) -> None:
+    async def pay(*, is_audited: bool) -> str:
+        if is_audited:
+            await audit("order")
+        return await work(await reference())
+
+    task = Deployment(is_durable=is_durable)
+    first = task.completes(functools.partial(pay, is_audited=False))
+    new = functools.partial(pay, is_audited=True)
+    if is_durable:
+        task.resolve(Action.RUN_NEW, task.pauses(new))
+        assert (task.completes(new), effects) == (first, ["reference", first, "audit"])
+    else:
+        assert task.completes(new) != first
+        assert repeated_steps(task.rows[-1][1]) == ["reference", "work"]
