@@ -74,3 +74,8 @@ def sell(order: str) -> str:
     approved.task(key=order).result()
     ship(order, receipt)
     return f"{receipt.cents} cents, {parcels} parcels, {stock}"
+
+
+@getattr(app, "durable_task", app.task)  # Version 0.3.0 runs the same task type without checked replay.
+def sell_checked(order: str) -> str:
+    return str(sell(order))

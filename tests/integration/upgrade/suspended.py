@@ -51,6 +51,27 @@ def finish_orders(sandbox: Sandbox, brokers: str, code: Path | None) -> None:
     assert _take_effects(sandbox) == {"approved": AFTER_APPROVAL, "cancelled": ["refund"]}
 
 
+def share_checked_order(sandbox: Sandbox, brokers: str, old_code: Path) -> None:
+    """Check that an old client can submit and approve a durable task, and that an old worker leaves it alone."""
+    worker = _start_worker(sandbox, brokers, None)
+    _run("sell_checked.submit('checked')", brokers, old_code)
+    with Client(brokers) as client:
+        eventually("the order is suspended", lambda: client.durable_tasks("approval").tasks, worker, WAIT_S)
+        (order,) = client.durable_tasks().tasks
+        assert worker.stop() == 0, worker.tail()
+        old_worker = _start_worker(sandbox, brokers, old_code)
+        # The approval makes the order pending before the old worker runs `pack`, which is in the same queue.
+        _run(
+            "approved.complete('checked', True); assert pack.submit('other').result(timeout=50) == 3", brokers, old_code
+        )
+        skipped = client.get(order.id)
+        assert (skipped.state, skipped.fence) == ("pending", order.fence)
+        worker = _start_worker(sandbox, brokers, None)
+        _run(f"assert 'parcels' in sell_checked.handle({order.id!r}).result(timeout=50)", brokers, old_code)
+    assert (worker.stop(), old_worker.stop()) == (0, 0)
+    assert _take_effects(sandbox) == {"checked": BEFORE_APPROVAL + AFTER_APPROVAL, "other": ["pack"]}
+
+
 def _start_worker(sandbox: Sandbox, brokers: str, code: Path | None) -> Process:
     shutil.copy(HERE / "durable_orders.py", sandbox.folder)  # keeps this checkout's path out of archived tracebacks
     worker = sandbox.worker(brokers, "durable_orders", path=[*filter(None, [code]), sandbox.folder])

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.integration.upgrade import released
-from tests.integration.upgrade.suspended import finish_orders, suspend_orders
+from tests.integration.upgrade.suspended import finish_orders, share_checked_order, suspend_orders
 from tests.integration.upgrade.test_upgrade import SETTINGS, use_version
 
 RELEASES = [release for release in released.RELEASES if release.has_steps]
@@ -26,3 +26,10 @@ def test_suspended_tasks_resume(sandbox, old, before, after):
         broker.start_ready()
         phase(sandbox, broker.address, old.code if worker_version == "old" else None)
         broker.kill()
+
+
+@pytest.mark.parametrize("old", RELEASES, ids=lambda release: release.commit, indirect=True)
+def test_old_worker_does_not_receive_a_checked_history(sandbox, old):
+    broker = sandbox.broker(SETTINGS)
+    broker.start_ready()
+    share_checked_order(sandbox, broker.address, old.code)

@@ -44,7 +44,7 @@ CRONS = ["nightly", "report"]
 TYPES = ["echo", "mail", "t3", "t4", "t5"]
 
 OUTCOMES = [
-    # The model does not implement paused tasks or continue-as-new. Unit tests cover those outcomes.
+    # The model does not implement paused tasks or continue-as-new. See cluster/test_durable_tasks.py for those.
     outcome
     for outcome in Outcome
     if outcome not in (Outcome.FOLLOW, Outcome.PAUSE, Outcome.CONTINUE)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 import trio
 from structlog.testing import capture_logs
 
-from tq import App, Fatal, NotInHandler, TaskFailed, current, sleep, step
-from tq.testing import crash_at_each_step, inline
+from tq import App, Fatal, NotInHandler, TaskFailed, WaitTimeout, current, first, sleep, step
+from tq.testing import crash_at_each_step, inline, memory_broker
 
 app = App()
 calls: list[tuple[str, str]] = []
@@ -141,3 +142,34 @@ def test_submission_that_duplicates_its_own_task_warns_once() -> None:
     with capture_logs() as logs, inline(app):
         resubmits.submit().result()
     assert sum("continue_as_new" in line.get("hint", "") for line in logs) == 1
+
+
+@pytest.mark.parametrize("decorator", ["task", "durable_task"])
+@pytest.mark.parametrize("use", ["submitted", "timed out", "lost a race", "lost a short race"])
+@pytest.mark.parametrize(("key", "states"), [(None, ["cancelled"] * 2), ("shared", ["waiting"])])
+def test_promise_without_a_key_is_closed_with_its_run(
+    decorator: str, use: str, key: str | None, states: list[str]
+) -> None:
+    app = App()
+    approval = app.promise("approval", bool)
+
+    @getattr(app, decorator)(name="review")
+    def review(run: int) -> None:
+        if run == 3:
+            sleep(86_400)
+        bill()
+        request = approval.task(key=key)
+        if use == "submitted":
+            request.submit()
+        elif use == "timed out":
+            with suppress(WaitTimeout):
+                request.result(timeout=60)
+        else:
+            first(request, 60 if use == "lost a race" else 0.1)
+        review.continue_as_new(run + 1)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        review.submit(1)
+        broker.advance(600)
+        assert [promise.state for promise in broker.client.list(type="approval").tasks] == states

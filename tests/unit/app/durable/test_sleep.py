@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import count
 from typing import Any
 
 import pytest
@@ -55,6 +56,19 @@ def test_sleep_survives_a_changed_duration(
     broker.advance(HOUR)
     hours.append(new_hours)
     assert elapsed_hours(handle) == expected_hours
+
+
+def test_loop_of_sleeps_with_jitter_ends(app: App, declare: Any, broker: MemoryBroker) -> None:
+    jitter_s = count()
+
+    @declare(name="poll")
+    def poll() -> None:
+        for number in range(4):
+            record(f"poll {number}")
+            sleep(HOUR + next(jitter_s) * 7 % 10)
+
+    broker.worker(app)
+    assert elapsed_hours(poll.submit()) == 4
 
 
 def test_finished_sleep_is_not_extended(app: App, declare: Any, broker: MemoryBroker) -> None:
