@@ -15,13 +15,18 @@ from types import MemberDescriptorType
 from typing import Any, Final, NoReturn
 
 from tq._compat import current_path, stored_path
+from tq.app.durable.validation_errors import dump_validation_error, is_validation_error, load_validation_error
 from tq.app.serialization.codecs import Codec
 from tq.errors import InvalidRequest, RemoteError
+from tq.limits import STEP_LOG_ROW_BYTES_MAX
 from tq.model.step_record import StepRecord
 from tq.worker.attempts.outcomes import error_message
 
 _TYPE_MARKER: Final = "; type="
 _NOT_STORED: Final = "_tq_not_stored"  # A stored attribute that lists the attributes which were stored only as text.
+_ERROR_BYTES_MAX: Final = STEP_LOG_ROW_BYTES_MAX - 256 * 1024  # The record also holds a message and a traceback.
+_SHORTENED_VALUE_BYTES_MAX: Final = 16 * 1024  # The limit for each value of an error that exceeds `_ERROR_BYTES_MAX`.
+_NESTED_ERRORS_MAX: Final = 16
 _VALUE, _ERROR, _ERRORS = range(3)
 PackedValue = list[Any]
 """A tag (``_VALUE``, ``_ERROR`` or ``_ERRORS``) followed by the serialized data."""
@@ -108,19 +113,65 @@ class NotStoredError(AttributeError):
 def pack_error(codec: Codec, error: BaseException) -> list[Any]:
     """Serialize an exception as ``[class path, arguments, attributes]``.
 
-    A value that cannot be serialized is stored as text. Such attributes are listed under ``_NOT_STORED``.
+    A value that cannot be serialized is stored as text. Such attributes are listed under ``_NOT_STORED``. If the error
+    is too large for a step record, its large values are stored as shortened text too.
     """
-    args, attributes = _args_and_attributes(error)
-    packed, missing = {}, []
-    for name, value in attributes.items():
-        packed_value = _pack_value(codec, value)
-        stored_name = error_message(name)  # This makes any name valid UTF-8 text.
-        packed[stored_name] = packed_value or _pack_text(codec, value)
-        if packed_value is None:
-            missing.append(stored_name)
-    if missing:
-        packed[_NOT_STORED] = _pack_text(codec, " ".join(missing))
-    return [_class_path(type(error)), [_pack_value(codec, value) or _pack_text(codec, value) for value in args], packed]
+    packer = _ErrorPacker(codec, _ERROR_BYTES_MAX)
+    packed = packer.pack(error)
+    if packer.total_bytes < _ERROR_BYTES_MAX:
+        return packed
+    return _ErrorPacker(codec, _SHORTENED_VALUE_BYTES_MAX).pack(error)
+
+
+class _ErrorPacker:
+    """Serializes an exception and the exceptions that it contains, and counts the bytes of their values."""
+
+    def __init__(self, codec: Codec, value_bytes_max: int) -> None:
+        self.total_bytes = 0
+        self._codec = codec
+        self._value_bytes_max = value_bytes_max
+        self._enclosing_ids: list[int] = []  # The exceptions that are being packed, outermost first.
+
+    def pack(self, error: BaseException) -> list[Any]:
+        """Return ``[class path, arguments, attributes]``."""
+        args, attributes = _args_and_attributes(error)
+        self._enclosing_ids.append(id(error))
+        packed_args = [self._pack_value(value) or self._pack_text(value) for value in args]
+        packed, missing = {}, []
+        for name, value in attributes.items():
+            packed_value = self._pack_value(value)
+            stored_name = error_message(name)  # This makes any name valid UTF-8 text.
+            packed[stored_name] = packed_value or self._pack_text(value)
+            if packed_value is None:
+                missing.append(stored_name)
+        self._enclosing_ids.pop()
+        if missing:
+            packed[_NOT_STORED] = self._pack_text(" ".join(missing))
+        return [_class_path(type(error)), packed_args, packed]
+
+    def _pack_value(self, value: Any) -> PackedValue | None:
+        """Serialize one argument or attribute of an exception, or return None if that is not possible."""
+        if isinstance(value, BaseException):
+            return [_ERROR, self.pack(value)] if self._can_nest(value) else None
+        if isinstance(value, (list, tuple)) and value and all(isinstance(item, BaseException) for item in value):
+            return [_ERRORS, *map(self.pack, value)] if all(map(self._can_nest, value)) else None
+        try:
+            content_type, data = encode(self._codec, value)
+        except Exception:  # noqa: BLE001  # Custom codecs and values can raise anything.
+            return None
+        if len(data) > self._value_bytes_max:
+            return None
+        self.total_bytes += len(data)
+        return [_VALUE, content_type, data]
+
+    def _can_nest(self, error: BaseException) -> bool:
+        """Return whether the exception is neither part of a reference cycle nor nested too deeply."""
+        return id(error) not in self._enclosing_ids and len(self._enclosing_ids) < _NESTED_ERRORS_MAX
+
+    def _pack_text(self, value: Any) -> PackedValue:
+        content_type, data = self._codec.encode(error_message(value)[:_SHORTENED_VALUE_BYTES_MAX], Any)
+        self.total_bytes += len(data)
+        return [_VALUE, content_type, data]
 
 
 def restore_error(codec: Codec, record: StepRecord) -> BaseException:
@@ -142,21 +193,35 @@ def restore_error(codec: Codec, record: StepRecord) -> BaseException:
 def _unpack_error(codec: Codec, packed: list[Any]) -> BaseException | None:
     """Rebuild an exception from its stored class path, arguments and attributes, or return None without its class.
 
-    The class's own ``__init__`` is bypassed, because its parameters may differ from the stored ``args``. Attributes
-    that were stored only as text become ``NotStored`` placeholders.
+    Attributes that were stored only as text become ``NotStored`` placeholders.
     """
     class_path, values, attributes = packed
     cls = _find_local_error_class(class_path) if "<locals>" in class_path else find_class(class_path)
     if cls is None or not issubclass(cls, BaseException):
         return None
     args = [_unpack_value(codec, value) for value in values]
-    error: BaseException = cls.__new__(cls, *args)
-    _builtin_base(cls).__init__(error, *args)
+    error = _create_error(cls, args)
     restored = {name: _unpack_value(codec, value) for name, value in attributes.items()}
     for name in restored.pop(_NOT_STORED, "").split():
         restored[name] = NotStored(f"{cls.__name__}.{name}", restored.get(name, ""))
     for name, value in restored.items():
         object.__setattr__(error, name, value)  # The class may be frozen.
+    return error
+
+
+def _create_error(cls: type[BaseException], args: list[Any]) -> BaseException:
+    """Create an exception with the stored arguments, and without its attributes.
+
+    The class's own constructor is bypassed, because its parameters may differ from the stored arguments.
+    """
+    if is_validation_error(cls):
+        return load_validation_error(*args)
+    base = _builtin_base(cls)
+    try:
+        error = base.__new__(cls, *args)
+    except TypeError:  # A class from an extension module must allocate its own instances.
+        error = cls.__new__(cls, *args)
+    base.__init__(error, *args)
     return error
 
 
@@ -178,6 +243,10 @@ def _args_and_attributes(error: BaseException) -> tuple[tuple[Any, ...], dict[st
     """Return an exception's arguments and attributes, as its built-in base class would pickle them, and its slots."""
     reduced: Any = _builtin_base(type(error)).__reduce__(error)
     _cls, args, *state = reduced
+    if is_validation_error(type(error)):
+        args = dump_validation_error(error)
+    elif isinstance(error, BaseExceptionGroup) and not (len(args) == 2 and args[0] is error.message):
+        args = error.message, error.exceptions  # A subclass has other parameters than a plain group.
     attributes = dict(state[0]) if state and isinstance(state[0], dict) else {}
     for cls in type(error).__mro__:
         for name, member in vars(cls).items() if "__slots__" in vars(cls) else ():
@@ -191,24 +260,8 @@ def _builtin_base(cls: type[BaseException]) -> type[BaseException]:
     return next(base for base in cls.__mro__ if base.__module__ == "builtins")
 
 
-def _pack_value(codec: Codec, value: Any) -> PackedValue | None:
-    """Serialize one argument or attribute of an exception, or return None if that is not possible."""
-    if isinstance(value, BaseException):
-        return [_ERROR, pack_error(codec, value)]
-    if isinstance(value, (list, tuple)) and value and all(isinstance(item, BaseException) for item in value):
-        return [_ERRORS, *(pack_error(codec, item) for item in value)]
-    try:
-        return [_VALUE, *encode(codec, value)]
-    except Exception:  # noqa: BLE001  # Custom codecs and values can raise anything.
-        return None
-
-
-def _pack_text(codec: Codec, value: Any) -> PackedValue:
-    return [_VALUE, *codec.encode(error_message(value), Any)]
-
-
 def _unpack_value(codec: Codec, packed: PackedValue) -> Any:
-    """Deserialize a value that ``_pack_value`` serialized."""
+    """Deserialize a value that ``_ErrorPacker`` serialized."""
     tag, *fields = packed
     if tag == _VALUE:
         return decode(codec, *fields)
