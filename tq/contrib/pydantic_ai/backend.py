@@ -28,6 +28,7 @@ from tq.app.durable.step_call import StepFailed
 from tq.contrib.pydantic_ai import records
 from tq.contrib.pydantic_ai.output_functions import record_if_no_nested_operations
 from tq.contrib.pydantic_ai.runs import Runs, describe, keep_previous_step, recording_context, strip_volatile_fields
+from tq.worker.durable.branches import PREVIOUS_STEP_KEY
 
 
 class StepBackend(DurableOperationBackend[Any]):
@@ -79,9 +80,11 @@ class _BoundOperation:
         def key() -> Any:
             return strip_volatile_fields(ModelMessagesTypeAdapter.dump_python(params.messages, mode="json"))
 
-        position = self._runs.get(ctx).position(ctx, "model")
-        step: AsyncStep[[], Any] = AsyncStep(request, key, name=name, second_key=position)
-        return records.unpack_response(await step(), is_streamed=is_streamed)
+        run = self._runs.get(ctx)
+        step: AsyncStep[[], Any] = AsyncStep(request, key, name=name, second_key=run.position(ctx, "model"))
+        stored = await step()
+        run.anchor(PREVIOUS_STEP_KEY.get())
+        return records.unpack_response(stored, is_streamed=is_streamed)
 
     async def _call_tool(self, params: ToolsetCallToolParams) -> Any:
         """Run an agent's tool or output function as a step, or replay its stored result.
@@ -152,9 +155,10 @@ class _BoundOperation:
             with durable_unit_scope():  # This tells Pydantic AI that the code runs inside a step.
                 return await self._execute(name, params)
 
-        position = self._runs.get(ctx).position(ctx, name)
+        run = self._runs.get(ctx)
+        position = run.unanchored_position(ctx, name)  # This operation can run concurrently with the first request.
         step: AsyncStep[[], Any] = AsyncStep(
-            call, lambda: [position.hex(), describe(arguments)], name=name, second_key=position
+            call, lambda: [position.hex(), describe(arguments)], name=name, second_key=run.position(ctx, name)
         )
         with keep_previous_step():  # tq 0.3.0 did not record these steps, so they must not affect later steps' keys.
             return await step()

@@ -72,20 +72,42 @@ class Run:
     Attributes:
         subject: The digest of the user prompt or key.
         identity: The digest of the agent's name, the subject, and the number of earlier runs with the same two.
+        has_explicit_key: Whether the subject comes from the ``key`` option instead of the prompt.
+        first_request_key: The history key of the run's first answered model request, once ``anchor`` has set it.
         running_tools: For each tool call in progress, its number of model requests so far and an event for its end.
     """
 
     subject: bytes
     identity: bytes
+    has_explicit_key: bool = False
+    first_request_key: bytes | None = None
     running_tools: list[tuple[int, anyio.Event]] = attrs.Factory(list)
 
+    def anchor(self, request_key: bytes) -> None:
+        """Identify the rest of this run by the history key of its first model request, instead of by its prompt.
+
+        After the prompt has changed, an operator can give the first request its recorded response. The request then has
+        the recorded key, so the run's later steps match without further pauses. A run with an explicit key is not
+        anchored, because runs with different keys can send equal requests.
+        """
+        if self.first_request_key is None and not self.has_explicit_key:
+            self.first_request_key = request_key
+
     def position(self, ctx: RunContext[Any], kind: str) -> bytes:
-        """Return a hash of this agent run's identity and of the place in the run where a step of this ``kind`` occurs.
+        """Return a hash of this agent run and of the place in the run where a step of this ``kind`` occurs.
 
         A replay uses the hash to find the step if the step's content has changed. Steps with the same position, such as
         retries of one request, are distinguished by their order.
         """
-        return digest(self.identity, dump_canonical_json([kind, ctx.run_step, ctx.tool_call_id]))
+        return _hash_position(self.first_request_key or self.identity, ctx, kind)
+
+    def unanchored_position(self, ctx: RunContext[Any], kind: str) -> bytes:
+        """Return a position that does not depend on whether the run's first model request has been answered."""
+        return _hash_position(self.identity, ctx, kind)
+
+
+def _hash_position(run_key: bytes, ctx: RunContext[Any], kind: str) -> bytes:
+    return digest(run_key, dump_canonical_json([kind, ctx.run_step, ctx.tool_call_id]))
 
 
 class Runs:
@@ -140,4 +162,4 @@ class Runs:
             value = describe([item.data if isinstance(item, BinaryContent) else item for item in ctx.prompt])
         subject = digest(dump_canonical_json(value))
         name = ctx.agent.name if ctx.agent is not None else None
-        return Run(subject, digest(b"agent\0", subject, dump_canonical_json(name)))
+        return Run(subject, digest(b"agent\0", subject, dump_canonical_json(name)), self._key is not None)

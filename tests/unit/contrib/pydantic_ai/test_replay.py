@@ -103,6 +103,28 @@ def test_agent_replays_after_a_deploy(harness: Harness, change: str) -> None:
     assert harness.calls == {"model": 2, "pay": 1}
 
 
+def test_edited_prompt_needs_one_resolution() -> None:
+    harness, prompts = Harness("durable_task"), ["Refund"]
+    agent = Agent(harness.model(["pay"], ["pay"], "paid"), tools=[harness.pay], capabilities=[Steps()])
+
+    async def refund() -> str:
+        result = await agent.run(prompts[-1])
+        await sleep(60)
+        return result.output
+
+    task = harness.task(refund)
+    with memory_broker() as broker:
+        broker.run(harness.app)
+        handle = task.submit()
+        broker.advance(30)
+        prompts.append("Refund, please")
+        broker.advance(45)
+        assert handle.status().divergence is not None
+        broker.client.resolve(handle.id, "use-recorded")
+        assert handle.result(timeout=60) == "paid"
+    assert harness.calls == {"model": 3, "pay": 2}
+
+
 def test_agent_replays_after_a_model_fallback(harness: Harness) -> None:
     async def unavailable(_messages: Any, _info: Any) -> ModelResponse:
         harness.calls["unavailable"] += 1
