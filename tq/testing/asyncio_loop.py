@@ -12,6 +12,7 @@ from tq.testing.loop_handoff import HandoffLoop
 from tq.testing.runtime import SimRuntime
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
+from tq.worker.executors.asyncio_loop import is_stopped_branch
 from tq.worker.executors.invoke import ainvoke
 
 
@@ -86,6 +87,10 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
             self._virtual_selector.get_map()
         )  # asyncio's wakeup socket is not a handler's work.
         self._thread_job_count = 0  # The number of `run_in_executor` calls that have not finished.
+
+    def default_exception_handler(self, context: dict[str, Any]) -> None:
+        if not is_stopped_branch(context):
+            super().default_exception_handler(context)
 
     def time(self) -> float:
         return self._owner.time_s()

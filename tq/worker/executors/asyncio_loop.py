@@ -31,6 +31,7 @@ from typing import Any, Final
 
 from tq.errors import ResourceFailed
 from tq.protocol.outcomes import AttemptOutcome
+from tq.verdicts import Stopped, parts_of
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, TakeSuccessor, no_successor
 from tq.worker.attempts.completions import CompletionQueue, Wake
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_error
@@ -227,6 +228,8 @@ class AsyncioExecutor:
 
     def _log_unhandled_error(self, _loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:
         """Log an exception that nothing retrieved. This is the loop's exception handler."""
+        if is_stopped_branch(details):
+            return
         source = details.get("task") or details.get("future") or details.get("handle")
         self._log.error(
             "unhandled error on the asyncio event loop",
@@ -234,6 +237,16 @@ class AsyncioExecutor:
             source=None if source is None else repr(source)[:200],
             exc_info=details.get("exception"),
         )
+
+
+def is_stopped_branch(details: dict[str, Any]) -> bool:
+    """Return whether an asyncio error report is only about a coroutine that tq ended with ``Stopped``.
+
+    Suspending a durable task raises ``Stopped`` from each of its waits. Nothing retrieves that exception from a wait
+    that runs in its own asyncio task, for example under ``asyncio.wait``, but it is not an error.
+    """
+    error = details.get("exception")
+    return error is not None and all(isinstance(part, Stopped) for part in parts_of(error))
 
 
 async def _run_attempt(attempt: RunningAttempt) -> AttemptOutcome:

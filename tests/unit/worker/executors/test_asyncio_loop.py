@@ -15,6 +15,7 @@ from tests.unit.worker.executors.test_threads import Loop
 from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tq.errors import ResourceFailed
 from tq.model.enums import COMPLETE, FAIL
+from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context, current
@@ -237,15 +238,18 @@ def test_current_works_in_child_tasks_and_threads(rig: Rig) -> None:
     assert {rig.ends.outcome_of(number)[1][1] for number in (1, 2)} == {b"[True, True, True]"}
 
 
-def test_unretrieved_exception_is_logged(rig: Rig) -> None:
+def test_unretrieved_exception_is_logged_unless_it_is_stopped(rig: Rig) -> None:
     async def leaves(payload: bytes, ctx: Context) -> None:
         async def bad() -> None:
             raise ValueError("left behind")
 
-        task = asyncio.create_task(bad())
+        async def suspended() -> None:
+            raise Stopped
+
+        tasks = [asyncio.create_task(bad()), asyncio.create_task(suspended())]
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        del task
+        del tasks
 
     with structlog.testing.capture_logs() as logs:
         rig.start(leaves)
