@@ -188,6 +188,8 @@ class Simulation:
     ) -> Worker:
         """Start a simulated worker, which runs tasks whenever the simulation advances.
 
+        The app's requests go to this simulation from now on, unless they have already been redirected.
+
         Args:
             app: The ``App`` or ``Handlers`` whose tasks to run.
             queues: The queues to take tasks from. Defaults to all queues that the app's tasks declare.
@@ -204,6 +206,9 @@ class Simulation:
         name = name or f"worker-{len(self._workers) + 1}"
         if name in self._runtime.hosts or name == "client" or any(name == other.name for other in self._workers):
             raise ConfigError(f"the name {name!r} is already in use. Give the worker another name.")
+        # Otherwise the tasks would send their submissions and waits to a real broker.
+        if hasattr(app, "use") and not app.has_stand_in:
+            self.use(app)
         worker = Worker(
             self._runtime, self._history, app, queues=default_queues(app) if queues is None else queues,
             concurrency=concurrency, name=name,

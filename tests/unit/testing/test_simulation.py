@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.unit.testing.handlers import CallLog, create_handlers
-from tq import Client, InvalidRequest, InvalidState, Retry, WaitTimeout
+from tq import App, Client, InvalidRequest, InvalidState, Retry, WaitTimeout
 from tq.errors import ConfigError
 from tq.testing import cluster, memory_broker
 from tq.testing.simulation import START
@@ -196,3 +196,17 @@ def test_idle_time_takes_few_steps() -> None:
         broker._runtime._settle = counted  # type: ignore[method-assign]
         broker.advance(10 * HOUR)
         assert 5 < steps < 100, "each step costs a tenth of a millisecond or so"
+
+
+def test_worker_sends_its_apps_requests_to_the_simulation() -> None:
+    app = App()
+
+    @app.task
+    def greet() -> str:
+        return "hello"
+
+    with memory_broker() as broker:
+        broker.worker(app)
+        assert app.has_stand_in
+        assert greet.submit().result() == "hello"
+    assert not app.has_stand_in
