@@ -7,9 +7,10 @@ does not recognize counts as busy, which merely delays the suspension.
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Container, Iterator
-from types import FrameType
+from types import AsyncGeneratorType, FrameType
 from typing import TYPE_CHECKING, Any, Final
 
 from tq.util.event_loop import current_loop_library, current_loop_task
@@ -25,14 +26,21 @@ _JOINING_FUNCTIONS: Final[dict[str, tuple[str, ...]]] = {
 """The functions in which a branch waits for the branches that it started, with the prefixes of their modules."""
 _INVOKING_MODULE: Final = "tq.worker.executors.invoke"
 _LIBRARIES: Final = ("tq.", "trio.", "asyncio.", "anyio.")
+AGENT_MODULES: Final = ("pydantic_ai.", "pydantic_graph.", "asyncio.locks")
+"""The modules in which the branches that coordinate an agent run are blocked while one of its tools waits.
+
+Pydantic AI starts some branches directly on ``asyncio.Event.wait``, so they have no frame of its own.
+"""
+_GENERATOR_CALL_TYPES: Final = ("async_generator_asend", "async_generator_athrow")
 
 
-def find_busy_branch(context: Context, waiting: Container[object]) -> str | None:
+def find_busy_branch(context: Context, waiting: Container[object], ignored_modules: tuple[str, ...] = ()) -> str | None:
     """Return the name of a function in which part of a durable task is still working, or None if every part is waiting.
 
     Suspending the task would interrupt that work. The parts, or *branches*, are the trio or asyncio tasks that run the
     task function. A branch is not working if it is in ``waiting``, which contains the branches in a durable wait such
-    as ``tq.sleep``. Nor is it working if it only waits for other branches.
+    as ``tq.sleep``. Nor is it working if it only waits for other branches. A branch is left out if the function in
+    which it is blocked belongs to a module with one of the prefixes in ``ignored_modules``.
     """
     library = current_loop_library()
     if library is None:
@@ -45,7 +53,10 @@ def find_busy_branch(context: Context, waiting: Container[object]) -> str | None
         if not any(map(_is_joining, frames)) and not (library == "asyncio" and _awaits_only(task, frames, tasks)):
             # Report the innermost frame of the user's code, or a library frame if there is no such frame.
             own_frames = [frame for frame in frames if not _module(frame).startswith(_LIBRARIES)] or frames
-            return own_frames[-1].f_code.co_qualname if own_frames else repr(task)
+            if not own_frames:
+                return repr(task)
+            if not _module(own_frames[-1]).startswith(ignored_modules):
+                return own_frames[-1].f_code.co_qualname
     return None
 
 
@@ -99,9 +110,20 @@ def _awaits_only(task: Any, frames: list[FrameType], tasks: Container[object]) -
 
 def _frames(coroutine: Any) -> Iterator[FrameType]:
     """Yield the frames of a suspended coroutine, outermost first."""
-    while (frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)) is not None:
+    while True:
+        # The object that awaits an async generator has no attribute that refers to the generator.
+        if type(coroutine).__name__ in _GENERATOR_CALL_TYPES:
+            coroutine = next(item for item in gc.get_referents(coroutine) if isinstance(item, AsyncGeneratorType))
+        frame = _first_attribute(coroutine, "cr_frame", "gi_frame", "ag_frame")
+        if frame is None:
+            return
         yield frame
-        coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None)
+        coroutine = _first_attribute(coroutine, "cr_await", "gi_yieldfrom", "ag_await")
+
+
+def _first_attribute(value: object, *names: str) -> Any:
+    """Return the first of the named attributes that ``value`` has, or None."""
+    return next((getattr(value, name) for name in names if hasattr(value, name)), None)
 
 
 def _is_joining(frame: FrameType) -> bool:

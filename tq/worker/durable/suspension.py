@@ -21,7 +21,7 @@ import attrs
 from tq import limits
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import parts_of
-from tq.worker.durable.busy_branches import find_busy_branch, is_handler_thread
+from tq.worker.durable.busy_branches import AGENT_MODULES, find_busy_branch, is_handler_thread
 from tq.worker.durable.loop_timers import has_asyncio_timeout
 from tq.worker.durable.mistakes import warn_interrupted_branch
 
@@ -208,15 +208,14 @@ class WaitTracker:
                 warn_cannot_suspend(context)
             return False
         waiting = set(self._active.values())
-        busy_branch = find_busy_branch(context, waiting)
         if is_idle_long_enough:
-            if busy_branch is not None:
+            if (busy_branch := find_busy_branch(context, waiting, AGENT_MODULES)) is not None:
                 warn_interrupted_branch(context, busy_branch)
             return True
         # Suspend early only if that interrupts nothing. On an event loop, no other coroutine of the task may be
         # working.
         if current_loop_task() is not None:
-            return busy_branch is None
+            return find_busy_branch(context, waiting) is None
         # For a `def` task, the caller must be its main thread, and its other threads must be waiting or finished.
         return is_handler_thread() and not any(thread.is_alive() for thread in self._threads - waiting)
 

@@ -28,6 +28,7 @@ from pydantic_ai.capabilities import AbstractCapability, ModelFallback
 from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
+from structlog.testing import capture_logs
 
 from tq import App, Retry, TaskFailed, current, sleep, step
 from tq.contrib.pydantic_ai import Steps
@@ -123,6 +124,27 @@ def test_edited_prompt_needs_one_resolution() -> None:
         broker.client.resolve(handle.id, "use-recorded")
         assert handle.result(timeout=60) == "paid"
     assert harness.calls == {"model": 3, "pay": 2}
+
+
+@pytest.mark.parametrize("tools", [["ask"], ["ask", "poll"]])
+def test_suspended_agent_warns_only_about_its_own_tools(tools: list[str]) -> None:
+    harness = Harness("durable_task")
+
+    async def ask() -> None:
+        await sleep(60)
+
+    async def poll() -> None:
+        await asyncio.sleep(30)
+
+    agent = Agent(harness.model(tools, "done"), tools=[ask, poll], capabilities=[Steps(waiting=["ask", "poll"])])
+
+    async def program(_is_replay: bool) -> Any:
+        return (await agent.run("Refund")).output
+
+    with capture_logs() as logs:
+        assert harness.replay(program) == "done"
+    interrupted = {entry["function"].rpartition(".")[2] for entry in logs if "function" in entry}
+    assert interrupted == set(tools) - {"ask"}
 
 
 def test_agent_replays_after_a_model_fallback(harness: Harness) -> None:
