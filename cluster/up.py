@@ -218,10 +218,14 @@ class Cluster:
             pause()
 
     def stop(self) -> list[str]:
-        """Stop all processes with SIGTERM, then SIGKILL if needed. Returns the names of those that were running."""
+        """Stop the nodes and the proxy with SIGTERM, then with SIGKILL if needed.
+
+        Return the names of the nodes that were running.
+        """
         running = [managed for managed in (*self.nodes, self.proxy) if managed.pid is not None]
         try:
             for managed in running:
+                # A node that was frozen with SIGSTOP cannot handle SIGTERM, so resume it first.
                 managed.signal(signal.SIGCONT)
                 managed.signal(signal.SIGTERM)
             for managed in running:

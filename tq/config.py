@@ -161,7 +161,11 @@ WILDCARD_HOSTS = ("0.0.0.0", "::")
 
 
 def is_loopback(address: str) -> bool:
-    """Return whether the address is a loopback address. A host name counts as one, and is checked when it is bound."""
+    """Return whether ``address`` is a loopback IP address or might resolve to one.
+
+    Host names are not resolved here, so the result is True for any host name. The broker checks the resolved address
+    later, when it opens the socket.
+    """
     host, _port = parse_address("address", address)
     try:
         return ipaddress.ip_address(host).is_loopback
@@ -266,10 +270,11 @@ PEERS_EXAMPLE = '{id = "n1", peer = "127.0.0.1:7380", client = "127.0.0.1:7379"}
 
 
 def validate_peers(_instance: object, attribute: attrs.Attribute[Any], value: tuple[PeerEntry, ...]) -> None:
-    """Reject duplicate IDs and addresses, and impossible cluster sizes.
+    """Raise ValueError if ``cluster.peers`` repeats an ID or address, has exactly two nodes, or has too many.
 
-    Sizes such as 4 pass, because a node may join a cluster of that size. ``raft/membership/bootstrap.py`` decides which
-    sizes can form a new cluster.
+    A new cluster needs an odd number of nodes, but that is checked only when the cluster is formed
+    (``raft/membership/bootstrap.py``). A list of 4 or 6 nodes is accepted here, because this node may be joining an
+    existing cluster.
     """
     if len(value) == 2 or len(value) > limits.RAFT_MEMBERS_MAX:
         raise ValueError(f"{attribute.name} lists {len(value)} nodes, but a cluster must have 1, 3, 5 or 7")
@@ -697,10 +702,18 @@ class Config:
 
     @property
     def peer_entry(self) -> PeerEntry:
-        """This node's entry in ``cluster.peers``. For a joining node that is not listed, it is derived from its ID."""
-        peer, client = (parse_address("", address)[1] for address in (self.node.peer_listen, self.node.listen))
+        """This node's ID and addresses, as listed in ``cluster.peers``.
+
+        A node that is joining a cluster may not be listed. Its ID then serves as its host name, together with the ports
+        on which it listens.
+        """
+        peer_port, client_port = (
+            parse_address("", address)[1] for address in (self.node.peer_listen, self.node.listen)
+        )
         host = self.node.id
-        return self._listed_entry or PeerEntry(host, f"{host}:{peer}", self.node.advertise or f"{host}:{client}")
+        return self._listed_entry or PeerEntry(
+            host, f"{host}:{peer_port}", self.node.advertise or f"{host}:{client_port}"
+        )
 
     @property
     def _listed_entry(self) -> PeerEntry | None:
@@ -751,7 +764,11 @@ def read_private_file(key: str, file: str) -> bytes:
 
 
 def describe_exposure(key: str, file: str) -> str | None:
-    """Return an error message if a private file is world-readable and its mode can be changed. Raises OSError."""
+    """Return an error message if other users can read a private file, or else None. Raises OSError.
+
+    ``key`` is the setting that names the file. A file on a read-only file system, such as a Kubernetes secret mount, is
+    accepted, because its permissions cannot be changed.
+    """
     path = Path(file)
     if not portability.is_needlessly_exposed(path):
         return None
@@ -920,6 +937,8 @@ def _merge_environment(
             problems.append(f"environment variable {variable} must be upper case: {variable.upper()}")
         else:
             try:
+                # Python decodes the environment with the locale's encoding. That is correct for file paths, but other
+                # values are decoded again as UTF-8.
                 tree[section][name] = _EnvironmentValue(
                     text if f"{section}.{name}" in PATH_SETTINGS else os.fsencode(text).decode()
                 )

@@ -48,7 +48,10 @@ class Definition:
 
     @cached_property
     def _hints(self) -> tuple[Hints, Any]:
-        """The parameter types and the result type, resolved on first use."""
+        """The parameter types and the result type, resolved on first use.
+
+        A function that returns a ``Workflow[T]`` finishes with that workflow's result, so its result type is ``T``.
+        """
         hints, result = resolve_hints(self.function, self.resources)
         return hints, final_result_hint(result)
 
@@ -62,8 +65,10 @@ class Definition:
 
     @cached_property
     def result_iterable_type(self) -> type | None:
-        """The abstract type if the result is declared as ``Iterable``, ``Collection`` or ``Sequence``,
-        otherwise None.
+        """The abstract result type (``Iterable``, ``Collection`` or ``Sequence``), or None for any other result type.
+
+        A function with such a result type may return a generator or a range, which must be converted to a list before
+        it is serialized.
         """
         return abstract_iterable_type(self.result_hint)
 
@@ -77,9 +82,10 @@ class Definition:
         }
 
     def check_declared(self) -> None:
-        """Raise ``ConfigError`` for a type that can never be serialized.
+        """Raise ``ConfigError`` if a parameter or the result has a type that can never be serialized.
 
-        This runs at declaration, so undefined names are allowed. ``check`` rejects them later.
+        This runs when the task is declared. A type hint may then name a class that the module defines further down, so
+        undefined names are allowed. ``check`` rejects them when a worker starts.
         """
         hints, result = resolve_hints(self.function, self.resources)
         self._check(hints, final_result_hint(result), allow_unresolved=True)
@@ -92,13 +98,17 @@ class Definition:
         self._check(self.hints, self.result_hint, allow_unresolved=False)
 
     def _check(self, hints: Hints, result: Any, *, allow_unresolved: bool) -> None:
-        """Check the types of the result and the required parameters. Parameters with defaults may never be sent."""
+        """Raise ``ConfigError`` if the JSON codec cannot serialize the result type or a required parameter's type.
+
+        Other codecs are not checked. A parameter with a default is not checked either, because callers may always omit
+        it. With ``allow_unresolved``, a type hint may use a name that is not defined yet.
+        """
         if not isinstance(self.codec, JsonCodec):
             return
         try:
             for name in self.parameters.required:
                 if stream_type(hints[name], is_async=True) is not None:
-                    continue  # Only a group can supply this parameter, one item at a time.
+                    continue  # This parameter is a stream of a group's results, so callers never serialize it.
                 self.codec.check(hints[name], f"argument {name!r}", may_be_unknown=allow_unresolved)
             self.codec.check(result, "the result", may_be_unknown=allow_unresolved)
         except InvalidRequest as error:
@@ -129,18 +139,20 @@ class Definition:
         return self.codec.encode(bound, hints)
 
     def _materialize_iterables(self, bound: dict[str, Any]) -> None:
-        """Convert iterable arguments to lists in place.
+        """Replace iterable arguments, such as ranges, with lists in ``bound``, so that they can be serialized.
 
-        Iterators are left for the codec to reject, because a call may be serialized more than once before it is sent.
+        ``bound`` maps parameter names to arguments. A call may be serialized more than once before it is sent, and an
+        iterator would be empty the second time. Iterators are therefore left unchanged, and the codec rejects them.
         """
         for name, iterable_type in self._iterable_parameters.items():
             if name in bound and not isinstance(bound[name], Iterator):
                 bound[name] = materialize(bound[name], iterable_type)
 
     def hints_except(self, excluded: frozenset[str]) -> Hints:
-        """Return the parameter types without ``excluded``.
+        """Return the types of all parameters except those named in ``excluded``.
 
-        The result is cached, because codecs cache by its identity.
+        Codecs cache their work for each ``Hints`` object. Repeated calls therefore return the same object instead of an
+        equal one.
         """
         hints = self._partial_hints.get(excluded)
         if hints is None:
@@ -160,6 +172,7 @@ class Definition:
 
     def decode_result(self, data: bytes, content_type: str) -> Any:
         """Deserialize a result. Raises ``InvalidRequest`` if it does not match the declared type."""
+        # A task that returns None may store an empty result.
         if not data and not content_type:
             return None
         return self.codec.decode(data, content_type, self.result_hint)

@@ -152,9 +152,9 @@ class _TaskInvoker:
     async def _acall(self, payload: bytes, context: Context, resources: dict[str, Any]) -> Any:
         """Decode the arguments, await an ``async def`` task's function, and convert its return value for the worker.
 
-        A returned workflow is submitted, and the task later finishes with that workflow's result. An empty workflow
-        counts as an empty list. ``continue_as_new`` becomes a request to restart the task. Any other value is
-        serialized. Errors that suggest asyncio code running on trio get a note with the fix.
+        If the function returns a workflow, the workflow is submitted, and the task later finishes with its result. An
+        empty workflow counts as an empty list. If the function calls ``continue_as_new``, the result is a request to
+        restart the task. Any other return value is serialized.
         """
         try:
             parent_results = {} if context.inputs is None else await self._parent_results.abind(context)
@@ -162,7 +162,8 @@ class _TaskInvoker:
             raise BadArguments(error) from error
         args, kwargs = self._decode_arguments(payload, context, parent_results)
         context.codec, context.stream_publisher = self._definition.codec, self._publisher
-        # Fetch the step now, so that its `result()` does not block the event loop.
+        # A compensation task can read the result of the step that it undoes. Fetch that step now, because fetching it
+        # on demand would block the event loop.
         if self._app is not None and is_undo(context):
             context.compensated_steps = await arun_effects(find_compensated_step(self._app, context))
         enter_async_handler()
@@ -171,6 +172,7 @@ class _TaskInvoker:
         except (ContinueAsNew, BaseExceptionGroup) as error:
             return find_continuation(error)
         except (RuntimeError, TypeError) as error:
+            # These errors typically come from asyncio code that runs on trio, so explain the fix.
             if _ASYNCIO_ERROR_PATTERN.search(str(error)):
                 error.add_note(
                     "This task runs on trio. For code that uses asyncio, declare it with "
@@ -212,7 +214,11 @@ class _TaskInvoker:
         return self._definition.result_hint in (None, type(None))
 
     def _check_workflow(self, workflow: Workflow[Any], context: Context) -> None:
-        """Raise ``BadResult`` if a returned workflow has the wrong result type or would deadlock."""
+        """Raise ``BadResult`` if the workflow that the task's function returned cannot be submitted.
+
+        The task will finish with the workflow's result, so the two result types must match. The workflow also must not
+        use the task's own order key, because it would queue behind the task that is waiting for it.
+        """
         try:
             mismatch = (
                 None
@@ -254,9 +260,9 @@ class _TaskInvoker:
             bound: dict[str, Any] = self._definition.codec.decode(payload, context.content_type, hints)
             return self._definition.parameters.unbind(bound | parent_results if parent_results else bound)
         except InvalidRequest as error:
-            # If the error names a field, the payload is readable but has other names or types than this function. A
-            # worker with another version of the function may then accept it. That is not assumed for a payload
-            # without a content type, because it was written manually.
+            # An error that names a field means that the payload is readable, but has other argument names or types than
+            # this function. A worker with another version of the function might accept it. A payload without a content
+            # type was written manually, so no version is assumed to match it.
             has_content_type = context.content_type != CONTENT_TYPE_DEFAULT
             raise BadArguments(error, may_fit_elsewhere=has_content_type and "field" in error.detail) from error
 
@@ -292,9 +298,10 @@ def _delegate_to(handle: WorkflowHandle[Any]) -> Delegation:
 
 
 def _check_order_key(workflow: Workflow[Any], context: Context) -> None:
-    """Raise ``InvalidRequest`` if a task returns a workflow that uses the task's own order key and queue.
+    """Raise ``InvalidRequest`` if a task returns a workflow that would deadlock on the task's own order key.
 
-    The task holds that key until the workflow finishes, so each would wait for the other forever.
+    Tasks in one queue with the same order key run one at a time. The returning task keeps its turn until the workflow
+    finishes, so a workflow task with that key could never start.
     """
     if context.order_key is None:
         return
@@ -310,14 +317,16 @@ def _check_order_key(workflow: Workflow[Any], context: Context) -> None:
 
 
 def _workflow_result(inputs: Inputs, converter: ResultConverter, hint: Any) -> Any:
-    """Return the result of the finished workflow that a task returned.
+    """Return the result of a workflow that a task's function returned, now that the workflow has finished.
 
-    For a chain, this is its last task's result, still serialized. For a group, it is the members' results converted to
-    ``hint``. In place of a parameter name, ``inputs`` has a marker string that tells the two apart. A group's marker
-    also gives its policy for failed members: stop, skip them, or keep their errors.
+    ``inputs`` holds the results of the workflow's last tasks, and must be fully fetched. If the workflow ends in a
+    single task, that task's result is returned still serialized. If it ends in a group, the members' results are
+    converted to the type ``hint``.
 
-    All ``inputs`` must have been fetched. Raises ``WorkflowFailed`` if a required result is missing.
+    Raises ``WorkflowFailed`` if a required result is missing.
     """
+    # ``_delegate_to`` stored a marker string in place of a parameter name. The marker shows whether the workflow ends
+    # in a group, and whether failed members fail the group, are skipped, or appear as errors in the results.
     (marker,) = inputs.parameters
     skips_failed, keeps_errors = marker == _GROUP_MARKERS["skip"], marker == _GROUP_MARKERS["keep"]
     if not skips_failed:

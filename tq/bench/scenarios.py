@@ -383,12 +383,13 @@ def measure_backlog(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_apply(scale: Scale) -> Iterator[Measurement]:
-    """Measure only the state machine and the store, without the broker, journal or network."""
+    """Measure the time per task that the state machine and the store take, without the broker, journal or network."""
     with bench_apply_cost.open_stores() as stores:
         figures = bench_apply_cost.measure_best(
             bench_apply_cost.ApplyBenchmark(stores["lmdb"], RealClock().monotonic_s), scale.apply_tasks
         )
     note = " · ".join(f"{kind} {figure:.1f}" for kind, figure in figures.items())
+    # ``figures`` has the microseconds for each kind of command. Opening the worker's session is not a cost per task.
     total = sum(figure for kind, figure in figures.items() if kind != "session")
     yield Measurement(
         "apply", "State machine time per task (submit, claim and report)", total, "µs", None, "lower", note

@@ -42,8 +42,10 @@ class BenchCluster:
     """A context manager that starts a cluster, and on exit stops every process that it started."""
 
     def __init__(self, nodes: int = 1, profile: str = "default", settings: Settings | None = None) -> None:
-        """Create the brokers. ``profile`` is the ``cluster.profile`` of a multi-node cluster, and ``settings`` adds
-        others.
+        """Create ``nodes`` brokers without starting them.
+
+        ``profile`` is the value of the ``cluster.profile`` setting, and applies only if there are several nodes.
+        ``settings`` contains further sections of the broker configuration.
         """
         self.sandbox = Sandbox("tq-bench-")
         merged = {**SETTINGS, **(settings or {})}

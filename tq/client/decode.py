@@ -184,11 +184,14 @@ def failure_group(row: dict[str, Any]) -> FailureGroup:
 
 
 def job(row: dict[str, Any]) -> Job:
-    """Decode the status of a bulk operation."""
+    """Decode the status of a bulk retry, purge or cancellation."""
     values = _collect_unknown_fields(_convert_times(row), _JOB_FIELDS)
+    # Unrecognized fields were moved to "more". ``Job`` has no attribute for them, so drop them.
     del values["more"]
     values |= {
+        # The job's ID.
         "operation": to_text(row["operation"]),
+        # "end" is the reason why the job ended.
         "finished": row["end"] is not None,
         "filter": decode_filters(row.get("filter", {})),
     }

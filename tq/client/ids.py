@@ -43,8 +43,10 @@ class IdGenerator:
         register_for_fork(self)
 
     def begin_anew(self) -> None:
-        """Reset the generator in a forked child process, so that the child does not generate the parent's next IDs."""
-        self._latest_ms += 1  # A new random start in the same millisecond could be lower than earlier IDs.
+        """Reset the generator in a forked child process, so that parent and child do not generate the same IDs."""
+        # An ID is a millisecond timestamp followed by a counter, and a new counter starts at a random value. That value
+        # could be lower than the old counter, so move to the next millisecond to keep the IDs increasing.
+        self._latest_ms += 1
         self._counters = {}
 
     def take(self, count: int) -> Sequence[int]:

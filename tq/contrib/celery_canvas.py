@@ -44,7 +44,10 @@ class Canvas(CeleryEmulation):
         self.errbacks: list[Signature] = []
 
     def flow(self, before: Workflow[Any] | None = None) -> Workflow[Any]:
-        """Convert the canvas to a ``tq.Workflow`` that runs after ``before``, if given."""
+        """Convert the canvas to a ``tq.Workflow`` that runs after the workflow ``before``, if that is given.
+
+        The tasks that were added with ``link_error`` become the workflow's failure handlers.
+        """
         flow = self._build_workflow(before)
         for errback in self.errbacks:
             flow = flow.on_failure(errback.bound(), *errback.args, **errback.kwargs)
@@ -153,9 +156,11 @@ class Signature(Canvas):
         return self.task.with_options(self.options)
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
-        """Return a workflow that runs this call after ``before``. Unless it is immutable, it receives the previous
-        result.
+        """Return a workflow that runs this call after the workflow ``before``, if that is given.
+
+        The call receives the result of ``before`` as its first argument, unless the signature is immutable (``si``).
         """
+        # The tq task, with this signature's options applied.
         task = self.bound()
         if before is None:
             return task.task(*self.args, **self.kwargs)
@@ -190,6 +195,8 @@ class group(Canvas):
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
         """Return a workflow that runs the members concurrently, after the workflow ``before`` if that is given."""
         flows = [task.flow(before) for task in self.tasks]
+        # Each member's workflow starts with the tasks of ``before``, which the group includes only once. With the
+        # policy "stop", a failed member fails the group.
         return build_group(() if before is None else before.nodes, flows, "group", "stop")
 
 
@@ -305,6 +312,10 @@ class GroupResult(AsyncResult):
 
 
 def _iter_members(client: Client, group: str) -> Iterator[TaskInfo]:
+    """Yield the direct members of the group with the ID ``group``, fetching them page by page.
+
+    ``parts=0`` omits optional data such as payloads and results.
+    """
     cursor = None
     while True:
         page = client.group_members(group, parts=0, limit=1_000, cursor=cursor)

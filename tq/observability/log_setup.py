@@ -216,6 +216,7 @@ class LineWriter:
         self._format = format_
 
     def write(self, text: str) -> None:
+        """Write ``text``, or count it as lost if that fails. If earlier lines were lost, first report how many."""
         try:
             if self.lost:
                 self._write(self._format_loss_report())
@@ -228,6 +229,10 @@ class LineWriter:
         """Do nothing, because no data is buffered."""
 
     def _write(self, text: str) -> None:
+        """Write all of ``text`` with any secrets masked. Raises OSError, or ValueError if the stream is closed.
+
+        One write may accept only part of the text. A lock for each stream keeps other threads from writing in between.
+        """
         remaining = memoryview(mask_secrets(text).encode(errors="backslashreplace"))
         with _WRITE_LOCKS.setdefault(id(self._raw), threading.RLock()):
             while remaining:
@@ -358,9 +363,11 @@ class JsonStream(io.TextIOBase):
 
         A traceback is buffered until its end, so that it becomes a single log entry.
         """
+        # ``fields`` are added to each log line. In a worker, they identify the task that is printing.
         partial, fields = self._partial, _Settings.fields()
         if partial.text and partial.fields != fields:  # Another task on this thread left its line unfinished.
             self.flush()
+        # A new line begins. Remember the task, because another one may be running when the line is logged.
         if not partial.text:
             partial.fields, partial.context = fields, contextvars.copy_context()
         partial.text += text

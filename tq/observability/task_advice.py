@@ -35,10 +35,16 @@ _BY_DEAD_REASON: Final = {
 
 
 def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[Suggestion]:
-    """Return advice for the task that the ``explain`` facts describe. ``workers`` are used to detect typos."""
+    """Return advice for a pending or failed task, given the ``facts`` that the broker's ``explain`` returned.
+
+    ``workers`` are the connected workers. If none handles the task's type, similar names among their types point to a
+    typo.
+    """
     match facts["state"]:
         case "pending":
             return _suggest_for_pending(facts, workers)
+        # Compensation of the task's steps has started. Each compensation (undo) that was rejected or has failed needs
+        # the operator's attention.
         case "dead" | "cancelled" if facts.get("is_undone"):
             rejected_types = dict.fromkeys(type_ for _id, type_, _reason in facts.get("refused_undos", ()))
             return [
@@ -48,6 +54,7 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
                 Suggestion(f"fix the cause, then retry the compensation {type_}", command("tq retry {}", id))
                 for id, type_, _state in facts.get("failed_undos", [])[:FAILED_UNDOS_SHOWN]
             ]
+        # The error is stored in the step history, so every retry would raise it again.
         case "dead" if facts.get("is_error_replayed"):
             return [
                 Suggestion("a retry would replay the error, so rerun the task", command("tq run-again {}", facts["id"]))

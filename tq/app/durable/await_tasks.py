@@ -62,6 +62,7 @@ _DEFINITIVE_REASONS: Final = frozenset(reason.name.lower() for reason in IMMEDIA
 
 def submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Any:
     """Submit a workflow and block until its result is available. This implements ``Workflow.result``."""
+    # Inside a task that runs on an event loop, a blocking wait would stall every coroutine on that loop.
     if context_for_wait("wait for a task") is not None and current_loop_library():
         raise InvalidState(
             "cannot call `result()` in an `async def` task, because it would block the event loop. Await the "
@@ -76,21 +77,26 @@ async def asubmit_and_wait(workflow: Workflow[Any], timeout: float | None) -> An
 
 
 def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[Any]:
-    """Submit a workflow and return its result.
+    """Submit a workflow, wait for it and return its result.
 
-    Inside a task, the submission and its outcome are recorded. A replay continues from the last recorded stage: it
-    returns a stored result, fetches a result that could not be stored, or resumes the wait.
+    Inside a task, the submission and its outcome are recorded in the step history, so that a replay does not submit the
+    workflow again.
     """
+    # A transactional outbox sends tasks only after the database commit, so waiting for them before the commit could
+    # never succeed.
     check_no_outbox(workflow)
     context = context_for_wait("wait for a task")
+    # Outside a worker, there is no step history.
     if context is None:
         handle = yield Effect(workflow.submit, workflow.asubmit)
         return (yield Effect(partial(handle.result, timeout), partial(handle.aresult, timeout)))
     hint = _runtime_result_hint(workflow.nodes[workflow.last].result_hint)
     operation = DurableOperation(context, workflow.name, digest(b"result\0", *task_keys(workflow)), hint)
     is_recorded = yield from begin_submission(operation, workflow, is_step=True)
+    # An earlier run stored the result or the error.
     if operation.has_outcome:
         return operation.replay()
+    # An earlier run finished waiting, but could not store the result.
     if operation.has_ended:
         return (yield from _fetch_unstored_result(operation, restore_handle(operation, workflow)))
     return (yield from operation.perform(_submit_child(operation, workflow, timeout, is_recorded=is_recorded)))
@@ -99,17 +105,19 @@ def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[
 def _submit_child(
     operation: DurableOperation, workflow: Workflow[Any], timeout: float | None, *, is_recorded: bool
 ) -> Effects[Any]:
-    """Submit a workflow from a running task unless an earlier run did, then wait for its result and record it.
+    """Submit a workflow from a running task, wait for its result, and record that result in the step history.
 
-    While this runs, a newly submitted workflow is cancelled if the calling task is. The submission is repeated during a
-    broker outage, and the calling task is not suspended until the submission is recorded.
+    ``is_recorded`` means that an earlier run of the task has already submitted the workflow, so only the wait remains.
+    During a broker outage, the submission is repeated until it succeeds.
     """
     waits, child_ids = operation.step_log.waits, owned_ids(operation, workflow)
+    # If the calling task is cancelled during this block, its child tasks are cancelled too.
     with waits.owning(*child_ids):
         if is_recorded:
             handle = restore_handle(operation, workflow)
         else:
             submit = partial(submit_and_record, operation, workflow, timeout_ms=to_timeout_ms(timeout), is_awaited=True)
+            # The calling task must not be suspended before the submission is recorded.
             with waits.working():
                 handle = yield from retry_during_outages(operation.step_log, submit)
         value = yield from _wait_durably(operation, handle, timeout, is_own=to_bytes("id", handle.id) in child_ids)
@@ -120,9 +128,11 @@ def _submit_child(
 
 
 def current_durable_context() -> Context | None:
-    """Return the running task's context if the task already has a step log, otherwise None.
+    """Return the running task's context if the task already has a step history (``step_log``), otherwise None.
 
-    Only such a task is written to be replayed, so only such a task may be suspended while it waits for a handle.
+    A suspended task resumes by running its function again. That is safe only for a task with a step history, so no
+    other task may be suspended while it waits for a handle. The result is also None inside a step, and outside a worker
+    (no ``channel``).
     """
     context = context_outside_step()
     return None if context is None or context.channel is None or context.step_log is None else context
@@ -139,16 +149,17 @@ async def await_handle(context: Context, handle: TaskHandle[Any], timeout: float
 
 
 def await_result(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Effects[Any]:
-    """Return the result of an already submitted task or group from inside a durable task.
+    """Wait inside a durable task for a task or group that is already submitted, and return its result.
 
-    A replay returns the result that is stored in the step history. If the wait ended but its result could not be
-    stored, the result is fetched from the broker again. Otherwise, this records the start of the wait and waits.
+    The wait and its outcome are recorded in the step history, so that a replay returns the same result.
     """
     name, *hint = _name_and_result_hint(handle)
     operation = DurableOperation(context, name, digest(b"handle\0", to_bytes("id", handle.id)), *hint)
     is_recorded = yield from operation.begin()
+    # An earlier run stored the result or the error.
     if operation.has_outcome:
         return operation.replay()
+    # An earlier run finished waiting, but could not store the result.
     if operation.has_ended:
         return (yield from _fetch_unstored_result(operation, handle))
 
@@ -162,7 +173,10 @@ def await_result(context: Context, handle: TaskHandle[Any], timeout: float | Non
 
 
 def _name_and_result_hint(handle: TaskHandle[Any]) -> list[Any]:
-    """Return ``[name]`` for the wait's step record, or ``[name, result type]`` if the handle has a result type."""
+    """Return the name and the result type under which the step history records a wait for ``handle``.
+
+    The list has only the name if the handle's result type is unknown.
+    """
     if isinstance(handle, GroupHandle):
         return ["group", *([] if handle.returns is None else [_runtime_result_hint(handle.returns)])]
     return ["task"] if handle.definition is None else [handle.definition.name, handle.definition.result_hint]
@@ -174,23 +188,26 @@ def _name_and_result_hint(handle: TaskHandle[Any]) -> list[Any]:
 def _wait_durably(
     operation: DurableOperation, handle: TaskHandle[Any], timeout: float | None, *, is_own: bool
 ) -> Effects[Any]:
-    """Wait for the handle's result until it arrives, the timeout elapses or the calling task is suspended.
+    """Wait inside a running task (the caller) for the result of ``handle``, in a way that survives replays.
 
-    The timeout counts from when the wait was first recorded, so it survives replays. If the awaited task's failure
-    failed an earlier attempt of the caller, the awaited task is retried and the timeout restarts.
+    The wait ends when the result arrives, the timeout elapses or the caller is suspended. The timeout counts from when
+    the wait was first recorded in the step history, so a replay does not restart it.
 
-    A later retry of the caller must know which awaited tasks to retry. A failure is therefore noted in
-    ``waits.undelivered`` until the task function receives it, and in ``waits.failures`` afterwards.
+    If an earlier attempt of the caller failed because the awaited task had failed, the awaited task is retried first,
+    and the timeout restarts. To make that possible, this function notes each failure of the awaited task. The note is
+    in ``waits.undelivered`` until the error is raised in the caller, and in ``waits.failures`` afterwards.
 
-    ``is_own`` marks a task that the caller submitted, which is cancelled with the caller.
+    ``is_own`` is true if the caller submitted the awaited task. Cancelling the caller then cancels that task too.
     """
     step_log, id, timeout_ms = operation.step_log, to_bytes("id", handle.id), to_timeout_ms(timeout)
+    # The caller must not be suspended while the wait is being set up.
     with step_log.waits.working():
         is_retried = operation.has_failed and (
             yield from retry_during_outages(step_log, partial(_retry_awaited_task, operation, handle))
         )
         if is_retried:
             _record_open_wait(operation, handle, timeout)
+        # If an earlier run started this wait, its deadline still applies.
         is_resumed = operation.kind is Kind.TASKS and not is_retried
         deadline_ms = operation.ends_ms if is_resumed else None
         if not is_resumed and timeout_ms is not None:
@@ -258,33 +275,38 @@ def _fetch_unstored_result(operation: DurableOperation, handle: TaskHandle[Any])
 
 
 def _record_open_wait(operation: DurableOperation, handle: TaskHandle[Any], timeout: float | None) -> None:
-    """Append the record that a wait for this handle has started, from which its timeout counts."""
+    """Record in the step history that the task has started to wait for ``handle``.
+
+    The wait's timeout counts from the time at which this record is stored.
+    """
     ids = [to_bytes("id", handle.id)]
     operation.append(step_record.encode_tasks(operation.key, operation.name, ids, to_timeout_ms(timeout), is_open=True))
 
 
 def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: Any, *, is_typed: bool = True) -> Any:
-    """Record that a wait has finished, together with its result if possible, and return the result.
+    """Record in the step history that a wait for ``handle`` has produced the result ``value``, and return the result.
 
-    A result is not stored if the handle has no declared result type (``is_typed`` is False), or if serializing it
-    raises ``StepFailed``. For example, a group's results may contain errors. In that case only the end of the wait is
-    recorded, unless the history already shows it, and each replay fetches the result again.
+    The result itself cannot always be stored. The handle may have no declared result type (``is_typed`` is False), or
+    serialization may raise ``StepFailed``, as it does for group results that contain errors. Only the end of the wait
+    is then recorded, and each replay fetches the result from the broker again.
     """
     if is_typed:
         try:
             return operation.record_result(value)
         except StepFailed:
             pass
+    # The history does not show the end of this wait yet.
     if operation.is_open:
         operation.append(step_record.encode_tasks(operation.key, operation.name, [to_bytes("id", handle.id)]))
     return value
 
 
 def _is_definitive(error: TqError) -> bool:
-    """Return whether the awaited task's failure is meant to be final: a cancellation, ``Fatal`` or a deadline.
+    """Return whether an awaited task ended in a way that is meant to be final.
 
-    Other failures can still be fixed and retried. They include running out of attempts, and permanent errors that tq
-    raised itself without the application choosing to give up (``is_futile``).
+    A cancellation, a ``Fatal`` error from the application and a missed deadline are final. Other failures are not,
+    because an operator can fix their cause and retry the task. Examples are running out of attempts, and errors with
+    which tq itself fails a task, such as a result that is too large (``is_futile``).
     """
     if isinstance(error, TaskCancelled):
         return True
@@ -292,12 +314,13 @@ def _is_definitive(error: TqError) -> bool:
 
 
 def _retry_awaited_task(operation: DurableOperation, handle: TaskHandle[Any]) -> Effects[bool]:
-    """Retry the awaited task whose failure failed the calling task, and return whether the wait should restart.
+    """Retry an awaited task that failed an earlier attempt of the calling task. Return whether to wait for it again.
 
-    Retrying the calling task should also retry the awaited task, or the caller would fail again with the same error.
+    Unless the awaited task is retried too, the calling task would fail again with the same error.
 
-    The caller may instead be running again because its worker died before reporting the failure. The caller then has no
-    failed attempt since the wait was recorded, and the awaited task is not retried.
+    The calling task may instead be running again because its worker died before it could report the failure. The broker
+    then lists no failed attempt since the wait was recorded. That run is not a retry, so nothing is retried and the
+    result is False.
     """
     if not (yield from _has_failed_since(operation, handle, operation.recorded_ms)):
         return False

@@ -79,10 +79,12 @@ def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) ->
             partial(call_with_timeout, function, call.name, policy.timeout_ms, lambda: step_log.now_ms),
             partial(await_with_timeout, function, call.name, policy.timeout_ms),
         )
+    # If an earlier run stored a failed try, continue with its count and its wake-up time.
     failed_tries, wake_ms = (call.record.tries, call.ends_ms or 0) if call.kind is Kind.TRY else (0, 0)
     while True:
         if failed_tries:
             yield from wait_until(call, wake_ms)
+        # The step counts as running inside this block.
         with call:
             token = CURRENT_TRY.set(failed_tries)
             try:
@@ -96,16 +98,19 @@ def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) ->
                 return call.record_result(value)
             finally:
                 CURRENT_TRY.reset(token)
-            yield flush_step_log(step_log)  # The step still counts as running, so no other branch suspends the task.
+            # Store the failed try inside the block, because a task with a running step cannot be suspended.
+            yield flush_step_log(step_log)
         wake_ms = step_log.stored_ms + backoff_ms
 
 
 def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, error: Exception) -> int | None:
-    """Record that one call of a step's function failed, and return the backoff in milliseconds, or None to give up.
+    """Record that one call of a step's function (a try) failed. Return the backoff in milliseconds, or None to give up.
 
-    When the step gives up after several calls, a record resets the stored count of tries to 0. The task's next attempt
-    can then use the full number of tries. These records do not count as progress (``continues=False``), because
-    progress resets the task's attempt count.
+    The record stores the number of failed tries, so that a replay continues counting from there. When the step gives up
+    after several tries, the stored number is reset to 0. The task's next attempt then has all tries again.
+
+    A step record normally resets the task's attempt count. These records do not (``continues=False``), because a task
+    whose step keeps failing would otherwise be retried forever.
     """
     context = call.step_log.context
     if context.cancelled:

@@ -31,7 +31,11 @@ class Namespace:
 
 
 def evaluate_annotation(annotation: Any, names: dict[str, Any]) -> Any:
-    """Evaluate an annotation, including its quoted parts. Raises ``NameError`` or whatever else evaluation raises."""
+    """Evaluate an annotation, including its quoted parts, in the namespace ``names``.
+
+    Raises ``NameError`` for an undefined name, and passes on any other exception from the evaluation.
+    """
+    # ``get_type_hints`` evaluates only an object's annotations, so attach this one to a temporary class.
     holder = type("Holder", (), {"__annotations__": {"hint": annotation}})
     return _attach_namespace(typing.get_type_hints(holder, names, names, include_extras=True)["hint"], names)
 
@@ -79,10 +83,12 @@ def field_types(hint: Any) -> dict[str, Any]:
 
 
 def _get_class_hints(cls: type) -> dict[str, Any]:
-    """Evaluate a class's annotations, trying again with the class's own names if one is undefined."""
+    """Return the evaluated type annotations of a class, including quoted ones. Raises ``NameError``."""
     try:
         return typing.get_type_hints(cls, include_extras=True)
-    except NameError:  # A class defined inside a function can refer to itself and to its nested names.
+    # The module does not contain a class that was defined inside a function. Add the class and its attributes to the
+    # namespace, so that annotations can refer to them.
+    except NameError:
         names = {**vars(cls), **vars(sys.modules.get(cls.__module__, typing)), cls.__name__: cls}
         return typing.get_type_hints(cls, localns=names, include_extras=True)
 

@@ -67,21 +67,23 @@ class TaskNode:
 
         The option is either a string or a function that computes the key from the call's arguments.
         """
+        # ``chosen`` holds the options that were set for the task.
         key = self.task.chosen.get("order_key")
         if not callable(key):
             return key
-        # One argument is an earlier task's result, which is not known yet. Submitting such a call is rejected.
+        # The parameter ``result_to`` receives an earlier task's result, which is not known yet, so the key function
+        # cannot be called. Submitting such a call is rejected.
         if self.result_to:
             return None
         computed_key: str | None = self.task.definition.parameters.call_with_arguments(key, self.args, self.kwargs)
         return computed_key
 
     def shift(self, offset: int, default_after: tuple[int, str] | None, shared_count: int = 0) -> TaskNode:
-        """Return a copy of this node for a larger workflow, in which its workflow's nodes start ``offset`` positions
-        later.
+        """Return a copy of this node for use in a larger workflow, where ``offset`` more nodes precede it.
 
-        The index of the node's dependency moves by ``offset``, unless it is among the first ``shared_count`` nodes,
-        which both workflows share. A node without a dependency gets the dependency ``default_after``.
+        ``after`` refers to the node's dependency by its index in the workflow's list of nodes, so ``offset`` is added
+        to that index. The first ``shared_count`` nodes are common to both workflows and keep their indexes. A node
+        without a dependency gets the dependency ``default_after``.
         """
         if self.after is not None:
             index, condition = self.after
@@ -89,9 +91,13 @@ class TaskNode:
         return attrs.evolve(self, after=default_after)
 
     def spec(self, ids: Sequence[str], id: str) -> TaskSpec:
-        """Build the node's ``TaskSpec`` with the given ``id``. ``ids`` has the IDs of all nodes, by index."""
-        # The parameter that will receive the dependency's result has no argument yet. Its name may start with a marker
-        # character, which tells the worker how to treat a group's failed members.
+        """Build the ``TaskSpec`` that submits this call with the task ID ``id``.
+
+        ``ids`` lists the task IDs of all nodes in the workflow, by index, and supplies the ID of the node's dependency.
+        """
+        # ``result_to`` names the parameter that will receive the dependency's result, so the payload must omit that
+        # parameter. The name may have the prefix "*" or "+", which tells the worker to skip or keep a group's failed
+        # members.
         result_parameter = (self.result_to or "").lstrip(GROUP_MARKERS) or None
         spec = self.task.call(self.args, self.kwargs, result_parameter)
         dependencies = [*spec.depends_on]
@@ -119,9 +125,10 @@ class GroupNode:
     role: Role = Role.STEP
 
     def shift(self, offset: int, _default_after: tuple[int, str] | None, _shared_count: int = 0) -> GroupNode:
-        """Return a copy of this group for a larger workflow, in which its members are ``offset`` positions later.
+        """Return a copy of this group for use in a larger workflow, where ``offset`` more nodes precede its nodes.
 
-        A group has no dependency of its own, so the other parameters exist only to match ``TaskNode.shift``.
+        A group refers to its members and its intermediate tasks (``steps``) by their indexes in the workflow's list of
+        nodes, so ``offset`` is added to each index. The other parameters are unused, and only match ``TaskNode.shift``.
         """
         members, steps = (tuple([index + offset for index in indexes]) for indexes in (self.members, self.steps))
         return attrs.evolve(self, members=members, steps=steps)

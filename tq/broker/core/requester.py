@@ -71,5 +71,9 @@ class Requester(Protocol):
     def send_grants(
         self, rid: int, index: int, session: bytes, grants: list[Any], waits_ms: list[int] | None = None
     ) -> None:
-        """Reply to a claim. If the reply never leaves this node, the grants are released."""
+        """Reply to a worker's claim with the tasks that were leased to it (``grants``).
+
+        If the reply never leaves this node, for example because the connection closes, the leases are released so that
+        other workers can claim the tasks.
+        """
         ...

@@ -141,9 +141,13 @@ class Router:
 
     @property
     def without_leader_ms(self) -> int | None:
-        """How long this node has had no reachable leader, so that its reads may be stale. None if it has one."""
+        """The milliseconds for which this node has had no reachable leader, or None if it has one or is the leader.
+
+        A node without a leader receives no updates, so its reads may be stale.
+        """
         leader = self._node.leader_id
-        is_leader = self.is_serving or self._node.leader_term  # A newly elected leader is not serving yet.
+        # ``leader_term`` is nonzero as soon as this node wins an election, even before it serves requests.
+        is_leader = self.is_serving or self._node.leader_term
         if is_leader or leader in self.reachable:
             return None
         since_ms = self._leader_changed_ms if leader is None else self._leader_unreachable_ms

@@ -172,7 +172,11 @@ class AdminHandlers:
         requester.send_items(m.StatsReply(rid, self._replica.applied_index, fields | {"events": []}), events)
 
     def cluster_status(self, requester: Requester, message: m.ClusterStatus) -> None:
-        """Send the status of all nodes. Restricted callers do not get the warning that lists API key names."""
+        """Send the status of all nodes.
+
+        A node's warning about expiring API keys lists their names. That warning is removed if the caller's own API key
+        is restricted to some queues.
+        """
         rid, sees_all = message.rid, requester.principal.queues.is_unrestricted
 
         def reply(status: ClusterStatus, _index: int) -> m.Message:
@@ -216,7 +220,8 @@ class AdminHandlers:
                 else:
                     self._leadership.node_replacement.replace(node, arguments.get("incarnation"), done)
 
-            # Without a directory ID, this only validates.
+            # ``incarnation`` is the ID of the member's new data directory. Without it, the request only checks whether
+            # a replacement is possible. Nothing changes, so nothing is audited.
             if change == "replace" and arguments.get("incarnation") is None:
                 begin(respond)
             else:
@@ -232,7 +237,11 @@ class AdminHandlers:
         begin: Callable[[ResultCallback], None],
         respond: ResultCallback,
     ) -> None:
-        """Record a cluster change in the audit log, start it, and record the error if it is rejected."""
+        """Record a cluster change in the audit log as ``action`` with the details ``facts``, and then make the change.
+
+        ``begin`` starts the change and passes its result to a callback. The result goes to the client through
+        ``respond``. If the result is an error, the rejection is first added to the audit log too.
+        """
 
         def done(result: object, index: int = 0) -> None:
             if isinstance(result, TqError):
@@ -262,13 +271,15 @@ def _redact_session(worker: WorkerSession, visible: QueueScope, visible_types: C
 
 
 def _encode_worker(session: bytes, worker: WorkerSession, running: int, bytes_max: int) -> bytes:
-    """Encode one row of the worker list in at most about ``bytes_max`` bytes.
+    """Encode one row of the worker list, shortening it if it exceeds ``bytes_max`` bytes.
 
-    A worker with many task types or a large self-description must not prevent the others from being listed.
+    The whole list must fit into one reply, so one large row must not crowd out the others. The lists of task types and
+    queues are shortened first. If that is not enough, the worker's description and statistics are dropped.
     """
     row: WorkerView = {
         "session": session,
         "name": worker.name,
+        # A worker advertises its protocol features as extra task types, which are not shown.
         "types": [name for name in worker.types if name not in FEATURES],
         "queues": list(worker.queues),
         "running": running,

@@ -80,6 +80,7 @@ class WorkerSession:
     @property
     def versions(self) -> tuple[str, str]:
         """The worker's tq version and application version. Each is empty if the worker has not reported it."""
+        # A worker reports its versions when it registers (``info``) and in every heartbeat (``stats``).
         info = self.info or self.stats
         return str(info.get("version", ""))[:VERSION_CHARS], str(info.get("app_version", ""))[:VERSION_CHARS]
 
@@ -188,32 +189,40 @@ class LeaseTable:
     # ---- heartbeats and progress -------------------------------------------------------------------
 
     def touch(self, session: bytes) -> bool:
-        """Extend a session's lifetime. Return False if the session is unknown or its expiry is already proposed."""
+        """Extend a session's lifetime because its worker has made contact, and return whether that succeeded.
+
+        It fails if the session is unknown. It also fails if the leader has already proposed a Raft log entry that
+        expires the session (``ending_until_ms`` is set), because that entry will end the session regardless.
+        """
         worker = self.sessions.get(session)
         if worker is None or worker.ending_until_ms:
             return False
         worker.expires_ms = self._advance_time() + self.session_ms
         worker.last_seen_wall_ms = self._clock.wall_ms()
+        # The sessions are kept in order of expiry.
         self.sessions.move_to_end(session)
         return True
 
     def heartbeat(self, session: bytes, tasks: list[list[Any]]) -> tuple[list[list[Any]], list[list[Any]]]:
-        """Renew the listed ``[id, fence]`` leases.
+        """Renew the leases that a worker's heartbeat lists in ``tasks`` as ``[task ID, fencing token]``.
 
-        Returns:
-            The session's pending cancellations as ``[id, fence, grace_ms]``, and its lost leases as ``[id, fence]``.
+        Return two lists. The first has the tasks that the worker must cancel, as ``[task ID, fencing token, grace
+        period in ms]``. The second has the listed leases that the session no longer holds, as ``[task ID, fencing
+        token]``.
         """
         expires_ms = self._advance_time() + self.lease_ms
         leases = self._leases
         lost: list[list[Any]] = []
         for id, fence in tasks:
             lease = leases.get(fence)
-            # A lease whose expiry is already proposed is lost too, because that log entry will end it regardless.
+            # If the leader has already proposed a log entry that expires the lease, that entry will end it regardless
+            # of this heartbeat.
             if lease is None or lease.session != session or lease.id != id or fence in self._repropose_expiry_at_ms:
                 lost.append([id, fence])
                 continue
             del leases[fence]  # Reinserting moves it to the end of the expiry order.
             leases[fence] = lease._replace(expires_ms=expires_ms)
+        # A heartbeat also reports the worker's uptime.
         self._correct_session_start_time(session)
         cancels = sorted(self._cancel_grace_ms.get(session, {}).items())
         return [[leases[fence].id, fence, grace_ms] for fence, grace_ms in cancels], lost
@@ -305,7 +314,11 @@ class LeaseTable:
         return expired
 
     def draining_session(self, lease: Sequence[Any]) -> bytes | None:
-        """Return the session that holds a lease from ``expired_leases`` if that worker is draining, or else None."""
+        """Return the session that holds an expired ``lease`` if its worker is shutting down gracefully, or else None.
+
+        Such a worker may have been killed before its shutdown finished. The caller then releases the task instead of
+        counting a crash. ``lease`` is ``[task ID, fencing token]``.
+        """
         _id, fence = lease
         session = self._leases[fence].session
         worker = self.sessions.get(session)
@@ -316,9 +329,11 @@ class LeaseTable:
         return max(1, self._lease_counts.get(session, 0))
 
     def mark_ending(self, leases: Iterable[Sequence[Any]] = (), sessions: Iterable[bytes] = ()) -> None:
-        """Record that the expiry of these leases and sessions is proposed.
+        """Record that the leader has proposed Raft log entries that expire these leases and sessions.
 
-        If they still exist after ``REPROPOSE_MS``, the proposal was lost, and they are reported as expired again.
+        They stay in this table until the entries are applied. Meanwhile, ``expired_leases`` and ``expired_sessions``
+        omit them, so that they are not proposed twice. If they still exist after ``REPROPOSE_MS``, the proposal is
+        considered lost, and those methods return them again.
         """
         retry_ms = self._time_ms + REPROPOSE_MS
         for _id, fence in leases:
@@ -337,7 +352,11 @@ class LeaseTable:
                 del self._lease_counts[session]
 
     def _is_ending(self, session: bytes, now_ms: int) -> bool:
-        """Return whether this session's expiry was proposed so recently that it must not be proposed again yet."""
+        """Return whether the leader has recently proposed a Raft log entry that expires this session.
+
+        The session stays in this table until the entry is applied. Its expiry must not be proposed again before
+        ``ending_until_ms``.
+        """
         worker = self.sessions.get(session)
         return worker is not None and worker.ending_until_ms > now_ms
 

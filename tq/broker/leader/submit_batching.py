@@ -37,7 +37,8 @@ def merge_submissions(commands: Iterable[tuple[Command, Done]]) -> list[tuple[Co
     the results of its own tasks.
     """
     merged: list[tuple[Command, Done]] = []
-    specs: list[bytes] = []  # The tasks of the current run of submissions.
+    specs: list[bytes] = []  # The encoded tasks of the submissions that are being merged.
+    # The number of tasks and the callback of each of those submissions.
     parts: list[tuple[int, Done]] = []
 
     def finish_run() -> None:

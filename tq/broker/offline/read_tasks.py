@@ -80,9 +80,10 @@ def describe_gap(root: str, state_index: int, log: OfflineLogReader) -> str | No
 
 
 def iter_tasks(txn: ReadTxn, filter: dict[str, Any], parts: int = 0) -> Iterator[TaskView]:
-    """Yield the tasks that match ``filter``, in the form that GET_TASK returns.
+    """Yield the tasks that match ``filter``, as the broker would return them to a client.
 
-    ``filter`` and ``parts`` have their wire format. Raises InvalidRequest if the filter is invalid.
+    ``filter`` is a filter map as a client sends it. ``parts`` is a bit mask of optional task data to include, such as
+    the result or the attempt history. Raises InvalidRequest if the filter is invalid.
     """
     cursor: bytes | None = None
     while True:
@@ -94,9 +95,10 @@ def iter_tasks(txn: ReadTxn, filter: dict[str, Any], parts: int = 0) -> Iterator
 
 
 def apply_log(log: OfflineLogReader, store: LmdbStore, *, persist: bool = False) -> None:
-    """Apply the log entries after the store's checkpoint, growing the store as needed.
+    """Bring the store up to date by applying the log entries that it does not contain yet.
 
-    ``persist`` makes them durable.
+    An LMDB store has a fixed maximum size. If the store fills up, the uncommitted changes are rolled back, the size is
+    increased, and the entries are applied again. The changes are written to disk only if ``persist`` is true.
     """
     while not _try_apply_log(log, store, persist=persist):
         store.rollback()

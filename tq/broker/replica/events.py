@@ -131,7 +131,11 @@ class EventStream:
     """Delivers events to subscriptions. Its length is the number of subscriptions."""
 
     def __init__(self, applier: Applier, run_job: Callable[[Iterator[None]], object]) -> None:
-        """``run_job`` runs a generator in chunks (``ChunkedReplies.run_job``)."""
+        """Create a stream without subscribers.
+
+        ``run_job`` runs a generator to its end, and lets the broker do other work at each ``yield``. The stream uses it
+        to send events to many subscribers without blocking the event loop.
+        """
         self._applier = applier
         self._run_job = run_job
         self._index = 0  # The last entry that ``on_applied`` has received.
@@ -146,12 +150,13 @@ class EventStream:
         self._count_by_client: dict[Requester, int] = {}  # The number of subscriptions of each client.
 
     def start(self, applied_index: int) -> None:
-        """Start the stream after ``applied_index``, with an empty replay buffer."""
+        """Reset the stream, so that its first events will come from the log entry after ``applied_index``."""
         self._index = applied_index
         self._replay_buffer.clear()
         self._unsent.clear()
         self._buffered_event_count = 0
-        # No event up to the end of that entry can be replayed. In an empty log, no event is missing.
+        # The buffer is now empty, so the events of all entries up to ``applied_index`` cannot be resent to clients that
+        # reconnect. If no entry has been applied, there are no such events.
         self._newest_lost_event = (applied_index, ORDINAL_MAX) if applied_index else (0, 0)
 
     def on_state_replaced(self, applied_index: int) -> None:
@@ -190,20 +195,23 @@ class EventStream:
         return self._count_by_client.get(requester, 0)
 
     def replay(self, requester: Requester, rid: int, after: list[int]) -> None:
-        """Send a subscription the buffered events that follow ``after``, which is ``[log index, position in that
-        entry]``.
+        """Send a subscriber that has reconnected the buffered events that it missed.
+
+        ``requester`` and the request ID ``rid`` identify the subscription. ``after`` is the last event that the client
+        has, as ``[log index, position among that entry's events]``.
         """
         key = (requester, rid)
         subscription = self._subscriptions[key]
-        id = subscription.id
+        task_id = subscription.id
         after_index, _after_ordinal = after
         for batch in self._replay_buffer:
             if key not in self._subscriptions:
                 return  # The client's backlog grew too large. It was notified and will resume.
             if batch.index >= after_index:
-                task_rows = None if id is None else batch.rows_by_task({id}).get(id, [])
+                task_rows = None if task_id is None else batch.rows_by_task({task_id}).get(task_id, [])
                 self._send(subscription, batch, frame_cache={}, rows=task_rows)
-        # Skip the replayed events from now on. The client's position may come from a node that is ahead of this one.
+        # Live delivery must continue after the events that were just sent. ``after`` can be even later, if the client
+        # was previously connected to a node that is ahead of this one.
         subscription.after = max(after, self._current_position)
 
     def unsubscribe(self, requester: Requester, rid: int) -> None:

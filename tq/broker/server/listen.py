@@ -60,18 +60,21 @@ async def accept_clients(
     connection_limits: ConnectionLimits | None = None,
     tls: ClientTls | None = None,
 ) -> None:
-    """Accept connections until cancelled. Their tasks run in ``nursery``, so they outlive the cancellation.
+    """Accept connections on the listening sockets until cancelled.
 
-    The Unix socket is used by this node's web UI. It needs no TLS, and each connection names the client that it acts
-    for. ``connection_limits`` defaults to the configured limit.
+    Each connection is served by a task in ``nursery``, so open connections survive the cancellation. ``tls`` applies
+    only to TCP, because the Unix socket serves this node's own web UI. ``connection_limits`` defaults to the configured
+    limit.
     """
     connection_limits = connection_limits or ConnectionLimits(owner.config.limits.connections_max)
+    # All connections share one memory limit for large requests that are only partly received.
     uploads = ReceiveBudget(trio.Event, trio.current_time)
     tcp, unix = (
         _Listener(owner, nursery, connection_limits, uploads, tls),
         _Listener(owner, nursery, connection_limits, uploads, None, is_unix=True),
     )
     async with trio.open_nursery() as accepting:
+        # Abort stalled requests, which would keep that memory from other clients.
         accepting.start_soon(uploads.watch, trio.sleep)
         for listener in listeners:
             accepting.start_soon((unix if listener.family == socket.AF_UNIX else tcp).accept, listener)
@@ -120,12 +123,16 @@ class _Listener:
         self._suppressed_warnings = 0
 
     def admit(self, connection: Connection) -> None:
-        """Admit a connection after its HELLO. Raise Backpressure at the connection limit."""
+        """Count a connection whose client has authenticated towards the broker's connection limit.
+
+        If the limit is reached, reject the connection and raise Backpressure.
+        """
         try:
             self.connection_limits.admit(connection, trio.current_time())
         except TqError as rejection:
             self.reject(connection, rejection)
             raise
+        # The rate limit on new connections is meant for unauthenticated clients, so refund this one.
         self.throttle.on_authenticated()
 
     def reject(self, connection: Connection, rejection: TqError) -> None:

@@ -94,6 +94,10 @@ class CertificateFiles:
 
     @classmethod
     def for_clients(cls, tls: TlsSection) -> CertificateFiles:
+        """Return the files of the certificate that clients see. By default, it is the one that other nodes see.
+
+        A separate certificate for clients has no CA setting, so its CA path is empty.
+        """
         if not tls.client_cert_file:
             return cls.for_nodes(tls)
         return cls("", tls.client_cert_file, tls.client_key_file, "client_cert_file", "client_key_file")

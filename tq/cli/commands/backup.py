@@ -169,6 +169,7 @@ def _write_stdout(client: Any, now: Callable[[], float]) -> BackupHeader:
     sys.stdout.flush()
     try:
         return _download(client, now, sys.stdout.buffer)
+    # The client reconnected to a node that does not have the backup that was being read.
     except NotFound:
         fail("the connection to the broker was lost, so the backup is incomplete. Run the command again")
     except BrokenPipeError:

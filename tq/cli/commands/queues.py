@@ -220,19 +220,24 @@ def set_queue(
 
 
 def _parse_setting(field: Field, text: str) -> Any:
-    """Parse a setting for ``Client.set_queue``. Returns None to reset it. Raises ``BadParameter``."""
+    """Convert the text of a ``tq queues set`` option to the value that ``Client.set_queue`` expects.
+
+    The text "default" gives None, which resets the setting. Raises ``BadParameter`` if the text is invalid.
+    """
     from tq.client.specs import Retry
 
     if text.strip().lower() == RESET_VALUE:
         return None
     if isinstance(field.form, Duration):
         return times.parse_duration(format_flag(field), text)
+    # A rate such as "100/s" is passed on as text.
     if field.metavar.startswith("RATE"):
         return text.strip()
     try:
         count = make_integer_parser()(text.strip())
     except typer.BadParameter as error:
         raise typer.BadParameter(f"{error.message}, or {RESET_VALUE!r}", param_hint=format_flag(field)) from None
+    # The ``--max-attempts`` option sets the queue's retry policy.
     return Retry(max_attempts=count) if field.name == "retry" else count
 
 

@@ -127,7 +127,9 @@ def _watch(env: CliEnv, client: Any, id: str, output: Format) -> None:
         _print_state_change(env, output, info)
         if info.ended:
             return
+        # While no events arrive, the lambda makes a cheap request to detect a lost connection.
         for event in follow_events(events, lambda: client.get(id, parts=0)):
+            # The state that was last printed already includes this event.
             if event.index <= info.index:
                 continue
             info = client.get(id, min_index=event.index)
@@ -190,7 +192,10 @@ def _print_task(env: CliEnv, output: Format, info: Any, task_steps: list[Any], v
 
 
 def _select_fields(info: Any) -> tuple[str, ...]:
-    """Return the names of the fields that ``tq status`` shows. A Celery task has its own in place of the payload."""
+    """Return the names of the fields that ``tq status`` shows.
+
+    For a Celery task, fields such as its arguments and its Celery state replace the raw payload.
+    """
     if info.celery is None:
         return STATUS_FIELDS
     index = STATUS_FIELDS.index("payload")

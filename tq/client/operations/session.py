@@ -90,11 +90,13 @@ class SessionOperations:
         self.types = list(types)
         self.queues = list(queues)
         self.seq = 0  # The sequence number of the last claim that got a reply.
-        # (id, fence) pairs. Each update is atomic, so no lock is needed.
+        # The set of leases that this session holds, as (task ID, fencing token). Each update is atomic, so threads need
+        # no lock.
         self.held: dict[tuple[bytes, int], None] = {}
         self._operations = operations
         self._on_cancel = on_cancel
         self._is_closed = False
+        # Checkpoints are numbered, so that the broker can order them.
         self._last_checkpoint_number = 0
 
     # ---- Lifecycle -----------------------------------------------------------------------------------
@@ -208,6 +210,7 @@ class SessionOperations:
         max_n = check_integer("max_n", max_n, 1, limits.CLAIM_TASKS_MAX)
         if seq is not None:
             seq = check_integer("seq", seq)
+        # The broker limits how long one request may wait, so a longer wait takes several requests.
         while True:
             wait_ms = min(left_ms, limits.CLAIM_WAIT_MS_MAX)
             number = self.seq + 1 if seq is None else seq
@@ -219,6 +222,7 @@ class SessionOperations:
             self.seq = max(self.seq, number)
             grants = [decode.grant(row) for row in reply.grants]
             left_ms = end_ms - operations.clock.monotonic_ms()
+            # Another request would need a new sequence number, so an explicit ``seq`` allows only one.
             if grants or left_ms <= 0 or seq is not None:
                 self.held.update(dict.fromkeys([(grant.spec.id, grant.fence) for grant in grants]))
                 return grants
@@ -307,7 +311,8 @@ class SessionOperations:
             is already stored. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
             returned instead of raised.
         """
-        # Using the wall clock makes the numbers increase across a worker's sessions too.
+        # Checkpoints are numbered, so that the broker can recognize an outdated one. The number is based on the wall
+        # clock, so that it also increases from one session of a worker to the next.
         self._last_checkpoint_number = max(self._last_checkpoint_number + 1, self._operations.clock.wall_ms())
         items: list[OutcomeItem] = []
         for task, data in check_pairs("checkpoints", checkpoints, "a list of (task, data)"):

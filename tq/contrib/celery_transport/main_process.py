@@ -161,6 +161,7 @@ class MainProcess:
         return not portability.has_child_exited(self.pid)
 
     def on_worker_ready(self) -> None:
+        """Make the main process send the ``worker_ready`` signal, and start responding to ``celery inspect ping``."""
         self._send(READY)
         if self._ping_responder is not None:
             self._ping_responder.start()
@@ -186,9 +187,9 @@ class MainProcess:
                 self._socket.sendall(data[sent:])
 
     def close(self) -> None:
-        """Stop responding to pings, make Celery's main process exit, and wait for it.
+        """Stop responding to ``celery inspect ping``, make Celery's main process exit, and wait until it has exited.
 
-        Call this after the task processes have exited.
+        The task processes die with the main process, so call this only after they have exited.
         """
         if self._ping_responder is not None:
             self._ping_responder.stop()
@@ -222,7 +223,11 @@ def _run_main_process(control: socket.socket, parent: int, create_lifecycle: Cal
 
 
 def _exit_process(code: int) -> NoReturn:
-    """Flush the output and exit. Call this in a ``finally``, so that no exception unwinds the worker's stack."""
+    """Flush the output and end this forked process. With a nonzero ``code``, first print the current exception.
+
+    A forked process inherits its parent's call stack, and must never return or raise into that code. Call this function
+    in a ``finally`` block to guarantee that.
+    """
     if code:
         traceback.print_exc()
     try:

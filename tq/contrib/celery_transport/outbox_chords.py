@@ -1,8 +1,9 @@
-"""Lets a Celery chord start from an outbox, without a broker.
+"""Lets a Celery chord be written to a transactional outbox, a database table whose rows are sent to the broker later.
 
-Celery stores a chord's member list and size in the result backend before it sends the last member. In an outbox these
-travel in the last member's message instead, and the worker stores them before it counts that member. They are therefore
-present when the count is complete, however long the rows have waited.
+A chord is a group of tasks (its members) and a final task (its body). Celery normally stores the chord's member list
+and size in the result backend before it sends the last member. With an outbox, the last member's message carries them
+instead, and the worker stores them before it counts that member. They are therefore present when the count is complete,
+however long the rows have waited.
 """
 
 from __future__ import annotations
@@ -21,24 +22,27 @@ class OutboxChords:
         self._open: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
     def begin(self, group_id: str, body: Any, members: Any) -> None:
-        """Start tracking a chord that is being written to an outbox. Its size is not known yet.
+        """Prepare a chord so that its size can be added to its messages later, when Celery has counted the members.
 
         ``body`` is the chord's final task, and each member's message gets a shallow copy of it. An empty list is added
-        to the body now, so that all copies share that list. ``set_size`` later fills it.
+        to the body now, so that all copies share that list. ``set_size`` later fills the list with the size and
+        ``members``.
         """
         body[_CHORD_STATE_KEY] = []
         body.tq_members = members  # An attribute of the body is not serialized with it, unlike its items.
         self._open[group_id] = body
 
     def set_size(self, group_id: str, size: int) -> tuple[int, Any] | None:
-        """Make the remaining messages of a chord carry its size and member list, and return both.
+        """Add a chord's size and member list to its messages that are not written yet, and return both values.
 
-        The list that ``begin`` added to the chord's body is filled in place, because the members' copies of the body
-        share it. Returns None if the chord is not being written to an outbox.
+        A worker will store the values in the result backend, which needs them to detect the end of the chord. Return
+        None if the chord is not being written to an outbox.
         """
         body = self._open.get(group_id)
         if body is None or _CHORD_STATE_KEY not in body:
             return None
+        # Each member's message has a shallow copy of the chord's final task (``body``), and all copies share this list.
+        # Filling the list in place therefore updates every message.
         body[_CHORD_STATE_KEY][:] = [size, body.tq_members]
         return get_state(body)
 
@@ -49,6 +53,10 @@ def clear_state(body: Any) -> None:
 
 
 def get_state(body: Any) -> tuple[int, Any] | None:
-    """Return the chord's size and serialized members if this member's message carries them."""
+    """Return the chord size and the serialized member list that a message carries, or None if it carries neither.
+
+    ``body`` is the chord's final task, of which each member's message has a copy. ``OutboxChords.set_size`` adds the
+    two values to it.
+    """
     state = body.get(_CHORD_STATE_KEY) if body else None
     return (state[0], state[1]) if state else None

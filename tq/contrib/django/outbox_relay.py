@@ -1,4 +1,7 @@
-"""The outbox relay of a Django project, which uses the project's database settings."""
+"""The outbox relay of a Django project, which sends the tasks in the project's outbox table to the broker.
+
+It connects with the project's database settings.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,9 @@ class DjangoDatabase(Database):
             raise ConfigError(
                 f"unknown database alias {redact_urls.quote_safely(self._alias)}. The DATABASES setting defines: {', '.join(connections)}"
             )
-        self._watched: Any = None  # The watchdog's thread cannot look up another thread's connection.
+        # The watchdog is a thread that shuts the connection down if the server stops responding. Django's connections
+        # are thread-local, so the connection in use is stored here, where the watchdog can reach it.
+        self._watched: Any = None
         self._watchdog = Watchdog(lambda: self._watched.connection)
 
     @property
@@ -93,8 +98,9 @@ class DjangoDatabase(Database):
     def transaction(self) -> Iterator[None]:
         """Run the block in a database transaction.
 
-        On PostgreSQL, the transaction uses the relay's own settings, unless the caller already has a transaction open.
-        All other cases use Django's ``atomic``.
+        On PostgreSQL, tq begins the transaction itself, so that it can set the isolation level and statement timeouts.
+        That is not possible if the caller already has a transaction open. In that case, and on other databases,
+        Django's ``atomic`` is used.
         """
         if self.is_postgresql and not self._is_in_callers_transaction:
             with isolated_transaction(self):
@@ -113,6 +119,10 @@ class DjangoDatabase(Database):
         return redact_urls.redact(text, [str(config["PASSWORD"] or ""), *redact_urls.list_secrets(config["OPTIONS"])])
 
     def close(self) -> None:
+        """Stop the thread that detects an unresponsive database server, and close this thread's connection.
+
+        The connection stays open if the caller has a transaction in it, because closing would abort that transaction.
+        """
         self._watchdog.close()
         if self._is_in_callers_transaction:
             return

@@ -67,7 +67,11 @@ def validate_options(location: str, values: Mapping[str, Any]) -> None:
 
 
 def build_spec_fields(values: Mapping[str, Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the ``TaskSpec`` fields for one call."""
+    """Convert a Django task's tq options (``values``) to the ``TaskSpec`` fields for one call.
+
+    A key option, such as ``concurrency_key``, may be a function. It is then called with the call's arguments to compute
+    the key.
+    """
     keys = {
         name: key(*args, **kwargs) if callable(key) else key
         for name in KEY_OPTIONS

@@ -128,9 +128,10 @@ def drop(database: Database, row: int) -> int:
 
 
 def _change_rejected_rows(database: Database, sql: str, row: int) -> int:
-    """Run an UPDATE or DELETE on one rejected row, or on ``ALL`` in batches, and return the number of rows.
+    """Run the UPDATE or DELETE statement ``sql`` on outbox rows whose tasks were rejected, and return their number.
 
-    Raises NotFound if the single row does not exist or was not rejected.
+    A rejected row has its ``error`` column set. ``row`` is one row's number (``seq``), or ``ALL`` for all rejected
+    rows, which are changed in batches. Raises NotFound if the single row does not exist or was not rejected.
     """
     count = 0
     condition = "error IS NOT NULL" + ("" if row == ALL else f" AND seq = {row:d}")
@@ -143,22 +144,23 @@ def _change_rejected_rows(database: Database, sql: str, row: int) -> int:
                     break
                 database.run(f"{sql} WHERE {condition} AND seq IN ({', '.join(str(seq) for (seq,) in batch)})")
             count += len(batch)
-            remaining = (
-                f"{condition} AND seq > {batch[-1][0]}"  # A relay may already have rejected a retried row again.
-            )
+            # Continue after this batch. A row that was just retried may be rejected again immediately, and must not be
+            # selected a second time.
+            remaining = f"{condition} AND seq > {batch[-1][0]}"
     if row != ALL and not count:
         raise NotFound(f"row {row} does not exist or was not rejected. `--status` lists the rejected rows")
     return count
 
 
 def serve(relay: Relay, log_level: str, log_format: str) -> None:
-    """Run a relay until SIGTERM or Ctrl-C."""
+    """Run a relay, which sends the tasks in the outbox table to the broker, until SIGTERM or Ctrl-C."""
     log_setup.configure(log_level, log_format)
     log.setLevel(log_setup.LEVELS[log_level])
     signals: SimpleQueue[int] = SimpleQueue()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda received, _frame: signals.put(received))
-    # Python runs signal handlers only in the main thread, so that thread must never block in a database driver.
+    # The relay runs in a background thread, while this thread only waits for a signal. Python runs signal handlers only
+    # in the main thread, so a database call that blocked here would delay the shutdown.
     with relay:
         while True:
             with suppress(Empty):  # On Windows, Ctrl-C cannot interrupt the wait, so it is handled at the timeout.

@@ -90,6 +90,10 @@ class Backlog:
 
 
 def measure_backlog(database: Database) -> Backlog:
+    """Return how many outbox rows are waiting to be sent to the broker, and the age of the oldest.
+
+    Rows with an ``error`` were rejected and are not waiting.
+    """
     ((count, first_ms),) = database.run("SELECT COUNT(*), MIN(created_ms) FROM tq_outbox WHERE error IS NULL")
     # The minimum is NULL without rows, and can have any type in a corrupt SQLite table.
     return Backlog(count, max(0, RealClock().wall_ms() - first_ms) / 1000 if isinstance(first_ms, int) else 0.0)
