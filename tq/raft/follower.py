@@ -53,8 +53,9 @@ class Follower:
     def on_leader_contact(self, leader_id: str, term: int, commit_index: int, *, is_after_silence: bool) -> None:
         """Record a message from the leader of ``term``, and reset the replication state if the term is new.
 
-        ``is_after_silence`` means that this node had not heard from a leader recently. The node may then have fallen
-        behind, so ``first_leader_commit`` is cleared. The next append sets it to the leader's current commit index.
+        This node counts as caught up once it reaches ``first_leader_commit``, the first commit index that the leader
+        sent. If the leader had been silent for a while (``is_after_silence``), that target is outdated. It is then
+        cleared, and the next append sets it again.
 
         Raises:
             InternalError: the term already has a different leader.
@@ -174,10 +175,10 @@ class Follower:
         return Ack(self.term, self._append_sequence, self._read_round, wall_ms, self._acked_index)
 
     def _durable_match_index(self) -> int:
-        """Return the last index that both matches the leader's log and is synced to disk, which is the most to
-        acknowledge.
+        """Return the highest log index that this node may acknowledge to the leader.
 
-        The result is 0 until the leader's term has been synced as well.
+        An acknowledged entry must match the leader's log and be synced to disk. The leader's term must be synced too,
+        so the result is 0 until it is.
         """
         journal = self._journal
         return min(self.match_index, journal.durable_index) if journal.durable_term >= self.term else 0
@@ -210,7 +211,9 @@ class Follower:
     def _find_first_new_index(self, message: Append) -> int:
         """Return the index of the message's first entry that is missing from the log or conflicts with it.
 
-        If there is none, return the index after the message's last entry.
+        If there is none, return the index after the message's last entry. Entries before ``base_index`` were committed
+        and then compacted, so they count as present. The log is already known to match the leader's up to
+        ``match_index``, so a conflict there violates Raft's guarantees and raises InternalError.
         """
         journal = self._journal
         for index, (term, _payload) in enumerate(message.entries, message.prev_index + 1):

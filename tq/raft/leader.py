@@ -1,5 +1,8 @@
 """The leader's side of replication: what was sent to each peer, what each has acknowledged, and flow control.
 
+PySyncObj is the Raft library that tq builds on. It selects the entries to send and advances the commit index, but only
+during a *tick*, a call that the node makes when there is work to do.
+
 - PySyncObj decides what to send by advancing each voter's next index. This module turns its appends into messages with
   sequence numbers. When the unacknowledged data reaches the ``PEER_INFLIGHT_*`` limits, the peer is paused until half
   of it is acknowledged. PySyncObj treats a paused peer as disconnected.
@@ -166,13 +169,18 @@ class Leader:
         self._send = send
         self._heartbeat_s = heartbeat_s
         self._part_bytes = part_bytes  # The size of a snapshot part.
-        # How long a peer must be caught up to be promoted, or silent to count as unavailable.
+        # This duration has two uses. A non-voter must stay caught up for this long before it is promoted, and a peer
+        # that is silent for this long counts as unavailable.
         self._ready_s = ready_ms / 1000
         self._now_s = 0.0
         self._wall_ms = 0
 
     def start_term(self, peers: list[str], non_voters: list[str], now_s: float, wall_ms: int) -> None:
-        """Start replicating in the term that PySyncObj has just won. ``peers`` are the other voters."""
+        """Create fresh replication state for every peer, because this node has just won an election.
+
+        ``peers`` are the other voters. Sending to them starts at the log's last entry. A peer that lacks earlier
+        entries rejects that append, and the leader then moves back.
+        """
         self.term, self.read_round = self._syncobj.term, 0
         self.progress = {peer: PeerProgress(self._journal.last_index, now_s) for peer in peers}
         self.progress |= {peer: self._new_non_voter(now_s) for peer in non_voters}
@@ -203,7 +211,12 @@ class Leader:
     # ---- sending -----------------------------------------------------------------------------------
 
     def send_entries(self, peer: str, prev_index: int, prev_term: int, count: int) -> bool:
-        """Send the ``count`` entries after ``prev_index``, and return whether more may be sent to ``peer`` now."""
+        """Send the ``count`` entries after ``prev_index``, and return whether more may be sent to ``peer`` now.
+
+        The Raft library (PySyncObj) calls this with a ``count`` of 0 for its own heartbeats. Those are dropped, because
+        ``send_heartbeats`` replaces them. A peer that has been sent the whole log is no longer catching up after a
+        snapshot, so ``catch_up_progress_s`` is then cleared.
+        """
         if count == 0:
             return True  # ignore PySyncObj's heartbeats; send_heartbeats replaces them
         journal, progress = self._journal, self.progress[peer]
@@ -224,7 +237,10 @@ class Leader:
 
     @property
     def has_unsent_entries(self) -> bool:
-        """Whether any voter that is not paused has entries left to send."""
+        """Whether the log has entries that can be sent to a voter now.
+
+        Paused voters do not count. Sending to a voter is paused by flow control, or while the voter needs a snapshot.
+        """
         last_index = self._journal.last_index
         return any(
             progress.next_index <= last_index and not progress.is_paused and progress.is_voter
@@ -232,9 +248,10 @@ class Leader:
         )
 
     def replicate_to_non_voters(self) -> None:
-        """Send the non-voters the synced entries that they lack.
+        """Send each non-voting member the log entries that it lacks, up to the last entry that the leader has synced.
 
-        Unsynced entries are withheld, because a single voter could lose them in a crash.
+        Unsynced entries are withheld. If the leader is the only voter, it could lose those entries in a crash, and a
+        non-voter would then have entries that the leader does not.
         """
         journal = self._journal
         for peer, progress in self.progress.items():
@@ -282,7 +299,11 @@ class Leader:
         )  # fmt: skip
 
     def next_deadline_s(self) -> float:
-        """Return when the next heartbeat is due, using the same arithmetic as ``send_heartbeats``."""
+        """Return the earliest time at which a peer needs an empty append.
+
+        A peer needs one when its heartbeat interval ends, or when it is due to be sent a new commit index. The times
+        are computed exactly as in ``send_heartbeats``, so that a call at the returned time does send the append.
+        """
         return min(
             min(progress.last_sent_s + self._heartbeat_s, progress.commit_due_s) for progress in self.progress.values()
         )
@@ -319,7 +340,12 @@ class Leader:
     # ---- responses ---------------------------------------------------------------------------------
 
     def handle_response(self, peer: str, response: Ack | Reject | SnapshotAck, now_s: float) -> bool:
-        """Process a peer's response, and return whether PySyncObj needs a tick."""
+        """Process a peer's response to an append or a snapshot part. Return whether there may be entries to commit or
+        send.
+
+        The result is always True after a rejection or a snapshot response. A rejection can move the peer's next index
+        back, and a finished snapshot transfer lets replication resume, so either can leave entries to send.
+        """
         if isinstance(response, Ack):
             return self._handle_ack(peer, response, now_s)
         if isinstance(response, Reject):
@@ -349,16 +375,19 @@ class Leader:
             progress.acknowledge(ack.matched_index)
             progress.next_index = max(progress.next_index, ack.matched_index + 1)
         progress.update_caught_up(self._journal.last_index, now_s)
-        needs_tick = self._report_match_index(peer, progress)
+        has_work = self._report_match_index(peer, progress)
         if progress.is_paused and not progress.is_full(divisor=2) and not self._needs_snapshot(progress):
             self._resume(peer, progress)
             return True
-        return needs_tick
+        return has_work
 
     def _handle_reject(self, peer: str, reject: Reject, now_s: float) -> None:
-        """Move the peer's next index back after a failed consistency check.
+        """Handle a peer's rejection of an append, by resuming replication after the last entry that the peer has
+        matched.
 
-        Stale rejections are ignored. A peer that rejects entries that it had acknowledged is sent ``Lost``.
+        Stale rejections are ignored. If the peer has lost entries that it had acknowledged, it is sent a ``Lost``
+        message instead, which makes it stop. Any rejection shows that the peer is reachable, so it counts toward the
+        leader's quorum check.
         """
         progress = self._record_response(peer, reject, now_s)
         if progress.is_voter:
@@ -392,9 +421,12 @@ class Leader:
                 self._pause(peer, progress)
 
     def on_synced(self) -> bool:
-        """Pass PySyncObj the peers' acknowledgements that were held back until the leader had synced the same entries.
+        """Resume the work that was waiting for the leader's own log to be synced to disk.
 
-        Return whether the node must run again, because entries may now be ready to commit or to send to non-voters.
+        The Raft library (PySyncObj) assumes that the leader has stored all of its own entries. A peer's acknowledgement
+        of entries that the leader had not synced was therefore withheld from the library, and is passed on now.
+
+        Return whether entries may now be ready to commit, or to send to non-voters.
         """
         # Non-voters are sent only synced entries, so they are waiting for the sync too.
         waiting_peers = [
@@ -420,13 +452,13 @@ class Leader:
         return progress
 
     def _report_match_index(self, peer: str, progress: PeerProgress) -> bool:
-        """Report the peer's match index to PySyncObj, capped at the leader's own durable index.
+        """Tell the Raft library (PySyncObj) how much of the log a voter has stored, so that it can commit entries.
 
-        The cap is needed because the library assumes that the leader has stored all of its own entries. The library
-        also resets the peer's next index on each acknowledgement, so that index is restored to avoid sending entries
-        twice.
+        The library assumes that the leader has stored all of its own entries. The reported index is therefore capped at
+        the last entry that the leader has synced. The library does not track non-voters, so nothing is reported for
+        them.
 
-        Return whether there are entries to commit or, for a non-voter, to send.
+        Return whether there are now entries to commit or, for a non-voter, entries to send.
         """
         syncobj = self._syncobj
         if not progress.is_voter:
@@ -438,18 +470,28 @@ class Leader:
             return False
         progress.reported_index = durable_index
         syncobj.feed_ack(peer, durable_index, progress.last_response_s)
+        # The library has just reset the peer's next index to follow the acknowledged entry. Restore it, so that the
+        # entries in flight are not sent twice.
         if progress.next_index != durable_index + 1:
             syncobj.feed_next_index(peer, progress.next_index, progress.last_response_s)
         return durable_index > syncobj.commit_index
 
     def _pause(self, peer: str, progress: PeerProgress) -> None:
-        """Stop sending log entries to a peer until ``_resume`` is called. Heartbeats continue."""
+        """Stop sending log entries to a peer until ``_resume`` is called. Heartbeats continue.
+
+        The Raft library (PySyncObj) selects the entries to send to voters, so it is told too. It does not track
+        non-voters.
+        """
         progress.is_paused = True
         if progress.is_voter:
             self._syncobj.pause(peer)
 
     def _resume(self, peer: str, progress: PeerProgress) -> None:
-        """Allow log entries to be sent to a paused peer again."""
+        """Allow log entries to be sent to a paused peer again.
+
+        The Raft library (PySyncObj) selects the entries to send to voters, so it is told too. It does not track
+        non-voters.
+        """
         progress.is_paused = False
         if progress.is_voter:
             self._syncobj.resume(peer)
@@ -462,7 +504,10 @@ class Leader:
 
     @property
     def wants_snapshot(self) -> bool:
-        """Whether an active peer needs a snapshot, and no usable snapshot is available."""
+        """Whether a new snapshot must be created, because a responding peer needs entries that were compacted.
+
+        The existing snapshot, if any, is sufficient as long as the log still has all entries that follow it.
+        """
         return not self._is_usable(self.snapshot_source) and any(
             map(self._is_awaiting_snapshot, self.progress.values())
         )
@@ -574,7 +619,11 @@ class Leader:
         return peer in self.progress and self._now_s - self.progress[peer].last_response_s >= self._ready_s
 
     def has_active_quorum(self, voters: Collection[str]) -> bool:
-        """Return whether a majority of ``voters``, which must include this node, is currently responding."""
+        """Return whether a majority of ``voters``, which must include this node, is currently responding.
+
+        A peer counts if it has responded within the last few heartbeat intervals, and has acknowledged at least one
+        entry (its ``match_index`` is not 0). This node always counts.
+        """
         since_s = self._now_s - _QUORUM_HEARTBEATS * self._heartbeat_s
         others = [self.progress[id] for id in voters if id in self.progress]
         responsive = [progress for progress in others if progress.match_index and progress.last_response_s >= since_s]
@@ -591,11 +640,13 @@ class Leader:
         )
 
     def missing_bytes(self) -> dict[str, int | None]:
-        """Return how many bytes of snapshot and log each lagging peer still needs, or None while its snapshot is being
-        created.
+        """Return how many bytes of snapshot and log each lagging peer still needs, by peer.
 
         A peer is lagging if it needs a snapshot, or if it is not keeping up with the log (``caught_up_s`` is then
-        None). Briefly silent peers are included, because a slow link can delay their responses.
+        None). The value is None if the peer's snapshot transfer has not started, so that its size is unknown.
+
+        Peers that have stopped responding are omitted. The timeout for that is generous, because a slow link can delay
+        the responses of a peer that is still receiving data.
         """
         return {
             peer: self._missing_bytes(progress)

@@ -29,13 +29,17 @@ class OfflineLogReader:
     """
 
     def __init__(self, disk: Disk, snapshot: SnapshotId | None = None) -> None:
+        """Scan the log's segment files in order, and stop at the first one that is corrupt or follows a gap.
+
+        Pass ``snapshot`` if the node stopped while it was installing that snapshot.
+        """
         self._disk = disk
         self._segments: list[tuple[str, SegmentScan]] = []
         self.last_index, self.last_term = FIRST_BASE_INDEX, 0
         self.is_intact = True  # False if corruption or a missing file cuts the log short.
         paths = [f"{DIRECTORY}/{name}" for name in disk.list(DIRECTORY) if name.endswith(SEGMENT_SUFFIX)]
-        # A crash interrupted the installation of this snapshot. A log that does not continue from the snapshot is
-        # obsolete, so the log counts as empty.
+        # A log that does not continue from the snapshot is obsolete. Treat it as an empty log that ends at the
+        # snapshot's last entry.
         if snapshot is not None and not is_log_past_snapshot(disk, paths, snapshot.index, snapshot.term):
             self.last_index, self.last_term = snapshot.index, snapshot.term
             return
@@ -59,11 +63,16 @@ class OfflineLogReader:
             yield index, b"" if is_membership_entry(payload) else payload[1:]
 
     def read_membership(self) -> MembershipList | None:
-        """Return the latest membership list, or None if there is none. Raises DataDamaged."""
+        """Return the cluster's latest membership list, or None if there is none. Raises DataDamaged.
+
+        The lists come from the membership entries in the log, and from the voter lists that are stored separately on
+        disk.
+        """
         lists = []
         for path, scan in self._segments:
             for index in scan.membership_indexes:
                 try:
+                    # ``_read_payloads(index - 1)`` yields ``(index, payload)`` pairs, starting with entry ``index``.
                     lists.append(decode(next(self._read_payloads(index - 1))[1], index))
                 except ValueError as error:
                     raise DataDamaged(

@@ -1,4 +1,7 @@
-"""A ``SyncStrategy`` that simulates the sync thread. The caller decides when each sync runs."""
+"""A simulation of the background thread that writes the Raft log to disk and syncs it.
+
+The simulator decides when each sync runs.
+"""
 
 from __future__ import annotations
 
@@ -9,24 +12,27 @@ from tq.raft.log.sync import Job, SyncResult, SyncStatistics
 
 
 class DelayedSync:
-    """A sync strategy whose job waits from ``start`` until ``run``.
+    """A ``SyncStrategy`` that holds each job, a function that writes and syncs the log, until ``run`` is called.
 
     ``close`` runs the pending job, as the real thread does before it exits.
     """
 
     def __init__(self) -> None:
-        self.wake: Callable[[], None] | None = None  # Called when a job has run.
+        self.wake: Callable[[], None] | None = None  # Notifies the owner that a sync has finished.
         self._job: Job | None = None  # The write-and-sync job that was started but has not run yet.
         self._result: SyncResult | None = None  # The outcome of the last job, until ``take`` collects it.
         self._sync_count = 0
 
     def start(self, job: Job) -> None:
+        """Store ``job`` without running it. Raises InternalError if the previous sync is still in progress."""
         if self.in_flight:
             raise InternalError("a sync is in flight")
         self._job = job
 
     def run(self) -> None:
-        """Run the pending job, if any, and call ``wake``."""
+        """Run the stored job, if there is one, and keep its outcome for ``take``. Then notify the owner through
+        ``wake``.
+        """
         if self._job is None:
             return
         failure: OSError | None = None

@@ -117,7 +117,10 @@ _ITEM_PREFIX: Final = cbor.dumps([bytes(limits.ID_BYTES), None, None, None])[:2]
 
 
 def _read_field_checks(cls: type[Command]) -> tuple[tuple[str, f.Check, str], ...]:
-    """Return ``(name, validator, error text)`` for each field of a command class."""
+    """Return ``(name, validator, error text)`` for each field of a command class.
+
+    Each field is declared as ``Annotated[type, validator, error text]``.
+    """
     hints = get_type_hints(cls, include_extras=True)
     return tuple([(field.name, *hints[field.name].__metadata__) for field in attrs.fields(cls)])
 
@@ -164,7 +167,11 @@ def _validate_report(command: Report, format_: int) -> TqError | None:
 
 
 def _outcome_format(outcome: Any, body: Any) -> int:
-    """Return the first entry format that supports this outcome with this body."""
+    """Return the oldest log format version that can represent an attempt's ``outcome`` with the data ``body``.
+
+    Newer formats added kinds of outcomes. They also added fields to a failure, whose format therefore depends on the
+    length of its body.
+    """
     if outcome == Outcome.CONTINUE or commands.is_signal_wait(outcome, body):
         return commands.DURABLE_FORMAT
     return FORMAT_BY_FAIL_LENGTH[len(body)] if outcome == Outcome.FAIL else _FORMAT_BY_OUTCOME.get(outcome, 1)

@@ -42,8 +42,11 @@ class EventBatch:
         self.runs.append(EventRun(kind, queue, type_, None, ids, None))
 
     def start_run(self, kind: int, queue: int, type_: int) -> tuple[list[bytes], list[int]]:
-        """Start an empty run, and return its ID and fence lists. The caller may append to them until another event is
-        added.
+        """Start an empty run of events of one kind, queue and task type, and return two lists for the caller to fill.
+
+        For each event, the caller appends the task's ID to the first list and its fencing token to the second. That is
+        cheaper than adding the events one by one. The lists must not change once another event has been added to the
+        batch.
         """
         ids: list[bytes] = []
         fences: list[int] = []

@@ -1,11 +1,10 @@
-"""Entry formats, which keep nodes of different versions from diverging.
+"""Version numbers for log entries, called *formats*, which keep nodes of different releases from diverging.
 
 Every node must apply an entry in the same way. An older node would reject a command that it does not know while a newer
-node executes it, and their states would then differ. Each entry therefore declares the *format* that it needs. A node
+node executes it, and their states would then differ. Each entry therefore declares the format that it needs. A node
 stops at an entry whose format is too new, and must be upgraded.
 
 Invariants:
-
 - An entry has the lowest format that supports all its commands. Old and new versions work together as long as no new
   command is used, so a cluster can be upgraded one node at a time.
 - Improved rules for existing commands take effect with the first entry of a new format, and apply to all later entries.
@@ -50,7 +49,10 @@ def check_format(format_: object, index: int) -> None:
 
 
 def load(txn: ReadTxn) -> int:
-    """Return the highest format that was applied to the state. Stop the node if this version does not support it."""
+    """Return the highest format of any log entry that has been applied to the stored state.
+
+    If this release of tq does not support that format, the assertion stops the node.
+    """
     raw = txn.get(Table.META, keys.FORMAT)
     format_ = 1 if raw is None else keys.unpack_u64(raw)
     assert format_ in FORMATS, f"the stored state has format {format_}, {_UPGRADE_ADVICE}"

@@ -41,10 +41,13 @@ def apply_changes(ctx: ApplyContext, command: NotesChange) -> list[int] | TqErro
 
 
 def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: int, *rank: int) -> int:
-    """Set or remove a key, renew its expiry (KEEP), or count a member under it.
+    """Apply one action to a key: set its value, remove it, renew its expiry (KEEP), or count a member under it.
 
-    A write with a ``rank`` is ignored if the stored value has a higher rank, and NOTE_UNCHANGED is returned. Counting
-    returns the member's position. The other actions return 1 if the key existed, and 0 otherwise.
+    ``body`` is the value to set, or the member to count. Counting returns the member's position in arrival order. The
+    other actions return 1 if the key existed, and 0 otherwise.
+
+    ``rank`` is an optional number that decides between competing writers, whatever their order. If the stored value has
+    a higher rank, nothing changes and the result is NOTE_UNCHANGED.
     """
     until_ms = ctx.time_ms + ttl_ms
     key_hash = keys.hash_key(key)
@@ -68,9 +71,11 @@ def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: i
 
 
 def _count_member(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: int, member: str) -> int:
-    """Increment a key's counter once per distinct member, and return the member's position in arrival order (from 1).
+    """Count ``member`` in the counter that is stored under a key, and return its position in arrival order (from 1).
 
-    A repeated member gets its original position, or 0 if the counter no longer exists.
+    A member is any string, such as the ID of a finished task in a Celery chord. Each member is counted only once, so a
+    repeated member gets its original position, or 0 if the counter no longer exists. ``existing`` is the counter's
+    current row, and ``until_ms`` is the expiry time.
     """
     member_hash = key_hash + keys.hash_key(member)
     member_row = _read(ctx.txn, member_hash)
@@ -114,7 +119,11 @@ def _read(txn: ReadTxn, key_hash: bytes) -> Row | None:
 
 
 def _write(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: int, *value: object) -> None:
-    """Store a value that expires at ``until_ms``, and replace the ``existing`` row's entry in the expiry index."""
+    """Store a key's row as ``[expiry time, log index, *value]``, and add the key to the index of expiry times.
+
+    ``value`` is the value, optionally followed by its rank among competing writes. ``existing`` is the row that is
+    being replaced, if any. Its entry in the expiry index is removed.
+    """
     if existing is not None:
         ctx.txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
     ctx.txn.put(Table.KEYS, keys.KEY_VALUES + key_hash, cbor.dumps([until_ms, ctx.index, *value]))

@@ -49,6 +49,8 @@ class TrioLoop(HandoffLoop):
         return threads + max(0, sockets - self._internal_socket_count)
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run ``coroutine`` as a new trio task. It is wrapped, because trio starts only async functions."""
+
         async def run() -> None:
             await coroutine
 
@@ -83,15 +85,17 @@ class TrioClock(trio.abc.Clock):
         return self._loop.time_s()
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """Return how many real seconds trio may sleep. If its tasks are all waiting, first let the simulation run.
+        """Return how many real seconds trio may sleep. Trio calls this before each poll for I/O.
 
-        After a task has run, trio polls for I/O once more without sleeping before it counts as idle.
+        If a timer is due or a task has just run, more work may be ready, so trio must poll again without sleeping.
+        Otherwise all tasks are waiting, and ``on_idle`` hands control to the simulation, which advances the virtual
+        time.
         """
         if deadline <= self.current_time():
             return 0
         if self._loop.has_run_since_last_poll:
             self._loop.has_run_since_last_poll = False
-            self._loop.has_run = True  # Unlike the flag above, this one stays set until the simulation reads it.
+            self._loop.has_run = True  # The simulation reads and clears this second flag, to detect progress.
             return 0
         return self._loop.on_idle(deadline)
 

@@ -35,8 +35,14 @@ class _State:
 
 
 def configure_logging(level: str, format_: str, raw: log_setup.RawStream | None = None) -> None:
-    """Configure logging in a worker or in one of its child processes, before the application is imported."""
+    """Configure logging in a worker or in one of its child processes, before the application is imported.
+
+    Each line that a task logs or prints is labelled with the task and counted against its log rate limit. The task's
+    latest lines are also kept, to be stored with its error. ``raw`` is the output stream, and defaults to standard
+    error.
+    """
     log_setup.configure(level, format_, current_task_fields, raw, admit_and_capture)
+    # This handles the application's calls to logging libraries.
     log_bridge.install(level, admit_line, capture_line)
 
 
@@ -56,7 +62,11 @@ def _task_fields(context: Context) -> dict[str, str]:
 
 
 def admit_line(_fields: Mapping[str, Any]) -> bool:
-    """Count a log line of the current task, and return whether its rate limit allows the line to be written."""
+    """Count a log line against the current task's log rate limit, and return whether the line may be written.
+
+    Lines from outside a task are always written. If earlier lines were dropped, their number is logged before the next
+    line that is allowed.
+    """
     context = CURRENT.get(None)
     if context is None:
         return True
@@ -164,13 +174,17 @@ def warn_cannot_suspend(context: Context) -> None:
 
 
 def report_dropped_lines(context: Context, count: int = 0) -> None:
-    """Report the lines that the rate limit dropped. ``count`` adds those of a child process that was killed."""
+    """Log how many of a task's log lines were dropped because it exceeded the log rate limit, if any were.
+
+    If the task's child process has died, pass the number of lines that the child dropped as ``count``.
+    """
     if context.log_capture is not None:
         count += context.log_capture.take_dropped()
     if count:
-        is_warning_hidden = "error" in log_setup.current_settings()  # The settings are the log level and format.
+        # If the log level is "error", a warning would be invisible, so log an error instead.
+        is_warning_hidden = "error" in log_setup.current_settings()
         log = get_log().error if is_warning_hidden else get_log().warning
-        # Outside the task's context, this line is not subject to the limit that it reports.
+        # Log in an empty context, so that this line is not attributed to the task and dropped too.
         contextvars.Context().run(
             log, "task exceeded the log rate limit, lines dropped", **_task_fields(context), left_out=count
         )

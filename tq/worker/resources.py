@@ -156,16 +156,18 @@ def create_resources(names: Iterable[str], factories: Mapping[str, Factory], sta
 async def create_async_resources(
     names: Iterable[str], factories: Mapping[str, Factory], stack: AsyncExitStack
 ) -> dict[str, Any]:
-    """Create resources from ``async def`` factories, and push their cleanup onto ``stack``.
+    """Call the named ``async def`` factories, and return their resources by name.
 
-    The same task must close ``stack``. Raises ``ResourceFailed`` if a factory raises.
+    A generator factory yields its resource, and its remaining code is pushed onto ``stack`` as cleanup. Close ``stack``
+    in the same trio or asyncio task that called this function. Raises ``ResourceFailed`` if a factory raises.
     """
     resources = {}
     for name in names:
         factory = factories[name]
         try:
             created: Any = asynccontextmanager(factory)() if inspect.isasyncgenfunction(factory) else factory()
-            # This matches what `asynccontextmanager` creates. Any other factory has returned a coroutine.
+            # A generator factory has produced an `asynccontextmanager` object, which is an instance of both these
+            # classes. Any other factory has returned a coroutine.
             if isinstance(created, AsyncContextDecorator) and isinstance(created, AbstractAsyncContextManager):
                 resources[name] = await created.__aenter__()
                 stack.push_async_callback(_close_async, name, created.__aexit__)

@@ -30,7 +30,8 @@ class Segment:
         return self.header.base_index + len(self.offsets)
 
     def span(self, index: int) -> tuple[int, int]:
-        """Return the start and end offsets of the record of entry ``index``."""
+        """Return the file offsets at which the record of the log entry ``index`` starts and ends."""
+        # The segment's first entry is ``base_index + 1``.
         position = index - self.header.base_index - 1
         end = self.offsets[position + 1] if position + 1 < len(self.offsets) else self.end
         return self.offsets[position], end

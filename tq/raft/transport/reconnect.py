@@ -67,14 +67,15 @@ class ReconnectBackoff:
         self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
 
     def on_inbound_connection(self) -> bool:
-        """End the backoff, because the peer has connected to this node.
+        """End the backoff, because the peer has connected to this node and is therefore running.
 
-        Return whether the driver should interrupt its wait or its stalled attempt, and connect now.
+        Return whether the caller should start a new outgoing connection now. That is the case if it is waiting for the
+        backoff to end, or if its current attempt has been connecting for ``STALLED_ATTEMPT_MS`` or longer.
         """
         now_ms = self._clock.monotonic_ms()
         self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
         self.due_ms = min(self.due_ms, now_ms)
         if self._attempt_started_ms is None:
-            return True  # The driver is waiting for the backoff to end.
+            return True  # No attempt is in progress.
         is_still_connecting = self._established_ms is None
         return is_still_connecting and now_ms - self._attempt_started_ms >= STALLED_ATTEMPT_MS

@@ -22,10 +22,10 @@ Position = tuple[int, int]
 
 
 def check_checkpoints(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation for each task lease (grant) that gave the worker the wrong checkpoint from earlier attempts.
+    """Yield a violation whenever a worker was leased a task together with the wrong checkpoint.
 
-    The violations have the rule name "kept". ``grant.checkpoint`` is None if the worker did not record what it
-    received.
+    A lease (``grant``) must carry the checkpoint that earlier attempts saved. Those attempts are the ones with a lower
+    fencing token (``fence``). "kept" is the name of this rule in violation reports.
     """
     if not history.checkpoint_writes:
         return
@@ -34,6 +34,8 @@ def check_checkpoints(history: History, tasks: dict[str, TaskHistory]) -> Iterat
         by_task.setdefault(write.id, []).append(write)
     for id, task in tasks.items():
         for grant in task.grants:
+            # ``grant.checkpoint`` is None if the worker did not record what it received. Otherwise it is a 1-tuple, so
+            # that "received no checkpoint" can be recorded too.
             if grant.checkpoint is not None:
                 earlier = [write for write in by_task.get(id, ()) if write.fence < grant.fence]
                 (received,), received_at = grant.checkpoint, grant.end

@@ -140,7 +140,12 @@ def _check_dependencies(id: str, task: TaskHistory, tasks: dict[str, TaskHistory
 
 
 def _check_delay(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Check that a delayed task was not leased to a worker before it was due."""
+    """Check that a task that was submitted with a delay was not leased to a worker before it was due.
+
+    Tasks that may have been retried manually are not checked. Recorded times are in nanoseconds: ``start`` is when a
+    request was sent, and ``end`` is when its response arrived. ``CLOCK_SLACK_MS`` allows for skew between the clients'
+    and the broker's clocks.
+    """
     if not task.submits or task.may_have_had("retry"):
         return
     first = min(task.submits, key=lambda submit: submit.start)

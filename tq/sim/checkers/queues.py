@@ -81,6 +81,7 @@ class QueueChecker:
             self._max_lengths.pop(queue, None)
             if (limit := changes["max_length"]) is not None:
                 self._max_lengths[queue] = limit
+                # Tests use this count to confirm that the run set a maximum length.
                 self.seen["bounds"] += 1
         if "concurrency" in changes:
             self._concurrency.pop(queue, None)
@@ -95,6 +96,7 @@ class QueueChecker:
                 f"{location} was granted with fence {fence} from {queue!r}, which {self._paused[queue]} has paused"
             )
         if kind is EventKind.CREATED and queue in self._max_lengths:
+            # Tests use this count to confirm that the check ran.
             self.seen["created under a bound"] += 1
             if self._queued_counts[queue] >= self._max_lengths[queue]:
                 raise InvariantViolation(
@@ -104,8 +106,10 @@ class QueueChecker:
         if kind is EventKind.STARTED:
             self._on_start(location, id, queue)
         has_lease_ended = kind in LEASE_END_EVENTS and self._running_tasks.pop(id, None) is not None
+        # Subtracts 1 if the task has stopped running.
         self._running_counts[queue] -= has_lease_ended
-        # A suspended task does not count towards max_length.
+        # A running task that starts waiting has been suspended. Unlike other waiting tasks, it does not count towards
+        # the queue's maximum length.
         is_suspended = has_lease_ended and kind is EventKind.WAITING
         if kind in ENQUEUE_EVENTS and id not in self._queued_tasks and not is_suspended:
             self._queued_tasks[id] = queue

@@ -44,9 +44,11 @@ class StepGenerator:
         self._recent_steps: list[Step] = []
 
     def on_grant(self, session: bytes, id: bytes, fence: int, index: int, step_page: list[Any] | None) -> None:
-        """Load the steps that earlier attempts stored, when the worker has been leased a task.
+        """Load the steps that earlier attempts of task ``id`` stored, now that the worker has been leased the task.
 
-        ``step_page`` is the first batch of steps, which arrives with the lease, or None if there are no steps.
+        ``fence`` is the lease's fencing token, and ``index`` is the log index of the claim. ``step_page`` arrives with
+        the lease. It ends with the first page of steps and the cursor for the next page, and is None if the task has no
+        steps.
         """
         if step_page is None:
             self._begin_attempt(id, fence, 0)
@@ -118,10 +120,10 @@ class StepGenerator:
         self._send(session, step)
 
     def _new_undo(self, id: bytes) -> Spec | None:
-        """Usually return a task that compensates for a step of task ``id``, and otherwise None.
+        """Return a compensation task for a new step of task ``id`` with a probability of 60%, and otherwise None.
 
-        It is recorded in the history as a possible submission, because the broker creates it if the step must be
-        undone.
+        The broker submits the compensation by itself if the step must be undone. The checkers would not expect that
+        task, so it is recorded here as a submission that got no response and may or may not have happened.
         """
         workload, random = self._worker.workload, self._worker.random
         if not self._worker.chance(60):

@@ -1,4 +1,7 @@
-"""The stored record of a step log that is still being copied. ``step_copy.py`` writes it."""
+"""The stored progress of copying a task's step records to the new task that reruns it (``tq run-again``).
+
+A long step history is copied over several log entries. ``step_copy.py`` does that and writes this record.
+"""
 
 from __future__ import annotations
 
@@ -52,10 +55,11 @@ class PendingCopy(NamedTuple):
 
 
 def read_pending_copy(txn: ReadTxn, successor: bytes) -> PendingCopy | None:
-    """Return the unfinished copy of step records into a rerun task, or None. Each record number takes two bytes."""
+    """Return the progress of copying step records into the task ``successor``, or None if no copy is in progress."""
     raw = txn.get(Table.KEYS, keys.pending_copy(successor))
     if raw is None:
         return None
     source, copied_count, due_ms = _HEAD.unpack_from(raw)
+    # The rest of the row lists the numbers of the records to copy, as 16-bit integers.
     numbers = struct.unpack_from(f">{(len(raw) - _HEAD.size) // 2}H", raw, _HEAD.size)
     return PendingCopy(source, copied_count, due_ms, numbers)

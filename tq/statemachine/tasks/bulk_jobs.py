@@ -1,4 +1,5 @@
-"""Bulk retry, purge and cancel by filter.
+"""Bulk jobs, which retry, purge or cancel all tasks that match a filter. ``operation`` is a job's ID, and ``verb`` is
+its action.
 
 JOB_BEGIN records the job, and each JOB_STEP processes a bounded slice of it. The job ends when it has scanned
 everything, reaches its limit, or is stopped by JOB_STOP. It covers only the tasks that existed when it began, or at an
@@ -87,17 +88,23 @@ class BulkJob:
 
     @property
     def ended_range(self) -> tuple[bytes, bytes]:
-        """The ``(start, stop)`` keys of the finished tasks that the job has yet to scan in its current task state.
+        """The ``(start, stop)`` keys of the finished tasks that the job must scan next.
 
-        Keys in the ENDED table start with the state and the end time. Appending a zero byte gives the next possible
-        key.
+        The ENDED table indexes finished tasks by state and then by end time. The job scans one state at a time, the
+        first of ``states_left``. The range starts just after the last scanned key, which appending a zero byte
+        achieves. It stops after the end time ``until_ms``.
         """
         state = bytes((self.states_left[0],))
         return self.last_key + b"\x00" if self.last_key else state, state + (self.until_ms + 1).to_bytes(8, "big")
 
     def status(self, operation: bytes, end: str | None = None, ended_ms: int = 0, stopped_by: str = "") -> Status:
-        """Return the job's status. ``end`` is the reason it ended, or None while it is running."""
-        if self.by is None:  # A job from the legacy JOB_START command keeps its original status format.
+        """Return the job's status as clients receive it.
+
+        ``operation`` is the job's ID, and ``verb`` is its action: retry, purge or cancel. ``done`` counts the tasks
+        that the job has changed. ``end`` is the reason why the job ended, or None while it is running.
+        """
+        # A job from an older release has no requester (``by``), and keeps that release's status format.
+        if self.by is None:
             return [operation, self.verb, self.done, self.matched, end is not None]
         return {
             "operation": operation,
@@ -134,6 +141,7 @@ def start_job(ctx: ApplyContext, command: JobStart) -> object:
         task_filter = Filter.from_command(command.filter)
     except InvalidRequest as error:
         return error
+    # The task states to scan depend on the action (``verb``): retry, purge or cancel.
     states = target_states(command.verb, task_filter.states)
     if isinstance(states, TqError):
         return states
@@ -146,7 +154,8 @@ def start_job(ctx: ApplyContext, command: JobStart) -> object:
     job = BulkJob(
         command.verb, command.filter, command.limit, command.delay_ms, ctx.time_ms, ctx.index, list(map(int, states))
     )  # fmt: skip
-    # The legacy JOB_START command has neither a requester nor a cutoff time.
+    # Only the newer form of the command has the requester's name (``by``), and the time up to which tasks are included
+    # (``as_of_ms``).
     if isinstance(command, JobBegin):
         job.by = command.by
         job.as_of_ms = ctx.time_ms if command.as_of_ms is None else min(command.as_of_ms, ctx.time_ms)
@@ -155,12 +164,16 @@ def start_job(ctx: ApplyContext, command: JobStart) -> object:
 
 
 def step_job(ctx: ApplyContext, command: JobStep) -> object:
-    """Continue a bulk retry, purge or cancellation for up to ``limit`` tasks, and return the job's status."""
-    operation = command.operation
-    job = _load(ctx, operation)
+    """Process the next tasks of a bulk job, at most ``command.limit`` of them, and return the job's status.
+
+    A job is spread over many such commands, so that no single log entry takes long to apply.
+    """
+    job_id = command.operation
+    job = _load(ctx, job_id)
     if not isinstance(job, BulkJob):  # This is the final status of a finished job, or an error.
         return job
     matcher = Matcher(ctx.txn, Filter.from_command(job.filter))
+    # No task can match the filter.
     if matcher.is_empty:
         end_reason: str | None = FINISHED
     elif job.verb == JOB_CANCEL:
@@ -168,23 +181,31 @@ def step_job(ctx: ApplyContext, command: JobStep) -> object:
     else:
         end_reason = _retry_or_purge_slice(ctx, job, matcher, command.limit)
     if end_reason is not None:
-        return _finish(ctx, operation, job, end_reason)
-    ctx.txn.put(Table.JOBS, operation, job.encode())
-    return job.status(operation)
+        return _finish(ctx, job_id, job, end_reason)
+    ctx.txn.put(Table.JOBS, job_id, job.encode())
+    return job.status(job_id)
 
 
 def stop_job(ctx: ApplyContext, command: JobStop) -> object:
-    """Stop a job without undoing its work, and return its final status."""
+    """Stop a bulk job without undoing its work, and return its final status.
+
+    If the job has already ended, return its stored status. If it does not exist, return an error.
+    """
     job = _load(ctx, command.operation)
     return _finish(ctx, command.operation, job, STOPPED, command.by) if isinstance(job, BulkJob) else job
 
 
 def expire_operation(ctx: ApplyContext, operation: bytes) -> None:
-    """Delete a stored response or job status whose deduplication window has passed."""
+    """Delete the stored response to the request with the ID ``operation``, because its retention has ended.
+
+    Responses are stored for a while so that a resent request is not executed twice. The response to a bulk job is the
+    job's final status.
+    """
     raw = ctx.txn.get(Table.OPERATIONS, operation)
     assert raw is not None, f"operation {operation.hex()} has a timer but is missing from the store"
     ctx.txn.delete(Table.OPERATIONS, operation)
     kind, status = cbor.loads(raw)
+    # A finished job is also indexed by its end time, unless it has the legacy status format, which is a list.
     if kind == Op.JOB_START and isinstance(status, dict):
         ctx.txn.delete(Table.KEYS, keys.job_ended(status["ended_ms"], operation))
 
@@ -198,10 +219,12 @@ def list_unfinished(txn: ReadTxn) -> list[bytes]:
 
 
 def find(txn: ReadTxn, operation: bytes) -> Status:
-    """Return the status of a job, or raise NotFound."""
+    """Return the status of the bulk job with the ID ``operation``, or raise NotFound."""
     raw = txn.get(Table.JOBS, operation)
     if raw is not None:
         return BulkJob.decode(raw).status(operation)
+    # The job is not running. A finished job's status is stored as the response to the request that started it. This
+    # table also holds the responses to other kinds of request.
     raw = txn.get(Table.OPERATIONS, operation)
     if raw is None:
         raise _job_not_found(operation)
@@ -212,8 +235,12 @@ def find(txn: ReadTxn, operation: bytes) -> Status:
 
 
 def list_page(txn: ReadTxn, limit: int, cursor: bytes | None) -> tuple[list[Status], bytes | None]:
-    """Return running jobs, then finished jobs, newest first, and the cursor for the next page."""
-    statuses = [] if cursor else [find(txn, operation) for operation in reversed(list_unfinished(txn))]
+    """Return one page of job statuses, and the cursor for the next page or None.
+
+    The first page starts with all running jobs. Each page then has up to ``limit`` finished jobs, newest first.
+    """
+    statuses = [] if cursor else [find(txn, job_id) for job_id in reversed(list_unfinished(txn))]
+    # This index orders the finished jobs by end time. Each key ends with the job's ID.
     rows = txn.scan_back(Table.KEYS, keys.JOB_ENDS, cursor or keys.prefix_end(keys.JOB_ENDS), limit)
     statuses += [find(txn, key[-limits.ID_BYTES :]) for key, _ in rows]
     return statuses, rows[-1][0] if len(rows) == limit else None
@@ -249,12 +276,13 @@ def is_cancel_candidate(raw: bytes, states: Collection[int], until_ms: int) -> b
 
 
 def is_protected(txn: ReadTxn, verb: int, task: Task) -> bool:
-    """Return whether a bulk retry or purge (``verb``) must skip this finished task.
+    """Return whether a bulk retry or purge must skip this finished task. ``verb`` selects which of the two it is.
 
-    A purge skips a task whose compensations are pending or whose result is still needed.
+    A purge skips a task whose compensations have yet to run, or whose result another task still needs.
 
-    A retry skips a task that did not fail (``NO_FAILURE``): one that debouncing replaced, or a failure handler that was
-    not needed. A retry also skips a task that was compensated, or whose dependencies still cannot be met.
+    A retry skips a task that ended without failing (``NO_FAILURE``). Examples are a task that a newer submission
+    replaced, and a failure handler that was not needed. A retry also skips a task whose steps were compensated, or
+    whose dependencies still cannot be met.
     """
     if verb != JOB_RETRY:
         return undo.is_pending(txn, task) or inputs.find_purge_blocker(txn, task) is not None
@@ -277,7 +305,11 @@ def _job_not_found(operation: bytes) -> NotFound:
 
 
 def _finish(ctx: ApplyContext, operation: bytes, job: BulkJob, end: str, stopped_by: str = "") -> Status:
-    """End a bulk job for the reason ``end``, and return its final status, which is stored for later queries."""
+    """End the bulk job with the ID ``operation`` for the reason ``end``, and return its final status.
+
+    The job is removed from the running jobs. Its status is stored as the response to the request that started it, where
+    later queries find it.
+    """
     status = job.status(operation, end, ctx.time_ms, stopped_by)
     ctx.txn.delete(Table.JOBS, operation)
     save_response(ctx, operation, Op.JOB_START, status)
@@ -290,12 +322,14 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
     """Examine the next ``budget`` finished tasks for a bulk job, and retry or purge those that match its filter.
 
     ``job.verb`` selects the action. The job scans one final state at a time, oldest task first, and continues after
-    ``job.last_key``. Returns LIMIT or FINISHED if the job is done, or None if another call is needed.
+    ``job.last_key``. Return LIMIT if the job has changed its maximum number of tasks, FINISHED if it has scanned all
+    tasks, or None if another call is needed.
     """
     while job.states_left and budget:
         state = job.states_left[0]
         rows = ctx.txn.scan(Table.ENDED, *job.ended_range, budget)
         for key, _ in rows:
+            # One log entry may read only a limited number of bytes.
             if ctx.is_read_budget_spent:
                 return None
             job.last_key = key
@@ -306,6 +340,7 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
             task = unpack(id, raw)
             if task.state != state:
                 continue  # It was retried along with an earlier task.
+            # A filter on tags or payload reads the whole submitted task (its spec).
             if matcher.reads_specs:
                 ctx.read_bytes += task.spec_bytes
             # A fencing token encodes the log index at which the attempt started. Skip tasks that ran after the job
@@ -333,11 +368,11 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
 def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int) -> str | None:
     """Scan the next tasks for a bulk cancellation, highest ID first, and cancel up to ``budget`` that match its filter.
 
-    Only tasks that are in one of ``job.states_left`` and were submitted by ``job.until_ms`` are considered. The specs
-    that the filter reads count toward the log entry's read limit. For a cancellation, ``job.delay_ms`` is the grace
-    period of running tasks.
+    Only tasks that are in one of ``job.states_left`` and were submitted by ``job.until_ms`` are considered. Running
+    tasks get ``job.delay_ms`` as a grace period in which to stop.
 
-    Returns LIMIT or FINISHED if the job is done, or None if another call is needed.
+    Return LIMIT if the job has cancelled its maximum number of tasks, FINISHED if it has scanned all tasks, or None if
+    another call is needed.
     """
     scan_limit = budget * CANCEL_SCAN_FACTOR
     rows = ctx.txn.scan_back(Table.TASKS, b"", job.last_key or None, scan_limit)
@@ -348,6 +383,8 @@ def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int
         job.scanned += 1
         if not is_cancel_candidate(raw, job.states_left, job.until_ms):
             continue
+        # One log entry may read only a limited number of bytes. A filter on tags or payload reads the submitted task
+        # (its spec), which counts toward that limit.
         before = matcher.spec_bytes
         is_match = _matches(ctx, matcher, id, raw)
         ctx.read_bytes += matcher.spec_bytes - before
@@ -367,7 +404,11 @@ def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int
 
 
 def _matches(ctx: ApplyContext, matcher: Matcher, id: bytes, raw: bytes) -> bool:
-    """Return whether a task matches the job's filter. Charge any history read to the log entry's read budget."""
+    """Return whether the task with the packed header ``raw`` matches the job's filter.
+
+    The filter may read the task's attempt history. One log entry may read only a limited amount of data, so those bytes
+    are added to ``ctx.read_bytes``.
+    """
     before = matcher.history_bytes
     is_match = matcher.matches(id, raw)
     ctx.read_bytes += matcher.history_bytes - before

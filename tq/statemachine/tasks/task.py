@@ -212,7 +212,10 @@ class KeyLimitIds(NamedTuple):
 
     @property
     def subqueue(self) -> bytes:
-        """An ID shared by all tasks with the same concurrency key and rate key, or empty if the task has neither."""
+        """An ID shared by all tasks with the same concurrency key and rate key, or empty if the task has neither.
+
+        If the task has only one of the two limits, this is that limit's ID. If it has both, this is a hash of both IDs.
+        """
         ids = self.counted_ids
         if len(ids) == 1:
             return ids[0]
@@ -334,14 +337,15 @@ class HeaderClass:
     __slots__ = ("band", "count", "header_bytes", "is_limited", "new_prefix", "queue", "type")
 
     def __init__(self, state: int, flags: int, reason: int, priority: int, queue: int, type_: int) -> None:
-        # The first bytes of each task's header after the update.
+        """Precompute the values that a claim or report needs to move many similar tasks to the new ``state``."""
+        # These bytes replace the start of each task's stored header.
         self.new_prefix = HEADER_CLASS.pack(RECORD_VERSION, state, flags, reason, priority, queue, type_)
         self.is_limited = bool(flags & LIMITED)  # The tasks have an order key, concurrency key or rate key.
         # The length of the part of the header that precedes the session and the worker's name.
         self.header_bytes = HEADER_BYTES + (LIMITS.size if self.is_limited else 0)
         self.queue = queue
         self.type = type_
-        self.band = BAND_BY_PRIORITY[priority]  # The priority range under which the tasks are counted.
+        self.band = BAND_BY_PRIORITY[priority]  # Tasks are counted by priority range: low, normal or high.
         self.count = 0  # How many tasks of this class have been updated.
 
 

@@ -122,6 +122,7 @@ class Filter:
         if prefix is not None and not (prefix.__class__ is str and _ID_PREFIX.fullmatch(prefix)):
             raise InvalidRequest.of("filter.id_prefix", prefix, "must be 1 to 32 hexadecimal digits")
         return cls(
+            # The oldest format has room for only one ``state``. Later formats added the list ``states``.
             _parse_state_numbers([state] if state is not None else states),
             _check_string("queue", queue),
             _check_string("type", type_),
@@ -165,15 +166,21 @@ class Filter:
 
 
 class Matcher:
-    """Tests stored tasks against a filter and against the queues that the caller may see."""
+    """Tests stored tasks against a filter and against the queues that the caller may see.
+
+    A task is stored in three parts. The *header* has its state, queue, type and times. The *history* has its past
+    attempts. The *spec* is the task as it was submitted, with its tags and payload.
+    """
 
     def __init__(self, txn: ReadTxn, task_filter: Filter, scope: QueueScope = ALL_QUEUES) -> None:
         """Convert the filter's values to their stored byte form, so that most tasks need no unpacking."""
-        # These count the reads beyond task headers, so that callers can bound their work.
+        # Some filters must read a task's attempt history, or its spec (the task as submitted, with tags and payload).
+        # These counters track such reads, so that callers can limit their work.
         self.row_reads = 0
         self.spec_bytes = 0
         self.history_bytes = 0
         self._txn = txn
+        # Stored tasks refer to their queue and type by number.
         self.queue = None if task_filter.queue is None else find_number(txn, keys.KIND_QUEUE, task_filter.queue)
         self.type = None if task_filter.type is None else find_number(txn, keys.KIND_TYPE, task_filter.type)
         # No task can match, because the filter names a queue or type that is unknown, or a queue that is hidden.
@@ -199,8 +206,9 @@ class Matcher:
         self._worker = task_filter.worker
         if task_filter.worker is not None and _ID_TEXT.fullmatch(task_filter.worker):
             self._session = bytes.fromhex(task_filter.worker)
-            # The attempt history records only workers' names. A closed session's name is unknown (None), so it can
-            # match only the session ID in the header of a completed task.
+            # The filter gives a session ID, but the attempt history has only worker names, so look up the name. The
+            # name is None if the session has closed. Only completed tasks can match then, because their headers contain
+            # the session ID.
             self._worker = read_worker_name(txn, self._session)
         self._has_worker_filter = task_filter.worker is not None
         self._worker_bytes = b"" if self._worker is None else self._worker.encode()
@@ -213,9 +221,8 @@ class Matcher:
     def matches(self, id: bytes, raw: bytes) -> bool:
         """Return whether the task with the packed header ``raw`` matches the filter.
 
-        The 4-byte queue and type numbers and the 8-byte times are compared as big-endian bytes, which sort like the
-        numbers. ``_ended`` and ``_created`` are ``(since, before)`` ranges. The header is unpacked only if the history
-        or the spec must be read too.
+        Unpacking is slow, so the header's fields are compared as bytes. They are big-endian, and therefore sort like
+        the numbers. ``_ended`` and ``_created`` are ``(since, before)`` ranges.
         """
         if self._states is not None and raw[t.STATE_OFFSET] not in self._states:
             return False
@@ -234,6 +241,8 @@ class Matcher:
             return False
         if self._prefix is not None and not id.hex().startswith(self._prefix):
             return False
+        # Filters on the worker, error, tags or payload must read more of the task. ``_may_match`` first rules out tasks
+        # cheaply.
         return not self._needs_more_than_header or (
             self._may_match(raw) and self._matches_history_and_spec(t.unpack(id, raw))
         )
@@ -267,6 +276,11 @@ class Matcher:
         return has_history or not self._has_worker_filter
 
     def _matches_history_and_spec(self, task: t.Task) -> bool:
+        """Return whether a task passes the parts of the filter that need more than its header.
+
+        The worker and the last error are looked up in the attempt history. The tags and the payload are looked up in
+        the spec, which is the task as it was submitted.
+        """
         if self._has_worker_filter and not self._matches_worker(task):
             return False
         if (self._error is not None or self._location is not None) and not self._matches_last_error(task):
@@ -311,7 +325,10 @@ class Matcher:
         return self._error is None or bool(kind == self._error or kind.endswith(self._error_suffix))
 
     def _read_history(self, task: t.Task) -> Iterator[list[Any]]:
-        """Yield the history rows, newest first."""
+        """Yield the rows of a task's attempt history, newest first.
+
+        Each read is counted, so that the matcher's caller can limit the work of one request.
+        """
         for row, size in history.read_rows_reversed(self._txn, task):
             self.row_reads += 1
             self.history_bytes += size
@@ -320,7 +337,9 @@ class Matcher:
     def _matches_spec(self, task: t.Task) -> bool:
         """Return whether a task's tags and payload match the filter.
 
-        The encoded spec is searched as bytes first, which rules out most tasks without parsing it.
+        Both are stored in the task's spec, which is the encoded task as it was submitted. The spec is searched as raw
+        bytes first, which rules out most tasks without parsing it. ``_payload_needles`` are the forms that the search
+        text can take in a payload.
         """
         raw = self._txn.get(Table.SPECS, task.id)
         assert raw is not None, f"task {task.id.hex()} has no spec"

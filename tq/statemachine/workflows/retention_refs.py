@@ -86,15 +86,20 @@ def find_referrer(ctx: ApplyContext, item: Task | Group, *, is_over_capacity: bo
 
 
 def _load(ctx: ApplyContext, id: bytes) -> Task | Group | None:
-    """Load a task or group, and count the visit toward the limit on data that one log entry may read."""
+    """Return the task or group with this ID, or None if it does not exist.
+
+    One log entry may read only a limited amount of data, and each call counts toward that limit.
+    """
     ctx.read_bytes += VISIT_COST_BYTES
+    # Look for a task, then for a group that this log entry has already loaded, and then for a stored group.
     return load(ctx, id) or ctx.groups.get(id) or group.read(ctx.txn, id)
 
 
 def find_outermost_group(ctx: ApplyContext, item: Task | Group) -> Group | None:
-    """Return the outermost group that the item will be purged with, or None.
+    """Return the outermost group that contains this task or group, or None if no group contains it.
 
-    A group whose purge has already begun no longer retains its members, so the search stops below it.
+    Members are kept until their group is purged, and groups can be nested. A group whose purge has already begun no
+    longer keeps its members, so that group and the groups around it are ignored.
     """
     outermost = None
     while item.member is not None:
@@ -106,10 +111,11 @@ def find_outermost_group(ctx: ApplyContext, item: Task | Group) -> Group | None:
 
 
 def _is_retained(ctx: ApplyContext, referrer: Task | Group, *, is_over_capacity: bool) -> bool:
-    """Return whether a task or group is unfinished or within its own retention, and so keeps what it refers to.
+    """Return whether ``referrer`` must still be stored, so that the tasks and groups it needs must be stored too.
 
-    When too many finished tasks are stored (``is_over_capacity``), the only finished referrers that count are dead
-    ones.
+    That is the case while it is unfinished, or until its retention period ends. When too many finished tasks are stored
+    (``is_over_capacity``), the retention period counts only for dead tasks and groups, which an operator may still
+    retry.
     """
     if referrer.state not in FINAL_STATES:
         return True
@@ -119,10 +125,11 @@ def _is_retained(ctx: ApplyContext, referrer: Task | Group, *, is_over_capacity:
 
 
 def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
-    """Return the IDs of the tasks and groups that refer directly to this item, and so may keep it from being purged.
+    """Return the IDs of the tasks and groups that directly need ``item``, and so may keep it from being purged.
 
-    These are its dependents, the tasks that need its result, its group, and the durable task that submitted it. For a
-    skipped task, they include the parent that caused the skip, because retrying that parent restores the task.
+    These are the tasks that depend on it or receive its result, its group, and the durable task that submitted it. If
+    the item was skipped because a dependency failed, that dependency is included too, because retrying the dependency
+    restores the item.
     """
     txn = ctx.txn
     prefix = keys.dependent(item.id)
@@ -139,9 +146,10 @@ def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
 
 
 def _group_owner(txn: ReadTxn, id: bytes) -> list[bytes]:
-    """Return the task for which a group is retained, as a list of at most one ID.
+    """Return the ID of the task that needs a group's results, as a list that is empty if there is no such task.
 
-    That task is named in the ``kept_for`` option of the group's first task, which can be inside a nested group.
+    A running task that submits other tasks puts its own ID in their ``kept_for`` option, so that they are not purged
+    before it is. For a group, the option is read from the first member.
     """
     for _ in range(limits.GROUP_DEPTH_MAX):
         first = next(iter(group.read_members(txn, id, b"", 1)), None)
@@ -151,5 +159,6 @@ def _group_owner(txn: ReadTxn, id: bytes) -> list[bytes]:
         if raw is not None:
             kept_for = parse(raw).kept_for
             return [] if kept_for is None else [kept_for]
+        # The first member is a nested group, so continue with that group's first member.
         id = first.id
     return []

@@ -242,8 +242,9 @@ async def _write_parts(
     await servicer_context.send_initial_metadata(())
     async with aclosing(subscription.read_pages(client)) as pages:
         async for page in pages:
-            # Gap and restart markers go only to callers that passed an offset. Other callers may be too old to
-            # recognize markers, and would take them for empty parts.
+            # Besides the partial results (``parts``), ``entries`` has markers that report lost results or a restart of
+            # the stream. Only callers that passed an offset get the markers. Other callers may be too old to recognize
+            # a marker, and would mistake it for an empty result.
             for part in page.entries if subscription.is_resumed else page.parts:
                 message = reply_class()
                 protobuf.fill_message(message, part)
@@ -320,7 +321,10 @@ def _get_metadata(servicer_context: ServicerContext, name: str) -> str:
 
 
 async def _abort(servicer_context: ServicerContext, error: TqError) -> None:
-    """End the call with the status that matches the error, and put the error code in the trailing metadata."""
+    """End the call with the gRPC status that matches ``error``, and add the error's details as trailing metadata.
+
+    ``tq-done`` is "unknown" if the request may have taken effect despite the error, and "no" otherwise.
+    """
     status, problem = build_problem(error)
     metadata = [("tq-code", error.code), ("tq-retryable", str(error.retryable).lower()), ("tq-done", problem["done"])]
     retry_after_s = get_retry_after_s(error)

@@ -53,10 +53,12 @@ class SideState(OldSideStateNames):
     def __init__(self) -> None:
         self.log_capture: LogCapture | None = None  # The captured log lines, or None if nothing was logged.
         self.progress: ProgressReport | None = None  # The latest progress report.
-        self.is_progress_queued = False  # Whether the channel already has this context queued for a progress report.
-        # Whether this task has submitted a task that was deduplicated against this task. That is logged once.
+        self.is_progress_queued = False  # Whether sending ``progress`` to the broker is already scheduled.
+        # Whether the broker has dropped one of this task's submissions as a duplicate of this task itself. The flag
+        # ensures that the warning is logged only once.
         self.has_duplicated_itself = False
-        # `(index of the middleware, error type)` for each error that error-reporting middleware has seen.
+        # The errors that middleware has already reported, as `(index of the middleware, error type)`, so that they are
+        # not reported twice.
         self.observed_errors: list[tuple[int, str]] = []
         # The waits of handler threads for a broker response. A cancellation wakes them.
         self.blocked_waits: list[checkpoints.InterruptibleWait] = []
@@ -127,12 +129,13 @@ class AttemptState(OldContextNames):
         self.step_log: StepLog | None = None  # The step history, or None while the task has none.
         # The task's codec, which also serializes its steps. None until the task's function is called.
         self.codec: Any = None
-        # The tasks that were submitted before the first step, which a step history must include later.
+        # The tasks that the function submitted before its first step. They are added to the step history if one is
+        # created later, so that a replay does not submit them again.
         self.early_submissions: list[EarlySubmission] | None = None
         # The app's publisher of partial results. Without one, they are discarded.
         self.stream_publisher: StreamPublisher | None = None
-        # In a compensation, a list with the step being compensated if that step returned. None until it has been looked
-        # up.
+        # Used by a task that compensates (undoes) a step. The list holds that step, or is empty if the step has no
+        # result. None means that the step has not been looked up yet.
         self.compensated_steps: list[Any] | None = None
         self.task_waits = 0  # The number of calls that are currently waiting for other tasks.
         # The attempt's timeout, or None. Not set in a child process, where waits suspend immediately.
@@ -156,16 +159,16 @@ class AttemptState(OldContextNames):
         return None if self._side_state is None else self._side_state.log_capture
 
     def has_submitted(self, noted: EarlySubmission) -> None:
-        """Record that the task has submitted other tasks before its first step.
+        """Remember a submission that the task made before its first step. Despite its name, this method is not a query.
 
-        If the task later runs a step, these submissions are added to its step history, so that a replay does not repeat
-        them.
+        The task has no step history yet. If it later runs a step, the remembered submissions are added to the new
+        history, so that a replay does not repeat them.
         """
         with LAZY_INIT_LOCK:
             if self.early_submissions is None:
                 self.early_submissions = []
-            # Stop collecting just beyond the size limit of a step history. Storing the list then fails, so a history is
-            # never silently incomplete.
+            # To bound memory, keep at most one more submission than a step history can hold. The extra one makes
+            # storing the list fail, which is safer than storing an incomplete history.
             if len(self.early_submissions) <= limits.STEP_LOG_ROWS_MAX:
                 self.early_submissions.append(noted)
 
@@ -183,7 +186,10 @@ class AttemptState(OldContextNames):
         self._cancel_event = event
 
     def cancel(self, *, lost: bool = False) -> None:
-        """Notify the running function that it should stop, and wake its threads that are waiting."""
+        """Notify the running task function that it should stop. ``lost`` means that the attempt has lost its lease.
+
+        Threads that are blocked in ``wait_cancelled``, or are waiting for a broker response, are woken.
+        """
         if lost:
             self.lost = True
         self.cancelled = True

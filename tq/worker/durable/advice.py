@@ -10,7 +10,11 @@ _advised_types: Final[set[str]] = set()
 
 
 def recommend_durable_task(context: Context) -> None:
-    """Log that a plain task has a step history, once for each task type in this process."""
+    """Log a recommendation to use ``@app.durable_task`` for an ordinary ``@app.task`` that runs steps.
+
+    If a deploy changes the code, an ordinary task may repeat a step, whereas a durable task pauses. The line is logged
+    once for each task type in this process.
+    """
     if context.type in _advised_types:
         return
     _advised_types.add(context.type)

@@ -79,18 +79,20 @@ class History:
     """All step records of one task, merged into one entry for each step, sleep, wait or submission of each attempt."""
 
     def __init__(self) -> None:
-        self.is_durable = False  # Whether the history was begun under the rules of `@app.durable_task`.
+        self.is_durable = False  # Whether the task was an `@app.durable_task` when its history began.
         # The history of each failed attempt, followed by that of the current attempt.
         self.attempts = [AttemptHistory()]
         # The keys of the records that an earlier replay of an ordinary `@app.task` did not use.
         self.unreplayed_keys: set[bytes] = set()
         self.repeated: set[str] = set()  # The names of the steps that an ordinary `@app.task` seems to have run twice.
         self.patches: set[str] = set()  # The names for which `patched()` has returned True.
-        # An operator resolves a paused task in one of three ways. First, by exempting these rows from matching.
+        # A durable task pauses if a replay's call does not match the next row of the history. An operator can resolve
+        # that in three ways. The first is to skip the row. These are the numbers of the skipped rows.
         self.skipped_rows: set[int] = set()
-        # Second, by giving a row's outcome to a call: row number -> name of the call.
+        # The second is to give the row's outcome to the call: row number -> name of the call.
         self.assigned_calls: dict[int, str] = {}
-        # Third, by allowing an unmatched call to run. These are the unused permissions, by their own row number.
+        # The third is to allow the call to run. These are the permissions that are not used yet, by their own row
+        # number.
         self.run_permissions: dict[int, StepRecord] = {}
         # Call key -> key of the record that the call matched in this run, if they differ.
         self.key_aliases: dict[bytes, bytes] = {}
@@ -123,10 +125,11 @@ class History:
                 self._add_operation(number, time_ms, step)
 
     def attempts_to_check(self) -> list[AttemptHistory]:
-        """Return the failed attempts with completed work that the current attempt has not reused yet.
+        """Return the failed attempts against which the task's code must be checked before a retry.
 
-        Before a retry, the task function is replayed against each of them to verify that its code has not changed. Work
-        that an operator has chosen to skip does not count.
+        A failed attempt may have completed work, such as a step, that the current attempt has not reached yet. If the
+        code has changed, the retry might repeat that work. The caller detects this by replaying the task function
+        against each returned attempt. Work that an operator has chosen to skip does not count.
         """
         reusable = self.attempts[-1].reusable.values()
         attempt_indexes = {
@@ -137,11 +140,12 @@ class History:
         return [attempt_history for index, attempt_history in enumerate(self.attempts) if index in attempt_indexes]
 
     def use_run_permission(self, number: int) -> StepRecord | None:
-        """Mark an operator's permission to run an unmatched call as used, and return its record, or None if none
-        exists.
+        """Mark an operator's permission as used and return its record, or return None if row ``number`` is not a
+        permission.
 
-        ``number`` is the row that stores the permission. A used permission is still returned, because several rows of
-        the same call can refer to it.
+        A durable task pauses if a replay makes a call that does not match its step history. An operator can then allow
+        that call to run, and the permission is stored as a row of the history. A permission that was already used is
+        still returned, because one call can write several rows that refer to it.
         """
         if number in self.run_permissions:
             self._used_run_permissions[number] = self.run_permissions.pop(number)
@@ -153,10 +157,12 @@ class History:
         return self._events
 
     def _add_end(self, key: bytes, *, has_failed: bool) -> None:
-        """Record when an operation ended relative to the others, if that end has no row of its own.
+        """Record that the operation ``key`` ended at this point, so that a replay delivers outcomes in the same order.
 
-        For a failure, whose row is written later, only the order is remembered. For a sleep or an outcome reused from a
-        failed attempt, the entry becomes a required one of the current attempt, which every replay must match.
+        This handles ends that have no history row of their own at this point. A failure's row is written later, so only
+        its position is remembered here. A finished sleep, or an outcome that was reused from a failed attempt, gets no
+        new row at all. Its existing entry is updated, and replays of the current attempt must then match it
+        (``required``).
         """
         attempt_history = self.attempts[-1]
         if has_failed:
@@ -165,11 +171,11 @@ class History:
             attempt_history.required[key] = entry._replace(end_order=self._next_event(), failed_attempt=None)
 
     def _add_operation(self, number: int, time_ms: int, step: StepRecord) -> None:
-        """Merge a row about a step, sleep, wait or submission into that operation's entry in the current attempt.
+        """Merge the history row ``number`` into the current attempt's entry for its step, sleep, wait or submission.
 
-        An operation can have several rows, such as the start of a wait and its result. The entry keeps the first row's
-        number, record and start order. If the operation had an entry from a failed attempt, that entry moves to this
-        one.
+        One operation can write several rows, such as the start of a wait and then its result. The entry holds the
+        latest record, but keeps the identity and the start order of the first. An entry that is left over from a failed
+        attempt (``reusable``) becomes one that replays of the current attempt must match (``required``).
         """
         attempt_history, key, order = self.attempts[-1], step.key, self._next_event()
         existing = attempt_history.reusable.pop(key, None) or attempt_history.required.get(key)
@@ -180,18 +186,19 @@ class History:
             )
         if step.is_signal:
             if existing is None:
-                return  # The signal was discarded, so no call returned it.
+                return  # No wait received this signal, so there is nothing to replay.
             # The wait ended before its signal was recorded.
             entry = entry._replace(end_order=existing.end_order or order)
-        # The operation raised or was cancelled. Keep its last entry that was not a failure, for use by a retry.
+        # The operation raised or was cancelled. A retry continues from its state before the failure, so keep that
+        # state.
         if step.kind in FAILURE_KINDS:
             previous = (
                 existing.before_failure if existing is not None and existing.step.kind in FAILURE_KINDS else existing
             )
             entry = entry._replace(before_failure=previous, end_order=self._failure_orders.pop(key, order))
         elif step.has_failed and self.is_durable and existing is not None and existing.step.kind is Kind.ERROR:
-            # The row reports that awaited tasks failed, after the error of the wait was stored. The error stays until
-            # it is retried.
+            # The wait's error is already stored, and this row adds which awaited tasks failed. Replays must still raise
+            # the error, so the error stays in place and the row is saved for a retry.
             entry = existing._replace(before_failure=entry)
         elif step.kind is Kind.PATCH:
             self.patches.add(step.name)
@@ -202,11 +209,15 @@ class History:
             attempt_history.required[key] = entry
 
     def _insert_allowed_call(self, entry: Entry, resolution: int) -> bool:
-        """Insert a call that an operator allowed to run, just before the history entry at which the task had paused.
+        """Insert ``entry``, a call that an operator allowed to run, at the point in the history where the task had
+        paused.
 
-        ``resolution`` is the row number of the operator's permission. The call is inserted into every attempt that has
-        that entry. It gets a fractional order, so that other entries keep theirs. Return whether the current attempt
-        received it.
+        The task paused because this call did not match the next entry. The call's own row is stored at the end of the
+        history, but replays will make the call before that entry. The call is therefore given a fractional position
+        just before the entry, in every attempt that has the entry.
+
+        ``resolution`` is the row number of the operator's permission. Return whether the call was inserted into the
+        current attempt.
         """
         permission = self.use_run_permission(resolution)
         if permission is None:
@@ -226,10 +237,12 @@ class History:
         return is_placed
 
     def _add_resolution(self, number: int, step: StepRecord) -> None:
-        """Store an operator's decision about a paused task, from row ``number``.
+        """Store an operator's decision about how a paused task continues. ``number`` is the row that holds the
+        decision.
 
-        ``step.position`` is the row at which the task paused. The operator either skips that row, gives its outcome to
-        the call named ``step.name``, or allows that call to run.
+        A durable task pauses when a replay makes a call that does not match the next row of its history.
+        ``step.position`` is that row, and ``step.name`` is the call. The operator can skip the row, give the row's
+        outcome to the call, or allow the call to run as a new one.
         """
         if step.action == Action.SKIP:
             self.skipped_rows.add(step.position)
@@ -239,10 +252,14 @@ class History:
             self.run_permissions[number] = step
 
     def _begin_retry(self, step: StepRecord) -> None:
-        """Start the history of a new attempt, which retries the failed operations listed in ``step.keys``.
+        """Start the history of a new attempt, which runs the failed operations listed in ``step.keys`` again.
 
-        Entries from before the first of those failures must still be replayed. Later entries are only reusable, because
-        the retry may take another path. Failures that are not retried become final.
+        The failed attempt's other entries are carried over. Up to the first retried failure, the new attempt must make
+        the same calls, so those entries are ``required``. After that point, it may take another path. Later entries are
+        therefore only ``reusable``: their outcomes are used if the same calls occur.
+
+        A failure that is not listed was handled by the task function. It is marked as final, so that replays raise it
+        again instead of retrying it.
         """
         failed, attempt = self.attempts[-1], len(self.attempts) - 1
         retried = {key: failed.required[key] for key in step.keys if key in failed.required}

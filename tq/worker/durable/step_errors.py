@@ -17,8 +17,9 @@ class StepErrors:
     """Tracks which errors the function has handled. The step log's lock must be held for changes."""
 
     def __init__(self) -> None:
+        # The step errors that the task function is not yet known to have caught.
         self.pending = PendingErrors()
-        # The keys of the failures that the next attempt retries if this one fails.
+        # The keys of the steps whose errors are unhandled. If this attempt fails, the next one retries those steps.
         self.unhandled_keys: dict[bytes, None] = {}
         # The errors that every later run will raise too, as `id(error) -> (error, operation name)`.
         self._final: dict[int, tuple[BaseException, str]] = {}
@@ -27,9 +28,11 @@ class StepErrors:
         self._tasks: frozenset[Any] = frozenset()  # The latest result of `snapshot_tasks`.
 
     def snapshot_tasks(self) -> frozenset[Any]:
-        """Return the asyncio tasks that exist now, to tell later which of them started after a step's error.
+        """Return the asyncio tasks that exist at the moment when a step raises an error.
 
-        With many pending errors, the list is refreshed only when their count is a power of two, to limit the cost.
+        The set later shows which tasks started after the error, which helps to decide whether the error was handled.
+        Listing the tasks for each of very many unhandled errors (``pending``) would be slow. From ``EXACT_SNAPSHOTS``
+        errors on, the previous set is therefore reused, unless the number of errors is a power of two.
         """
         count = len(self.pending)
         if count < EXACT_SNAPSHOTS or count.bit_count() == 1:
@@ -39,8 +42,9 @@ class StepErrors:
     def take_seen(self, branch: Branch) -> list[PendingError]:
         """Mark the step errors that have reached ``branch`` as handled, and return them.
 
-        The branch is about to start another step, so it must have caught those errors. They become final: later
-        attempts raise them again instead of retrying the failed steps.
+        A branch is a thread or async task that runs part of the task function. This one is about to start another step,
+        so it must have caught the errors that reached it. Its later steps may depend on those errors. Later attempts
+        therefore raise the same errors again (``add_final``) instead of retrying the failed steps.
         """
         seen = self.pending.seen_by(branch)
         for pending in seen:
@@ -101,7 +105,7 @@ def summarize(error: BaseException) -> str:
 
     The error's message is left out, because it may contain secret values.
     """
-    # Of an exception group, describe the member that decides how the attempt ends.
+    # For an exception group, describe the member that determines whether the task is retried, such as a ``Fatal``.
     error = deciding(error)
     if isinstance(error, InvalidRequest) and (name := error.detail.get("unreadable_step")):
         return f"the stored result of `{name}` no longer fits its result type; deploy a type that also accepts it"

@@ -55,22 +55,27 @@ class TrioExecutor:
         self._nursery = nursery
         self._queue: deque[RunningAttempt] = deque()
         self._initial_variables = copy_context()  # The context variables that each runner starts with.
+        # Set the variables that track durable steps to their initial values.
         self._initial_variables.run(enter_function)
         self._idle_runners: list[trio.lowlevel.Task] = []
-        self._leak_checks: dict[str, int] = {}  # By task type, how often its handler was found to leave no scope open.
-        self._trusted_types: set[str] = set()  # The task types that have passed that check often enough to skip it.
+        # A handler must not leave a cancel scope or nursery open. This counts, by task type, how often that was
+        # verified.
+        self._leak_checks: dict[str, int] = {}
+        self._trusted_types: set[str] = set()  # The task types that need no further verification.
         self._is_waking = False  # A runner has been woken and will check the queue.
 
     def start(self, attempt: RunningAttempt) -> None:
+        """Queue an attempt and wake a runner for it, unless a runner has already been woken and will find it."""
         self._queue.append(attempt)
         if not self._is_waking:
             self._wake_runner()
 
     def stop(self, attempt: RunningAttempt) -> None:
-        """Cancel the attempt's scope if its handler is running.
+        """Cancel the attempt's handler if it is running.
 
-        ``executor_handle`` holds that scope, and is reset to None. The runner checks this to learn that its scope is
-        cancelled, even if the handler returns normally.
+        While the handler runs, ``executor_handle`` holds its trio cancel scope. A handler can return normally even
+        though its scope was cancelled. The handle is therefore cleared, which tells the runner not to use that scope
+        for another attempt.
         """
         scope, attempt.executor_handle = attempt.executor_handle, None
         if scope is not None:
@@ -92,9 +97,10 @@ class TrioExecutor:
             self._initial_variables.run(self._nursery.start_soon, self._supervise_runner)
 
     async def _supervise_runner(self) -> None:
-        """Run one runner in its own nursery, and log its crash instead of propagating it.
+        """Run one runner, and log its crash instead of letting the crash stop the worker.
 
-        Trio raises in a runner if a handler has left a cancel scope, nursery or task open.
+        A runner crashes if one of its handlers leaves a cancel scope, nursery or task open, because trio then raises an
+        error. The runner has its own nursery, so that the damage stays confined to it.
         """
         try:
             async with trio.open_nursery() as nursery:
@@ -105,11 +111,15 @@ class TrioExecutor:
             self._wake_runner()
 
     async def _run(self) -> None:
-        """Run batches and sleep between them, until a handler changes this runner's context variables."""
+        """Act as one runner: run the queued attempts, and sleep whenever the queue is empty.
+
+        The runner exits after a handler has set a context variable, because later attempts would see that value.
+        """
         queue = self._queue
         task = trio.lowlevel.current_task()
         now_s = trio.lowlevel.current_clock().current_time
 
+        # Trio calls this if the runner is cancelled while it sleeps.
         def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
             self._idle_runners.remove(task)
             return trio.lowlevel.Abort.SUCCEEDED
@@ -158,6 +168,7 @@ class TrioExecutor:
             deadline = trio.current_effective_deadline()
             while queue:
                 attempt = queue.popleft()
+                # This handler may wait, so another runner must be ready to take the remaining attempts.
                 if queue and not self._is_waking:
                     self._wake_runner()
                 context = attempt.context
@@ -170,7 +181,8 @@ class TrioExecutor:
                 current[0] = attempt
                 outcome = await ainvoke(attempt.handler, attempt.payload, context, trio.Cancelled)
                 if context.step_log is not None:
-                    # Reset the step variables, which would otherwise count as changed by the handler.
+                    # Durable steps set tq's own context variables. Reset them, so that the comparison below detects
+                    # only variables that the handler set.
                     enter_function()
                 is_stopped = attempt.executor_handle is None  # `stop` clears the handle when it cancels the scope.
                 attempt.executor_handle = current[0] = None
@@ -191,10 +203,13 @@ class TrioExecutor:
         return are_variables_unchanged
 
     def _has_leaked(self, handler: Handler, deadline: float) -> bool:
-        """Return whether the handler left a scope or nursery open, which could cancel later attempts.
+        """Return whether the handler left a nursery or cancel scope open, which could cancel later attempts.
 
-        The check costs more than most handlers, and a handler that leaks does so every time. Each task type is
-        therefore checked only ``LEAK_CHECKS`` times.
+        ``deadline`` is trio's effective deadline from before the handler ran. A different deadline now reveals an open
+        scope.
+
+        The check costs more than most handlers, and a handler that leaks does so every time. A task type is therefore
+        trusted once it has passed ``LEAK_CHECKS`` checks.
         """
         if trio.lowlevel.current_task().child_nurseries or trio.current_effective_deadline() != deadline:
             return True

@@ -30,10 +30,13 @@ from tq.worker.process_state import forks
 
 
 def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome:
-    """Run a ``def`` handler in this thread, and return its outcome.
+    """Run a ``def`` handler in this thread, and return its outcome, even if the handler raises.
 
     If the handler forks, the child also returns here. It exits, because only the original process may report the
-    outcome. Raises only ``Stopped``, if that arrives just before or after the handler.
+    outcome.
+
+    The worker interrupts a thread by raising ``Stopped`` in it. That exception escapes from this function if it arrives
+    just before or after the handler runs.
     """
     run = copy_context().run
     run(CURRENT.set, context)
@@ -53,6 +56,7 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
             forks.exit_process(None)
         outcome = outcome_of_result(handler.content_type, result)
     if context.step_log is not None:
+        # Wait until the task's running steps have ended and their records are stored. That can change the outcome.
         outcome = finish_run(context.step_log, outcome)
         if outcome[OUTCOME_KIND] == COMPLETE:
             warn_unused_steps(context)
@@ -60,14 +64,16 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
 
 
 async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled: type[BaseException]) -> AttemptOutcome:
-    """Run an ``async def`` handler in the current context, and return its outcome.
+    """Run an ``async def`` handler in the current ``contextvars`` context, and return its outcome, even if it raises.
+
+    ``cancelled`` is the event loop's cancellation exception. Only that exception propagates, either alone or in a group
+    that contains nothing else.
 
     If the handler forks, the child also returns here. It exits, because only the original process may report the
-    outcome. Raises only ``cancelled``, the event loop's cancellation type, either alone or in a group with nothing
-    else.
+    outcome.
     """
-    # The trio executor has already set it. Setting it again would look as if the handler had changed a context
-    # variable.
+    # The trio executor sets ``CURRENT`` itself, and then checks whether the handler sets any context variable. Setting
+    # ``CURRENT`` again would trigger that check.
     if CURRENT.get(None) is not context:
         CURRENT.set(context)
     try:
@@ -96,6 +102,7 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
             forks.exit_process(None)
         outcome = outcome_of_result(handler.content_type, result)
     if context.step_log is not None:
+        # Wait until the task's running steps have ended and their records are stored. That can change the outcome.
         outcome = await afinish_run(context.step_log, outcome)
         if outcome[OUTCOME_KIND] == COMPLETE:
             warn_unused_steps(context)
@@ -103,18 +110,23 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
 
 
 def _abandon(context: Context) -> None:
-    """Clean up after a cancelled coroutine: stop delivering step results to it, and report its dropped log lines."""
+    """Clean up after an ``async def`` handler was cancelled.
+
+    Any of its step calls that are still waiting for their outcome are stopped. If the rate limit dropped some of its
+    log lines, that is reported now.
+    """
     if context.step_log is not None:
         context.step_log.sequencer.stop()
     report_dropped_lines(context)
 
 
 def _failure_outcome(error: BaseException, context: Context, handler: Handler) -> AttemptOutcome:
-    """Convert an exception that a handler raised into the outcome to report to the broker.
+    """Convert an exception that a handler raised into the outcome to report to the broker, as ``(kind, body)``.
 
-    A durable task that fails only because awaited tasks have failed is not retried automatically, since a retry would
-    raise the same errors. A FAIL body is ``[error, is permanent, retry delay]``. Such a failure gets a fourth item,
-    unless one of the awaited tasks failed deliberately, as with ``Fatal``.
+    The body of a failure is ``[error, is permanent, retry delay]``. If a durable task fails only because tasks that it
+    awaited have failed, the failure is permanent, since an automatic retry would raise the same errors. A fourth item,
+    True, then tells the broker that retrying the awaited tasks could still help. That item is omitted if one of them
+    failed deliberately, as with ``Fatal``.
     """
     # A handler that only unwinds because it was cancelled, suspended or paused has not failed. Skip formatting its
     # traceback, which would only delay the slot's release.

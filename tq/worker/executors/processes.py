@@ -94,7 +94,10 @@ class SharedMemoryFile:
         self.fd = -1 if descriptor is None else descriptor
 
     def read_frames(self) -> list[list[Any]]:
-        """Return the frames that the child wrote after its pipe was closed."""
+        """Return the messages (frames) that the child wrote to this file because its pipe to the worker was closed.
+
+        They follow the ring buffer of log lines at the start of the file. Without a file, the list is empty.
+        """
         if self.fd < 0:
             return []
         os.lseek(self.fd, shared_log_buffer.RING_BYTES, os.SEEK_SET)
@@ -161,14 +164,18 @@ class ProcessExecutor:
         fork_server: ForkServer | None = None,
     ) -> None:
         self._fork_server = fork_server
+        # Called with each finished attempt and its outcome.
         self._done = done
         self._nursery = nursery
         self._target = target
+        # The task and memory limits at which a child is replaced.
         self._recycling = recycling
         self._random = random
         self._idle: list[ChildProcess] = []
         self._children: set[ChildProcess] = set()
-        self._initial_state = ProcessState()  # Captured now, because thread handlers may change it later.
+        # New children get the worker's original directory, environment and umask. Capture those now, because handlers
+        # that run in the worker's threads may change them.
+        self._initial_state = ProcessState()
 
     async def prestart(self, count: int = 1) -> TqError | None:
         """Start ``count`` children and wait until they have created their resources.
@@ -235,6 +242,7 @@ class ProcessExecutor:
         if child.is_pipe_closed:
             child.kill()
             return
+        # The message also tells the child whether the attempt has lost its lease.
         _send_short_frame(child, [pipe_protocol.STOP, attempt.stop_reason is StopReason.LOST])
 
     def kill(self, attempt: RunningAttempt) -> None:
@@ -242,11 +250,16 @@ class ProcessExecutor:
             attempt.executor_handle.kill()
 
     def close(self) -> None:
-        """Stop all children. Idle and retired ones get time to exit, and the others are killed."""
+        """Stop all child processes, and wait until they have exited.
+
+        A child that is running a task or is still starting is killed. A child that is idle, or is already shutting down
+        (``is_retired``), gets ``CLOSE_TIMEOUT_S`` to close its resources.
+        """
         children = list(self._children)
         for child in children:
             if not child.is_retired and (child not in self._idle or not child.is_ready):
                 child.kill()
+            # Closing the pipe tells the child to exit.
             child.close_pipe()
         for child in children:
             try:
@@ -376,7 +389,12 @@ class ProcessExecutor:
     def _relay_page_request(
         self, attempt: RunningAttempt, child: ChildProcess, fence: int, number: int, cursor: bytes, is_step_log: bool
     ) -> None:
-        """Fetch a page for the child. Pages can be large, so a background task sends the reply."""
+        """Fetch a page of data from the broker on behalf of a child process, and send it to the child.
+
+        The page is part of the task's step history if ``is_step_log`` is true, and otherwise part of its dependencies'
+        results. ``fence`` is the fencing token of the attempt that made the request, and ``number`` identifies the
+        request. Pages can be large, so a background task sends the reply.
+        """
 
         def on_page(page: Page | TqError) -> None:
             fields = [None, None, to_wire(page)] if isinstance(page, TqError) else [*page, None]
@@ -453,6 +471,7 @@ class ProcessExecutor:
                 process = self._popen(child_end.fileno(), shared_memory.fd)
             stack.pop_all()
         worker_end.setblocking(False)
+        # A child exits when the worker's end of its pipe closes, so no fork of the worker may keep that end open.
         forks.close_on_fork(worker_end)
         child = ChildProcess(
             process, worker_end, RecyclingBudget(self._recycling, self._random), shared_memory, trio.current_time()
@@ -494,9 +513,13 @@ class ProcessExecutor:
         )
 
     async def _receive(self, child: ChildProcess) -> list[Any]:
-        """Return the child's next frame. Raises ``PipeClosed``."""
+        """Return the next message (frame) from a child process.
+
+        Raises ``PipeClosed`` if the child has exited, closed its pipe or sent invalid data.
+        """
         while not child.frames:
-            # Check before reading, so that its last frames have already arrived.
+            # A dead child's own subprocesses can keep the pipe open, so also poll for its exit. Do so before reading,
+            # because everything that an exited child wrote is then certain to be in the pipe.
             has_exited = child.process.poll() is not None
             try:
                 data = child.connection.recv(pipe_protocol.READ_BYTES)
@@ -531,10 +554,11 @@ def _unpack_outcome(attempt: RunningAttempt, fields: list[Any]) -> AttemptOutcom
 
 
 def _outcome_after_exit(child: ChildProcess, attempt: RunningAttempt) -> AttemptOutcome:
-    """Return the outcome of an attempt whose child process has exited.
+    """Return the outcome of an attempt whose child process exited without sending an outcome through its pipe.
 
-    A child whose pipe was closed may have left this attempt's OUTCOME frame in shared memory. Otherwise the attempt was
-    stopped if the worker killed the child for that purpose, and has crashed in any other case.
+    If the handler closed the pipe, the child may have left the outcome in shared memory instead. Failing that, the
+    attempt counts as stopped if the worker had asked it to stop and then killed the child. In any other case it counts
+    as a crash.
     """
     try:
         for frame in child.shared_memory.read_frames():
@@ -594,7 +618,11 @@ async def _send_all(connection: socket.socket, data: bytes) -> None:
 
 
 async def _flush_send_queue(child: ChildProcess) -> None:
-    """Send the frames that are queued for a child, in order. Short frames can then be sent directly again."""
+    """Send the messages in a child's ``send_queue`` in order, and then set the queue to None.
+
+    The queue exists only while a large message is being sent, so that other messages wait instead of being written into
+    the middle of it.
+    """
     while child.send_queue:
         try:
             await _send_all(child.connection, child.send_queue.pop(0))

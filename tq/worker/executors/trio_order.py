@@ -33,14 +33,20 @@ class _AlwaysReverse:
 
 
 def _add_numbered_timer(deadlines: Any, deadline: float, scope: object) -> None:
-    """Replace trio's ``Deadlines.add``, which breaks ties with ``id(scope)``."""
+    """Add a cancel scope's deadline to trio's timer heap, so that equal deadlines expire in the order they were added.
+
+    This replaces trio's ``Deadlines.add``, which orders equal deadlines by memory address.
+    """
     heappush(deadlines._heap, (deadline, next(_timer_numbers), scope))
     deadlines._active += 1
 
 
 @contextmanager
 def _numbered_timers() -> Iterator[None]:
-    """Expire equal deadlines in the order in which they were set. Does nothing if trio stores them differently."""
+    """Patch trio during the block, so that timers with equal deadlines expire in the order in which they were set.
+
+    The patch relies on trio's private ``Deadlines`` class. It is skipped if that class lacks the expected attributes.
+    """
     deadlines: Any = getattr(_run, "Deadlines", None)
     if not (hasattr(deadlines, "_heap") and hasattr(deadlines, "_active")):
         yield

@@ -81,6 +81,7 @@ class TaskMetrics:
         if kind == UNSTARTED:
             return
         labels = attempt.context.queue, attempt.context.type
+        # Limit the number of time series, by recording further combinations of queue and type as "(other)".
         if labels not in self._run_times and len(self._run_times) >= LABEL_SETS_MAX:
             labels = OTHER_LABELS
         self._run_times[labels].observe(duration_ms)
@@ -117,7 +118,12 @@ class TaskMetrics:
 
 
 def _name_outcome(attempt: RunningAttempt, kind: int) -> str:
-    """Return the ``outcome`` label of a finished attempt. ``kind`` is the outcome that its handler produced."""
+    """Return the ``outcome`` label of a finished attempt, such as "completed" or "timed_out".
+
+    The label normally describes what the handler did (``kind``). If the worker had asked the attempt to stop, the
+    reason for that request is used instead in three cases. The handler did stop, or the worker gave up waiting for it,
+    or the broker will reject the handler's outcome anyway (after a timeout or a lost lease).
+    """
     reason = attempt.stop_reason
     if reason is not None and (kind == STOPPED or attempt.is_abandoned or reason in OVERRIDING_STOP_REASONS):
         return OUTCOME_BY_STOP_REASON[reason]
