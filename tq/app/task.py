@@ -252,7 +252,12 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
     # ---- Internal ------------------------------------------------------------------------------------
 
     def call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], takes: str | None) -> TaskSpec:
-        """Build a ``TaskSpec``. ``takes`` names the parameter that will receive another task's result, if any."""
+        """Build the ``TaskSpec`` for one call of this task within a workflow, without submitting it.
+
+        ``takes`` is the name of the parameter that will receive an earlier task's result, or None. That argument is not
+        known yet, so the payload omits it. For the same reason, an option that is computed from the arguments raises
+        ``InvalidRequest``.
+        """
         if takes is None:
             return self._build_spec(args, dict(kwargs))
         content_type, payload = self.definition.encode_partial_call(args, kwargs, takes)

@@ -130,7 +130,11 @@ class MiddlewareChain:
             instance.after_submit(spec, submitted)
 
     def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
-        """Wrap an operation in the ``around`` hooks."""
+        """Wrap one client call in the middleware's ``around`` hooks, and return the wrapped generator.
+
+        ``verb`` is the name of the client method, such as ``"submit"``. ``steps`` is the generator that performs the
+        call.
+        """
         for instance in self._around_hooks:
             steps = instance.around(verb, steps)
         return steps

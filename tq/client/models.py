@@ -158,9 +158,14 @@ class Job:
 
     @classmethod
     def of(cls, fields: Sequence[Any]) -> Job:
-        """Decode the short status list that brokers of version 0.1.0 send for a bulk operation."""
-        operation, verb, done, matched, finished = fields
-        return cls(to_text(operation), name_at(JOB_OPERATIONS, verb), done, matched, bool(finished))
+        """Decode the short status list that brokers of version 0.1.0 send for a bulk operation.
+
+        The action is a number for retry, purge or cancel. The counts are numbers of tasks.
+        """
+        operation_id, action_code, changed_count, matched_count, has_ended = fields
+        return cls(
+            to_text(operation_id), name_at(JOB_OPERATIONS, action_code), changed_count, matched_count, bool(has_ended)
+        )
 
 
 @attrs.frozen

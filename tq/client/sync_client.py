@@ -50,8 +50,10 @@ def client_method(
     """Turn an operation into a blocking method of the client, with the same name, signature and docstring.
 
     An operation is a generator that yields broker requests and receives their replies. The method runs it through the
-    client's middleware and returns its result. While a transactional outbox is active, submissions are written to the
-    outbox instead of being sent.
+    client's middleware and returns its result.
+
+    While a transactional outbox is active, submissions are not sent. They are written to the application's database, as
+    part of its transaction, and are delivered after the commit.
     """
     name = operation.__name__
     may_use_outbox = name in SUBMIT_METHODS
@@ -115,8 +117,10 @@ class Client(ClientBase, OperationHost[Operations]):
     """
 
     def _create_driver(self) -> None:
+        """Create the driver, which performs this client's network I/O. ``tq.testing`` overrides this method."""
         self._driver = SyncDriver(self._core, self._connection_options, self._clock, self._new_core)
         self._run = self._driver.run
+        # This client blocks its thread, so it warns about long waits on an event loop's thread.
         self._operations.would_block_loop = is_in_event_loop
 
     def close(self) -> None:
@@ -373,8 +377,16 @@ class Events(EventsBase):
         timeout: float | None,
         only: EventFilters,
     ) -> None:
-        # `shell` is the driver that performs the network I/O, and `verbs` builds the client's requests. `after` is the
-        # position of the event to resume after, and `only` holds the filters by queue, task type and event kind.
+        """Subscribe to events, and wait until the broker has confirmed the subscription.
+
+        Args:
+            shell: The object that performs the client's network I/O.
+            verbs: The object that builds the client's requests.
+            id: The task whose events to receive, or None for all tasks.
+            after: The position of the event to resume after, or None to receive only new events.
+            timeout: The number of seconds without an event after which iteration stops, or None for no limit.
+            only: The filters by queue, task type and event kind.
+        """
         # Unread events, or the error that ended the subscription.
         self._rows: stdlib_queue.SimpleQueue[list[Any] | TqError] = stdlib_queue.SimpleQueue()
         self._driver = shell

@@ -227,7 +227,11 @@ def _check_failure_group(group: Failures, rates: tuple[float, float, float] | No
 
 
 def build_group_filter(group: Failures) -> dict[str, str]:
-    """Return the task filter that matches a failure group."""
+    """Return the task filter that selects a group of tasks that failed in the same way.
+
+    Such tasks share their queue, task type, error class and location in the code (``place``). Empty values are left
+    out.
+    """
     task_filter = {"queue": group.queue, "type": group.type, "error": group.error, "place": group.place}
     return {name: value for name, value in task_filter.items() if value}
 

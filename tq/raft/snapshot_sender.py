@@ -26,13 +26,18 @@ class SnapshotSender:
     """
 
     def __init__(self, source: SnapshotSource, membership: MembershipList | None, now_s: float) -> None:
+        """Prepare to send the snapshot in ``source``, together with the cluster's ``membership`` that belongs to it."""
         self.source = source
         self._voters = b"" if membership is None else voter_lists.pack(membership)
         self.last_progress_s = now_s
+        # How often the peer has lost what it had received, and started again at offset 0.
         self.restarts = 0
-        self._acked_bytes: int | None = None  # None until the first response
+        self._acked_bytes: int | None = None  # How many bytes the peer has, or None before its first response.
+        # The offset of the next part to send.
         self._next_offset = 0
+        # How many parts may be in flight.
         self._window_parts = limits.SNAPSHOT_PARTS_MAX
+        # Whether an empty part that asks for the peer's offset (a probe) is still unanswered.
         self._is_probing = False
         self._last_sent_s = float("-inf")
 
@@ -42,12 +47,15 @@ class SnapshotSender:
         return self.source.id.size - (self._acked_bytes or 0)
 
     def handle_ack(self, snapshot_id: SnapshotId, offset: int, now_s: float) -> None:
-        """Record that the peer has ``offset`` bytes, and choose the next offset and the window size.
+        """Process the peer's report that it has ``offset`` bytes of the snapshot, and decide what to send next.
 
-        The window is the number of parts that may be in flight. Progress opens it fully. A first response, or a lower
-        offset than before, moves sending to that offset. An unchanged offset in response to a probe (an empty part)
-        means that parts were lost, so they are resent one at a time. Any other unchanged offset is a duplicate and is
-        ignored.
+        ``_window_parts`` is the number of parts that may be in flight. There are four cases:
+
+        - The offset has grown. Sending continues with a full window.
+        - This is the first report, or the offset has shrunk. Sending moves to that offset.
+        - The offset is unchanged, and the report answers a probe (an empty part that asks for the offset). The parts in
+          flight were lost, so they are resent one at a time.
+        - The offset is unchanged otherwise. The report is a duplicate and is ignored.
         """
         if snapshot_id != self.source.id or offset > snapshot_id.size:
             return

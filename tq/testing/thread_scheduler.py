@@ -87,8 +87,11 @@ class ThreadScheduler:
     def call(self, is_from_handler: bool) -> Iterator[None]:
         """Give this thread exclusive control of the simulation during the block, except while the thread waits.
 
-        ``is_from_handler`` means that a task function started this thread. Calls may be nested, and a nested call
-        restores the enclosing call's state afterwards. Raises ``InvalidState`` if the simulation ends.
+        ``is_from_handler`` means that a task function started this thread. Raises ``InvalidState`` if the simulation
+        ends.
+
+        Blocks can be nested, because the simulation runs task functions that can call it again. After the inner block,
+        the thread's entry in ``_callers`` is restored to that of the outer block.
         """
         thread_id = threading.get_ident()
         enclosing_call = self._callers.get(thread_id)
@@ -133,10 +136,13 @@ class ThreadScheduler:
             )
 
     def yield_control(self, is_ready: Callable[[], bool], deadline_ms: int | None) -> None:
-        """Let other threads use the simulation first if their wait is over, or if it is up to them to advance time.
+        """Before this thread advances virtual time, hand control to any other thread that must go first.
 
-        Return when ``is_ready`` is true or this thread may advance virtual time. ``deadline_ms`` is the virtual time at
-        which this thread's wait expires.
+        Another thread goes first if its wait is over. It also goes first if it may advance time, and either arrived
+        earlier or this thread may not advance time.
+
+        Return when ``is_ready`` is true or this thread may advance time. ``deadline_ms`` is the virtual time at which
+        this thread's wait expires.
         """
         thread_id = threading.get_ident()
         while (self._waiting or not self._can_advance_time(thread_id)) and not is_ready():
@@ -153,7 +159,8 @@ class ThreadScheduler:
                 waiter = self._add_waiter(is_ready, deadline_ms)
                 self._give_control_to(other)
             was_handed_over = self._sleep(waiter)
-            if not was_handed_over:  # This thread took control because the others are blocked, so it must continue.
+            # Nothing has used the simulation for a while, so the other threads are probably waiting for this one.
+            if not was_handed_over:
                 return
 
     def sleep_until(self, is_ready: Callable[[], bool]) -> None:
@@ -166,7 +173,10 @@ class ThreadScheduler:
 
     @contextmanager
     def lend(self, thread_id: int) -> Iterator[None]:
-        """Give control of the simulation to an event loop's thread during the block, and regain it afterwards."""
+        """Give control of the simulation to an event loop's thread during the block, so that its coroutines can use it.
+
+        The calling thread has control again after the block.
+        """
         self.controlling_thread_id = thread_id
         self.record_activity()
         yield
@@ -174,7 +184,8 @@ class ThreadScheduler:
             if self.controlling_thread_id == thread_id:
                 self.controlling_thread_id = threading.get_ident()
                 return
-        self.acquire()  # A coroutine blocked the loop, and another thread took control.
+        # A coroutine blocked the loop for so long that a third thread took control. Wait to get it back.
+        self.acquire()
 
     def record_activity(self) -> None:
         """Note that the simulation is being used, which keeps waiting threads from taking it over as unused."""

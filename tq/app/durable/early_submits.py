@@ -13,10 +13,11 @@ from tq.worker.context import Context
 
 
 def note_submission(context: Context, submission: EarlySubmission) -> None:
-    """Remember a submission in memory, so that the task's first step can record it.
+    """Remember in memory that the running task, which has no step history yet, has submitted tasks.
 
-    Concurrent code may have called the first step while the submission was in flight. The submission is then recorded
-    immediately.
+    If the task later calls a step, the submission is added to its history, so that a replay does not repeat it. Another
+    coroutine or thread may have called the first step while the submission was in flight. The submission is then
+    recorded immediately.
     """
     context.has_submitted(submission)
     if context.step_log is not None:
@@ -24,10 +25,11 @@ def note_submission(context: Context, submission: EarlySubmission) -> None:
 
 
 def record_early_submissions(context: Context) -> None:
-    """Record the submissions that the task made before its first step, so that a replay does not repeat them.
+    """Add the submissions that the task made before its first step to its step history, so that a replay skips them.
 
-    Each submission has either its step key, or a 1-tuple with the task's payload, from which the key is computed now.
-    Equal submissions are numbered, so that each gets a key of its own.
+    The history identifies a submission by a hash (its key). Most tasks never call a step, so the hash may not have been
+    computed yet. The payload is then kept in its place, in a 1-tuple, and is hashed now. Equal submissions are
+    numbered, so that each gets a key of its own.
     """
     step_log = context.ensure_step_log()
     for name, key_or_payload, ids in context.take_early_submissions():

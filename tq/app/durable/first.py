@@ -128,7 +128,11 @@ def first(*candidates: Candidate) -> First:
 
 
 def _parse_timers(candidates: Sequence[object]) -> _Timers:
-    """Validate the candidates before any of them is submitted, and return the timers that can win."""
+    """Validate the arguments of ``first()`` before any of them is submitted, and return the earliest timers among them.
+
+    Only the shortest duration and the earliest absolute time can win, so other timers are dropped. Each is returned as
+    ``(milliseconds, argument index)``.
+    """
     if not candidates:
         raise InvalidRequest("first() needs at least one promise, task, signal or timer")
     durations, absolute_times = [], []
@@ -151,15 +155,16 @@ def _parse_timers(candidates: Sequence[object]) -> _Timers:
 
 
 def _race(context: Context, candidates: Sequence[Candidate], timers: _Timers) -> Effects[First]:
-    """Return the index and value of the earliest candidate of a ``first()`` call, in this run or in its replay.
+    """Run a ``first()`` call or its replay, and return the argument index and the value of the earliest candidate.
 
     Candidates that are not submitted yet, such as ``approval.task(...)``, are submitted first. The tasks that this
     creates are cancelled if the caller is cancelled during the wait.
 
-    Only the winner's index is recorded. Its value is then read by an ordinary durable wait, so the losers consume
-    nothing. Timers are not in ``contenders`` and have no value.
+    The race only observes the candidates, and records the winner's index. The winner's value is read afterwards, as if
+    the task had awaited only that candidate. A signal that loses therefore stays unread.
     """
     step_log = context.ensure_step_log()
+    # The tasks and signals, by argument index. Timers are left out, because they have no value to read.
     contenders: dict[int, Contender] = {}
     for index, candidate in enumerate(candidates):
         if isinstance(candidate, Workflow):
@@ -169,7 +174,8 @@ def _race(context: Context, candidates: Sequence[Candidate], timers: _Timers) ->
             contenders[index] = _task_contender(context, candidate, is_own=False)
         elif isinstance(candidate, Contending):
             contenders[index] = candidate.contend(context)
-    # Timers are not part of the key, so that a race survives a changed duration.
+    # This key identifies the call in the step history. It omits the timers' values, so that a replay still finds the
+    # record after a duration was changed in the code.
     keys = [digest(contenders[index].key) if index in contenders else b"timer" for index in range(len(candidates))]
     operation = DurableOperation(context, "first", digest(b"first\0", *keys), int)
     is_recorded = yield from operation.begin()
@@ -183,7 +189,11 @@ def _race(context: Context, candidates: Sequence[Candidate], timers: _Timers) ->
 
 
 def _task_contender(context: Context, handle: TaskHandle[Any], *, is_own: bool) -> Contender:
-    """Return a task's entry in a race, or raise the error if its submission was rejected."""
+    """Wrap a task so that ``first()`` can watch for its end, and read its result if it wins.
+
+    ``is_own`` means that the ``first()`` call submitted the task, which is then cancelled with the caller. Raises the
+    handle's error if the submission was rejected.
+    """
     if handle.error is not None:
         raise handle.error
     id = to_bytes("id", handle.id)
@@ -205,8 +215,11 @@ def _find_winner(
 ) -> Effects[int]:
     """Wait for the earliest candidate of a ``first()`` call, and record and return its argument index.
 
-    The first run records the start time and the timers. A replay uses the recorded values, so the timers do not
-    restart.
+    ``contenders`` holds the tasks and signals by argument index. ``timers`` holds the shortest duration and the
+    earliest absolute time, each as ``(milliseconds, argument index)`` or None.
+
+    The first run records the start time and the timers. A replay (``is_recorded``) uses the recorded values, so the
+    timers do not restart.
     """
     step_log, sources = operation.step_log, [contender.source for contender in contenders.values()]
     for_ms = None if timers.duration is None else timers.duration[0]
@@ -215,6 +228,7 @@ def _find_winner(
         started_ms, for_ms, until_ms = operation.recorded_ms, operation.record.for_ms, operation.record.until_ms
     else:
         ids = [source.id for source in sources if isinstance(source, TaskSource)]
+        # The task must not be suspended until the start of the wait is stored.
         with step_log.waits.working():
             operation.append(step_record.encode_tasks(operation.key, "first", ids, for_ms, until_ms, is_open=True))
             yield flush_step_log(step_log)

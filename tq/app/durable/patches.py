@@ -57,16 +57,18 @@ def patched(name: str) -> bool:
 
 
 def _decide_new_patch(step_log: StepLog, key: bytes, name: str) -> bool:
-    """Decide whether the task runs the new code of a patch that it reaches for the first time, and record a yes.
+    """Return whether the task should run the new code at a ``patched(name)`` call that its step history does not
+    mention.
 
-    The task must stay on the old code if it has already passed this point. That is the case while recorded steps are
-    still being replayed, and while a failed attempt has completed steps that this run has not reused yet.
+    The task must stay on the old code if an earlier run has already passed this point. That is the case while recorded
+    steps are still being replayed, and while a failed attempt has completed steps that this run has not reused yet.
 
-    The record does not count as progress, so it does not reset the attempt count. A plain ``@app.task`` stores the
-    patch's name in an otherwise empty record.
+    A result of True is recorded, so that replays take the same path. A plain ``@app.task`` stores the patch's name in
+    an otherwise empty record. The record does not count as progress (``continues=False``), so it does not reset the
+    attempt count.
     """
-    spare = step_log.sequencer.matcher.unused_reusable.values()
-    if step_log.is_rerun or any(entry.has_completed_work for entry in spare):
+    failed_attempt_entries = step_log.sequencer.matcher.unused_reusable.values()
+    if step_log.is_rerun or any(entry.has_completed_work for entry in failed_attempt_entries):
         return False
     if step_log.is_durable:
         step_log.append(step_record.encode_patch(key, name), continues=False)

@@ -57,17 +57,18 @@ async def asubmit(workflow: Workflow[Any], by: AttemptRef | None = None) -> Any:
 
 
 def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[Any]:
-    """Submit a workflow and return its handle, in the way that the calling code requires.
+    """Submit a workflow and return its handle. If a task makes the call, ensure that a replay of that task does not
+    repeat it.
 
-    Outside a task or inside a step, nothing is recorded.
+    There are three cases:
 
-    A task that has no step history yet may still call a step later. Its submission is therefore kept in memory as a
-    name, a step key and the submitted IDs, and the first step stores it.
+    - The caller is outside a task, or inside a step. Nothing is recorded, because a replay does not run that code.
+    - The calling task has no step history yet, but may still call a step later. The submission is noted in memory (its
+      name, a hash that identifies it, and its IDs), and the first step stores that note.
+    - The calling task has a step history, or the workflow has a compensation. The submission is recorded in the
+      history, so that a replay gets the same handle back.
 
-    If the task has a step history, or the workflow has a compensation, the submission is recorded. A replay then gets
-    the same handle back.
-
-    ``by`` is the running attempt whose group the workflow joins, if any.
+    If ``by`` is given, the workflow joins the group of that running task.
     """
     context = context_outside_step()
     if context is None:
@@ -90,6 +91,8 @@ def submit_to_await(context: Context, workflow: Workflow[Any]) -> Effects[Any]:
 
     During a broker outage, the request is repeated until a broker responds.
     """
+    # A transactional outbox sends the workflow only after the database transaction commits. A task that waited inside
+    # that transaction would wait forever.
     check_no_outbox(workflow)
     return (yield from _submit_durably(context, workflow, by=None, retries_during_outages=True))
 
@@ -97,14 +100,16 @@ def submit_to_await(context: Context, workflow: Workflow[Any]) -> Effects[Any]:
 def _submit_durably(
     context: Context, workflow: Workflow[Any], by: AttemptRef | None, *, retries_during_outages: bool = False
 ) -> Effects[Any]:
-    """Submit a workflow from a task with a step history, unless an earlier run did, and return its handle.
+    """Submit a workflow from a task that has a step history, and return its handle. A replay does not submit it again.
 
-    A recorded error is raised again. A submission into a transactional outbox is written again on every replay, because
-    its transaction may have been rolled back. A dry run, which only compares the code with the history, does not write
-    it again.
+    If an earlier run recorded the submission, this returns the same handle or raises the recorded error.
+
+    The exception is a submission to a transactional outbox, which stores it in the application's database transaction.
+    That transaction may have been rolled back, so every replay writes the submission again. Only a dry run, which
+    merely compares the code with the history, writes nothing.
 
     Args:
-        by: The running attempt whose group the workflow joins, if any.
+        by: The running task whose group the workflow joins, if any.
         retries_during_outages: Whether to repeat the request until a broker responds.
     """
     operation = DurableOperation(context, workflow.name, submit_key(task_keys(workflow)))
@@ -127,26 +132,32 @@ def _submit_durably(
 def _write_to_outbox(
     operation: DurableOperation, workflow: Workflow[Any], by: AttemptRef | None, *, is_recorded: bool
 ) -> Effects[Any]:
-    """Write a workflow to the active transactional outbox under IDs that every replay reuses, and return its handle.
+    """Write a workflow to the transactional outbox (a table in the application's database), and return its handle.
 
-    ``by`` is the running attempt whose group the workflow joins. ``is_recorded`` means that an earlier run made this
-    call.
+    Every replay writes the workflow again with the same task IDs, so that the broker can drop the duplicates.
+    ``is_recorded`` means that an earlier run made this call and stored those IDs. If ``by`` is given, the workflow
+    joins the group of that running task.
     """
     ids = _stored_ids(operation, workflow) if is_recorded else _derive_ids(operation, workflow)
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
     handle = yield _send_workflow(workflow, ids, by)
-    # Without a record, a replay would treat this call as new, and delay it until the whole history is replayed.
+    # In an `@app.durable_task`, a call without a record counts as new, and waits until the whole history is replayed.
+    # Record this call, so that a replay does not wait here.
     if operation.step_log.is_durable and not is_recorded:
         operation.append(step_record.encode_tasks(operation.key, workflow.name, _handle_ids(workflow, handle, ids)))
     return handle
 
 
 def begin_submission(operation: DurableOperation, workflow: Workflow[Any], *, is_step: bool) -> Effects[bool]:
-    """Begin the operation, record the workflow's compensations, and return whether an earlier run submitted it.
+    """Prepare a durable task's submission of a workflow, and return whether an earlier run has already submitted it.
 
-    A new operation can wait until all records have been replayed. The records of its compensations are therefore marked
-    as replayed first. See ``DurableOperation.begin`` for ``is_step``.
+    This looks the submission up in the step history, and records the compensations of the workflow's tasks. With
+    ``is_step``, the next step records this submission as the step before it.
+
+    An earlier run may have recorded the compensations and then crashed before it recorded the submission. The
+    submission then counts as new, and ``begin`` makes it wait until all records are replayed. The compensations'
+    records are therefore marked as replayed first (``look_up``), or that wait would never end.
     """
     for index, node in enumerate(workflow.nodes):
         if _get_undo(node) is not None:
@@ -157,10 +168,14 @@ def begin_submission(operation: DurableOperation, workflow: Workflow[Any], *, is
 
 
 def _perform_submission(operation: DurableOperation, effects: Effects[T]) -> Effects[T]:
-    """Run a new submission without letting the task be suspended, and return its value.
+    """Run ``effects``, which sends a new submission, and return its result. The task is not suspended in the meantime.
 
-    The value is returned only after the outcomes that concurrent operations recorded earlier, so that a replay sees the
-    same order. Only an ``@app.durable_task`` also records a submission's errors, which ``perform`` does.
+    Other coroutines or threads of the task may have recorded results before this one. A replay returns results in the
+    recorded order. To make this run behave the same, the function returns only after those earlier results have been
+    returned.
+
+    In an ``@app.durable_task``, ``operation.perform`` waits for that order, and also records an error of the
+    submission. A plain ``@app.task`` only waits, in ``operation.deliver``.
     """
 
     def work() -> Effects[T]:
@@ -175,7 +190,11 @@ def _perform_submission(operation: DurableOperation, effects: Effects[T]) -> Eff
 
 
 def check_no_outbox(workflow: Workflow[Any]) -> None:
-    """Raise ``InvalidState`` if a workflow that the caller wants to wait for would go to an outbox."""
+    """Raise ``InvalidState`` if a transactional outbox is active, because the caller wants to wait for ``workflow``.
+
+    An outbox stores the workflow in the application's database transaction, and the workflow starts only after the
+    commit. A wait inside that transaction would never end.
+    """
     if current_outbox() is not None:
         raise InvalidState(
             f"cannot submit {workflow.name} and wait for it inside a transaction with an outbox, because it starts only "
@@ -184,10 +203,13 @@ def check_no_outbox(workflow: Workflow[Any]) -> None:
 
 
 def _send_workflow(workflow: Workflow[Any], *args: Any) -> Effect:
-    """Return an effect that submits a workflow under given IDs. ``args`` are the arguments of ``Workflow.submit_as``.
+    """Return the I/O request (``Effect``) that submits a workflow, in both a blocking and an asynchronous form.
 
-    An active outbox gets either all of the workflow's requests or none. In a coroutine, the effect also waits for the
-    outbox's writes.
+    ``args`` are passed to ``Workflow.submit_as``, starting with the task IDs.
+
+    If a transactional outbox is active, the submission is written to the application's database instead of being sent.
+    A large workflow takes several requests, and ``all_or_nothing`` ensures that the outbox gets all of them or none.
+    The asynchronous form also waits for those database writes.
     """
 
     def send() -> Any:
@@ -209,14 +231,15 @@ def submit_and_record(
     *,
     is_awaited: bool = False,
 ) -> Effects[Any]:
-    """Submit a workflow, record the IDs that restore its handle, and return the handle.
+    """Submit a workflow from a durable task, record its task IDs in the step history, and return its handle.
 
-    The task IDs are computed from the step ID. If a crash prevents the record, the replay therefore submits the same
-    IDs, and the broker deduplicates them.
+    A replay rebuilds the handle from the recorded IDs. If the worker crashes before the record is stored, the replay
+    submits the workflow again. The IDs are computed to be the same in every replay, so the broker then recognizes the
+    duplicates.
 
     Args:
-        by: The running attempt whose group the workflow joins, if any.
-        is_awaited: Whether the record also starts a wait, which times out after ``timeout_ms``.
+        by: The running task whose group the workflow joins, if any.
+        is_awaited: Whether the record also starts a wait for the workflow, which times out after ``timeout_ms``.
     """
     ids = _derive_ids(operation, workflow)
     yield flush_step_log(operation.step_log)
@@ -232,16 +255,17 @@ def submit_and_record(
 def _was_submitted_before(
     workflow: Workflow[Any], ids: list[str], conflict: Conflict, new_group_ids: list[str]
 ) -> Effects[bool]:
-    """Return whether a conflict only means that an earlier run submitted this workflow, perhaps with other headers.
+    """Return whether the broker's ``conflict`` error only means that an earlier run submitted this same workflow.
 
-    A replay can repeat a submission with different headers, which the broker rejects as a conflict. The answer depends
-    on the task that the conflict names:
+    A replay submits the workflow under the same ``ids``, but its headers can differ. The broker rejects a known ID with
+    different content as a conflict. The result depends on which existing task the error names:
 
-    - No task: True if the batch's first new group exists or was recently purged.
-    - A task outside this workflow, such as one with the same idempotency key: False.
-    - A promise, or a node whose ID tq derived: True, without comparing the content.
-    - A task whose ID the user chose (``chosen`` holds the user's options): True if the existing task has the same type
-      and payload.
+    - None. The conflict may be about a group, so the result is True if the first of ``new_group_ids`` exists or was
+      recently purged.
+    - A task outside this workflow, such as one with the same idempotency key. The result is False.
+    - A promise, or a task or group whose ID tq computed for this call. The result is True.
+    - A task whose ID the user chose (``chosen`` holds the user's options). An unrelated task could have that ID, so the
+      result is True only if the existing task has the same type and payload.
     """
     existing_id = conflict.detail.get("id")
     if existing_id is None:
@@ -266,10 +290,10 @@ def _has_group_existed(app: App, group_id: str) -> Effects[bool]:
 
 
 def _record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_recorded: bool) -> None:
-    """Record the compensations of a workflow's tasks before the tasks are submitted. Raises ``InvalidRequest``.
+    """Record the compensation (``undo``) of each task in a workflow, before the workflow is submitted.
 
-    A compensation is skipped if it has a record, or if an earlier run made the whole submission (``is_recorded``).
-    Looking up its record also marks that record as replayed.
+    A compensation is not recorded again if the step history has it, or if an earlier run completed the whole submission
+    (``is_recorded``). Raises ``InvalidRequest`` if a task with a compensation takes another task's result.
     """
     for index, node in enumerate(workflow.nodes):
         undo = _get_undo(node)
@@ -281,6 +305,7 @@ def _record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_re
                 "arguments must be known at submission. Await the earlier task, and pass its result as an argument."
             )
         key = _undo_key(operation, index)
+        # `look_up` also marks an existing record as replayed, so it is called even if `is_recorded` is true.
         if operation.step_log.look_up(key) is None and not is_recorded:
             task_id = _derive_ids(operation, workflow)[index]
             spec = undo.spec(*node.args, **node.kwargs)
@@ -294,10 +319,12 @@ def _undo_key(operation: DurableOperation, index: int) -> bytes:
 
 
 def _check_no_undo_in_step(workflow: Workflow[Any]) -> None:
-    """Raise ``InvalidState`` if a step submits a task with an ``undo``, because nothing would record it.
+    """Raise ``InvalidState`` if code inside a step submits a task that has a compensation (``undo``).
 
-    Only call this outside a task or inside a step. A context that a worker created (it has a ``channel``) then implies
-    a step.
+    A submission inside a step is not recorded in the step history, so its compensation would be lost.
+
+    The caller has established that the code is either inside a step or outside any task. It is inside a step if a
+    worker is running it, which is the case if the current context has a ``channel`` to that worker.
     """
     context = CURRENT.get(None)
     if context is not None and context.channel is not None and any(map(_get_undo, workflow.nodes)):
@@ -316,11 +343,13 @@ def restore_handle(operation: DurableOperation, workflow: Workflow[Any]) -> Any:
 
 
 def _stored_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[str]:
-    """Return the ID that an earlier run used for each node of the workflow, in node order.
+    """Return the ID that an earlier run gave to each node (task or group) of the workflow, in node order.
 
-    The step record lists IDs in a different order: the last node, the other nodes that the handle refers to, and then
-    any group members. If a unique key deduplicated the submission, the first ID belongs to the existing task. A node
-    without a stored ID gets its ID computed again.
+    The step history lists the IDs in another order: the workflow's last node, the other nodes that are not group
+    members, and then any group members. A node whose ID was not recorded gets its ID computed again.
+
+    The recorded ID of the last node can differ from the computed one. If a unique key made the submission a duplicate,
+    it is the ID of the existing task.
     """
     ids = _derive_ids(operation, workflow)
     for index, id in zip(
@@ -349,25 +378,31 @@ def _member_indexes(workflow: Workflow[Any]) -> list[int]:
 
 
 def owned_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[bytes]:
-    """Return the ID of the workflow's last task in a list if the calling task owns it, otherwise an empty list.
+    """Return the IDs to cancel if the calling task is cancelled: either the ID of the workflow's last task, or none.
 
-    Owned tasks are cancelled with their caller. A task with a user-chosen ID may be shared, so it is not owned. If a
-    unique key deduplicates the submission, the existing task has a different ID, so it is not cancelled either.
+    The list is empty if the user chose the ID, because other callers may share that task. If a unique key makes the
+    submission a duplicate, the existing task is shared too. That task has a different ID from the one returned here, so
+    it is not cancelled.
     """
     return [] if workflow.has_own_id else [to_bytes("id", _derive_ids(operation, workflow)[workflow.last])]
 
 
 def _handle_ids(workflow: Workflow[Any], handle: Any, ids: list[str]) -> list[bytes]:
-    """Return the IDs from which the handle can be restored, starting with the handle's own ID.
+    """Return the IDs that a replay needs to rebuild a workflow's handle, starting with the handle's own ID.
 
-    They are stored rather than derived, because a task created by ``run_again`` inherits the record but derives other
-    IDs.
+    The IDs are recorded, although a replay of the same task could compute them. The reason is ``run_again``, which
+    copies the record to a new task. IDs are computed from the calling task's ID, so the new task would compute
+    different ones.
     """
     return [to_bytes("id", id) for id in (handle.id, *(ids[index] for index in _other_handle_indexes(workflow)))]
 
 
 def _other_handle_indexes(workflow: Workflow[Any]) -> list[int]:
-    """Return the indexes of the nodes that the workflow's handle refers to, except the last node."""
+    """Return the indexes of the workflow's nodes (tasks and groups) that are neither group members nor the last node.
+
+    An example is the earlier tasks of a chain. A workflow's handle needs their IDs in addition to that of the last
+    node.
+    """
     return [
         index for index, node in enumerate(workflow.nodes) if node.role is not Role.MEMBER and index != workflow.last
     ]
@@ -397,7 +432,11 @@ def _derive_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[st
 
 
 def _derive_id(operation: DurableOperation, index: int) -> str:
-    """Derive the ID of the submission's task at ``index`` from the operation's step ID."""
+    """Compute the ID of the task at ``index`` in a submission, so that every replay gets the same ID.
+
+    The ID is a hash of the index and of ``step_id()``, which identifies this call within the calling task. It starts
+    with the timestamp of the calling task's ID, so that listings show the two tasks together.
+    """
     return to_text(
         id_with_same_time(operation.step_log.context.id_bytes, digest(operation.step_id(), index.to_bytes(4)))
     )
@@ -417,13 +456,14 @@ async def asubmit_many(app: App, specs: list[TaskSpec], *, atomic: bool) -> list
 
 
 def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list[Submitted]]:
-    """Submit a batch and return each task's outcome.
+    """Submit a batch of tasks and return each task's outcome. If a task makes the call, its replays create no
+    duplicates.
 
-    A task without a step history only remembers the batch in memory, until its first step records it.
+    A calling task without a step history only notes the batch in memory. Its first step records that note.
 
-    A durable task records the batch only if every task was accepted. A replay then returns the stored IDs with an empty
-    outcome. Otherwise a replay submits the whole batch again under the same IDs, and the broker deduplicates the tasks
-    that it already has.
+    A calling task with a step history records the batch's IDs if the broker accepted every task. A replay then returns
+    those IDs without contacting the broker, and their ``outcome`` is an empty string. If some task was rejected, a
+    replay submits the whole batch again under the same IDs, and the broker ignores the tasks that it already has.
     """
     context = context_outside_step() if specs else None
     if context is None or context.step_log is None:
@@ -437,8 +477,9 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
         return operation.replay()  # type: ignore[no-any-return]
     if not is_recorded:
         return (yield from _perform_submission(operation, _send_and_record_batch(app, operation, specs, atomic)))
-    # An earlier run made this call. A dry run never submits, and stored IDs prove that the broker accepted the batch.
-    # With an outbox, the rows must be written again, because their transaction may have been rolled back.
+    # An earlier run made this call. Recorded IDs prove that the broker accepted the batch, so nothing needs to be sent.
+    # With a transactional outbox, however, the tasks are written again, because the earlier database transaction may
+    # have been rolled back. A dry run only compares the code with the history, and never submits.
     if operation.step_log.is_dry_run or (operation.ids and current_outbox() is None):
         ids = operation.ids or [to_bytes("id", _derive_id(operation, index)) for index in range(len(specs))]
         return [Submitted(id, "", None) for id in ids]
@@ -448,10 +489,12 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
 def _send_and_record_batch(
     app: App, operation: DurableOperation, specs: list[TaskSpec], atomic: bool
 ) -> Effects[list[Submitted]]:
-    """Submit a new batch of tasks, and record their IDs if all were accepted and no outbox is involved.
+    """Submit a batch that no earlier run has submitted, record it in the step history, and return each task's outcome.
 
-    Otherwise a durable task stores a record without IDs, which only marks the call's place in the history. A replay
-    then submits the batch again.
+    Recorded IDs tell a replay that the broker has the whole batch. They are therefore left out if a task was rejected,
+    or if the batch went to a transactional outbox, whose database transaction can still be rolled back. An
+    ``@app.durable_task`` then stores a record without IDs, which only marks the call's place in the history. A plain
+    ``@app.task`` stores nothing. In both cases, a replay submits the batch again.
     """
     outcomes = yield from _send_batch(app, operation, specs, atomic, ())
     is_complete = current_outbox() is None and _are_all_accepted(outcomes)
@@ -466,11 +509,11 @@ def _send_batch(
 ) -> Effects[list[Submitted]]:
     """Submit a batch under IDs that are the same on every replay, and return each task's outcome.
 
-    The IDs are ``stored_ids`` if an earlier run recorded some, and are otherwise computed from the step ID. IDs that
-    the user chose are kept. With an outbox, the tasks are only written to it, so no conflicts can be reported yet.
+    The IDs are ``stored_ids`` if an earlier run recorded some, and are otherwise computed. IDs that the user chose are
+    kept. Tasks that an earlier run has already submitted are reported as duplicates.
 
-    Tasks that an earlier run has already submitted are reported as duplicates. If only such tasks caused an atomic
-    batch to be rejected, its other tasks (``not_done``) are submitted again without them.
+    Those tasks can make the broker reject an atomic batch as a whole. If they are the only cause, the other tasks,
+    whose outcome is ``not_done``, are submitted again without them.
     """
     explicit_ids = {spec.id for spec in specs}
     ids = map(to_text, stored_ids) if stored_ids else (_derive_id(operation, index) for index in range(len(specs)))
@@ -478,6 +521,7 @@ def _send_batch(
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
     if current_outbox() is not None:
+        # A transactional outbox only writes the tasks to the application's database, so there are no conflicts yet.
         written: list[Submitted] = yield client_call(app, "submit_many", specs, atomic=atomic)
         return written
     try:
@@ -493,17 +537,19 @@ def _send_batch(
 
 
 def _as_child(spec: TaskSpec, id: str, parent_id: str) -> TaskSpec:
-    """Return a batch's task spec with an ``id`` that is the same in every replay, and with its result retained.
+    """Return the spec with which the durable task ``parent_id`` submits one task of a batch.
 
-    ``kept_for`` makes the broker retain the result for the parent task.
+    The spec gets ``id``, which is the same in every replay. It also gets ``kept_for``, which makes the broker retain
+    the result for the parent.
 
-    A spec that already has an ID is returned unchanged. A spec with an idempotency key gets only the ID. Other callers
-    may submit those same tasks, and different content would cause a conflict.
+    Other callers may submit the same task if it has a user-chosen ID or an idempotency key, and the broker rejects
+    differing content as a conflict. A spec with its own ID is therefore returned unchanged, and a spec with an
+    idempotency key gets only ``id``.
     """
     if spec.id:
         return spec
-    # An outbox may already have this row without `kept_for`, so the spec must not differ. An earlier release may have
-    # written the row, or a run that had not reached its first step.
+    # A transactional outbox may already hold this task without `kept_for`, written by an earlier release or by a run
+    # that had not reached its first step. Writing it again with `kept_for` would conflict too.
     may_set_kept_for = spec.idempotency_key is None and current_outbox() is None
     return attrs.evolve(spec, id=id, kept_for=parent_id if may_set_kept_for else None)
 
@@ -515,9 +561,11 @@ def _key_for_batch(specs: list[TaskSpec]) -> bytes:
 def _resolve_own_conflicts(
     app: App, specs: Sequence[TaskSpec], outcomes: Sequence[Submitted], explicit_ids: set[TaskId | None]
 ) -> Effects[list[Submitted]]:
-    """Report a conflict as a duplicate if an earlier run submitted the same task, perhaps with other headers.
+    """Return ``outcomes`` with "conflict" changed to "duplicate" for each task that an earlier run has submitted.
 
-    An unrelated task may have one of the ``explicit_ids`` that the user chose, so those tasks are fetched and compared.
+    A replay submits a task under the same ID, but its headers can differ, which the broker reports as a conflict. If tq
+    computed the ID, the existing task must be from an earlier run. If the user chose the ID (``explicit_ids``), it
+    could belong to an unrelated task, so the existing task is fetched, and its type and payload are compared.
     """
     resolved = []
     for spec, item in zip(specs, outcomes, strict=True):

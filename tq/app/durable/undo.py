@@ -42,10 +42,13 @@ def is_undo(context: Context) -> bool:
 
 
 def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]:
-    """Return a list with the step that the running task compensates, or an empty list if that step has no result.
+    """For a running compensation task, return a list with the step that it undoes, or an empty list if that has no
+    result.
 
-    The step is read from the parent task's history, where it names either this compensation or an earlier one that this
-    task reruns. A long history is cached briefly, because each of its compensations would otherwise read all of it.
+    The step is in the history of the task that ran it (the parent), and is found by the compensation's ID. If this
+    compensation is a rerun (``run_again``), the history has the ID of the original, so earlier IDs are tried too.
+
+    A long history is cached briefly, because each of its compensations would otherwise read all of it.
     """
     assert context.inputs is not None
     _parameter, parent_id, *_ = context.inputs.rows[0]
@@ -69,8 +72,13 @@ def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]
 
 
 def _index_steps(app: App, task_id: bytes) -> Effects[dict[str, StepInfo]]:
-    """Return a task's steps that have both a result and a compensation, by the compensation's ID."""
-    undo_ids: dict[str, list[str]] = {}  # By step key. The result can be on a later page than the step's start.
+    """Read a task's whole step history, and return a map from each compensation's ID to the completed step that it
+    undoes.
+
+    A step names its compensation in the record of its start, and stores its result in a later record. Steps without a
+    result are left out.
+    """
+    undo_ids: dict[str, list[str]] = {}  # By step key, the compensations of steps whose result has not been seen yet.
     steps: dict[str, StepInfo] = {}
     cursor = None
     while True:

@@ -22,7 +22,11 @@ MemberResult = Parent | list[Any]
 
 
 def iter_member_results(inputs: Inputs, pages: Iterable[Rows]) -> Iterator[MemberResult]:
-    """Yield one result per call from the pages of a group's rows, assembling nested groups into lists."""
+    """Yield the outcome of each member of a group, from the ``pages`` in which the broker sends them.
+
+    The broker sends a flat list of rows, even if groups are nested. A member that is a task yields a ``Parent`` with
+    its result or error. A member that is itself a group yields a list of its members' outcomes.
+    """
     assembler = GroupAssembler(lambda row, _depth: inputs.parse_parent(row))
     for rows in pages:
         yield from assembler.add(rows)
@@ -30,18 +34,24 @@ def iter_member_results(inputs: Inputs, pages: Iterable[Rows]) -> Iterator[Membe
 
 
 class ResultConverter:
-    """Converts results with one codec.
+    """Deserializes other tasks' results with one codec, and converts them to the types that the receiver declares.
 
     Its methods raise ``InvalidRequest`` with a message that continues the name of the receiving argument.
     """
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
-        # Holding each hint keeps its `id` unique, which codecs rely on for their caches.
+        # The cache of `list_shapes`, by the `id` of the type hint. Each value also holds the hint itself, so that
+        # Python cannot reuse that `id` for another hint. The codecs' own caches rely on that too.
         self._list_shapes: dict[int, tuple[Any, list[ListShape]]] = {}
 
     def convert(self, result: MemberResult, hint: Any) -> Any:
-        """Convert the result of a task or group to the type ``hint``."""
+        """Convert the outcome of a task (a ``Parent``) or of a group (a list) to the type ``hint``.
+
+        A failed task yields its error if ``hint`` allows that. For a group, a union type can offer several kinds of
+        collection (list shapes), and the first that fits is used. Raises ``InvalidRequest`` if the outcome does not
+        fit.
+        """
         if isinstance(result, Parent):
             if result.error is None or not _accepts_error(hint):
                 return self._decode_result(result, hint)
@@ -59,7 +69,10 @@ class ResultConverter:
         return result.error if isinstance(result, Parent) and result.error is not None else self.convert(result, hint)
 
     def list_shapes(self, hint: Any) -> list[ListShape]:
-        """Return the cached result of ``find_list_shapes``."""
+        """Return the ways to build the type ``hint`` from a list of results, each with a factory and the item types.
+
+        A union has one way for each suitable member. The result is cached.
+        """
         cached = self._list_shapes.get(id(hint))
         if cached is None:
             cached = self._list_shapes[id(hint)] = hint, find_list_shapes(hint)

@@ -150,11 +150,17 @@ class _Batch:
         self.groups: dict[int, tuple[list[str], list[str]]] = {}
 
     def try_add(self, index: int) -> bool:
-        """Add the workflow node at ``index`` to this batch, or return False if it must go into the next batch.
+        """Add the workflow node (a task or group) at ``index`` to this batch, or return False if it needs the next
+        batch.
 
-        A batch ends at its size limits, or where it would add members to a second existing group, which the broker does
-        not allow in one request. The node is also listed in its enclosing groups, and those that do not exist yet are
-        created by this batch.
+        A batch ends at its size limits. It also ends where it would add members to a second existing group, which the
+        broker does not allow in one request.
+
+        The node is also listed in its enclosing groups, and this batch creates those that do not exist yet. A group
+        lists a node as *intermediate* if it only waits for the node and does not collect its result, as for the earlier
+        tasks of a chain.
+
+        If ``_step_keys`` is a list, it receives the hash that identifies the node in a durable task's step history.
         """
         if len(self.specs) >= limits.BATCH_TASKS_MAX or self._payload_bytes >= BATCH_BYTES_MAX:
             return False

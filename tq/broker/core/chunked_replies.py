@@ -46,15 +46,16 @@ class ChunkedReplies:
     """
 
     def __init__(self, context: NodeContext) -> None:
+        """Create an empty scheduler. Each response in progress is a *job*: a generator that yields after each chunk."""
         self._wake = context.wake
         self._deadlines = context.deadlines
         # Limits the total size of large responses that clients have not read.
         self._unread_replies = UnreadReplies(context.clock)
         # The timer for the next try, while every job waits for clients to read their output.
         self._poll_deadline: Deadline | None = None
-        # The work done for new jobs, without queueing them, since the last call of ``run_once``.
+        # New jobs start immediately until this count of their work reaches a limit. `run_once` resets it.
         self._immediate_work = 0
-        # The unfinished jobs. Each is paired with its client, or with None if it outlives clients.
+        # The unfinished jobs. Each is paired with its client, or with None if it continues after a disconnect.
         self._jobs: deque[tuple[Requester | None, Iterator[object]]] = deque()
 
     def reply(self, requester: Requester, rid: int, chunks: Iterator[object], *, skip_limit: bool = False) -> None:

@@ -56,8 +56,8 @@ class DiskUsage:
         self._store = context.store
         self._journal = context.node.journal
         self._proposer = proposer
-        # The size of the commands accepted since the proposer was last seen idle. It is an upper bound on the data that
-        # is not written yet.
+        # The proposer writes accepted commands to the Raft log, and is idle when none remain. This is the size of the
+        # commands accepted since it was last seen idle, which is an upper bound on the data that is not written yet.
         self._accepted_since_idle_bytes = 0
 
     @property
@@ -98,6 +98,11 @@ class DiskWatch:
     """
 
     def __init__(self, disk: Disk, clock: Clock, free_bytes_min: int, usage: DiskUsage) -> None:
+        """Take the first measurement. ``free_bytes_min`` is the watermark, the free space that submissions must leave.
+
+        The disk is *tight* when its free space is near the watermark. It is *low* when the space is below the
+        watermark, even after counting what can be reclaimed.
+        """
         self._disk = disk
         self._clock = clock
         self._usage = usage
@@ -115,12 +120,17 @@ class DiskWatch:
         self.free_bytes = 0
         self.is_tight = False
         self.log_bytes_max: int | None = None
+        # Preallocated space that is released if other programs fill the disk.
         self._reserve: DiskReserve | None = None
         self._trend = DiskTrend()
         self._measure()
 
     def set_reserve(self, disk_reserve: DiskReserve) -> None:
-        """Start managing a reserve against other programs that fill the disk. Call this before anything is written."""
+        """Start managing ``disk_reserve``, which is preallocated space that is released if other programs fill the
+        disk.
+
+        Call this before anything is written, so that a broker that starts on a full disk releases the space first.
+        """
         self._reserve = disk_reserve
         self._measure()
 
@@ -149,9 +159,11 @@ class DiskWatch:
     def _measure(self) -> None:
         """Measure the free disk space, and recompute the limits that are derived from it.
 
-        The watermark is the configured minimum of free space. The disk is *tight* within ``TIGHT_BYTES`` of it, which
-        limits how much Raft log is retained. The disk is *low*, and submissions are rejected, if it is below the
-        watermark even when reclaimable space counts as free. It then stays low until it is 5% above the watermark.
+        The configured minimum of free space (the watermark) defines two conditions:
+
+        - The disk is *tight* if it has less than ``TIGHT_BYTES`` above the watermark. Less Raft log is then retained.
+        - The disk is *low* if it is below the watermark even when reclaimable space counts as free. Submissions are
+          then rejected, until the space is 5% above the watermark.
         """
         self._next_check_ms = self._clock.monotonic_ms() + CHECK_INTERVAL_MS
         accepted_bytes, self._accepted_bytes = self._accepted_bytes, 0
@@ -194,18 +206,22 @@ class DiskWatch:
             self._low_peers_free_bytes.pop(peer, None)
 
     def are_followers_low(self, followers: Collection[str], reachable: Collection[str]) -> bool:
-        """Return whether too few reachable followers have space for a quorum, and at least one follower is low on
-        space.
+        """Return whether a lack of disk space on the followers would keep new entries from reaching a quorum.
+
+        An unreachable follower counts as having no space, but only while some follower has reported low space.
         """
         limiting_bytes = self._followers_bytes(followers, reachable)  # Infinite if a quorum has enough space.
         return limiting_bytes < inf
 
     def _followers_bytes(self, followers: Collection[str], reachable: Collection[str]) -> float:
-        """Return the free disk space that limits what the followers can commit, or infinity if they have enough.
+        """Return how many more bytes a quorum of the followers can store, or infinity if enough of them are not low on
+        space.
 
-        A commit needs only a quorum, so the followers with the most space count, and the fullest of those sets the
-        limit. A follower that is not low on space counts as unlimited. An unreachable follower counts as full, but only
-        while some follower has reported low space.
+        A commit needs the leader and half of the followers, rounded up. The followers are therefore sorted by free
+        space, most first, and the last one that is needed sets the limit.
+
+        A follower that is not low on space counts as unlimited. An unreachable follower counts as full, but only while
+        some follower has reported low space.
         """
         if self._low_peers_free_bytes.keys().isdisjoint(followers):
             return inf
@@ -218,8 +234,11 @@ class DiskWatch:
         """Wrap ``propose`` so that it raises DiskFull for commands with user data that the disks cannot hold.
 
         Small commands are always accepted. A large one needs twice its size, because it is written to the log and to
-        the store. Results and other data from workers must also leave the reserve for purges and cancellations
-        untouched, both here and on the followers that a quorum needs.
+        the store.
+
+        The last ``_reserve_bytes`` of a disk are kept for purges and cancellations, so that an operator can still free
+        space. Results and other data from workers may not use those bytes, either on this node or on the followers that
+        a quorum needs.
         """
 
         def guarded(command: Command, operations: int, size: int, done: Callable[[object, int], None]) -> None:
@@ -259,12 +278,17 @@ class DiskTrend:
             self._samples.append((now_ms, headroom_bytes))
 
     def full_in_ms(self, now_ms: int) -> int | None:
-        """Return the time until the watermark, or None if it is beyond the horizon or there are too few samples."""
+        """Return how long it will take, at the current trend, until the free space falls to the configured minimum.
+
+        Return None if there are too few samples, if the space is not shrinking, or if the time exceeds
+        ``FORECAST_HORIZON_MS``.
+        """
         if len(self._samples) < SAMPLES_MIN:
             return None
         slope, intercept = linear_regression(*zip(*self._samples, strict=True))
         if slope >= 0:
             return None
+        # The samples are the bytes above the minimum, so find the time at which the fitted line reaches zero.
         remaining_ms = max(0, round(-intercept / slope) - now_ms)
         return remaining_ms if remaining_ms <= FORECAST_HORIZON_MS else None
 

@@ -111,8 +111,8 @@ class ParkedClaims:
     def first(self, queue_and_type: QueueAndType) -> ParkedClaim | None:
         """Return the waiting claim that is next in line for a task of this queue and type, or None if there is none.
 
-        The type's name also encodes the features that a worker must support to run the task, which ``parse_name``
-        separates.
+        Some tasks need a feature that not every worker has, such as replaying steps. Those features are encoded in the
+        type name of ``queue_and_type``, and only claims from workers that support them are considered.
         """
         queue, type_and_features = queue_and_type
         type_, feature_bits = parse_name(type_and_features)

@@ -34,9 +34,10 @@ class MembershipManager:
         self, context: NodeContext, node_replacement: NodeReplacement, format_error: Callable[[], TqError | None]
     ) -> None:
         self.join_requests = JoinRequests(context)
-        # Returns the nodes whose connections this node currently rejects. ``Member`` sets it.
+        # Returns the nodes whose connections this node currently rejects. This and the next function are placeholders,
+        # which `cluster_member.py` replaces with those of the peer transport.
         self.rejections: Callable[[], Mapping[str, RejectedPeer]] = dict
-        # Returns why a node's latest connection was rejected, or None. ``Member`` sets it.
+        # Returns why a node's latest connection was rejected, or None.
         self.last_rejection: Callable[[str], str | None] = lambda _name: None
         self._node = context.node
         self._node_id = context.id
@@ -144,7 +145,11 @@ class MembershipManager:
         return {"members": node.membership.members}
 
     def tick(self) -> None:
-        """Expire old join requests, and add the nodes that join automatically."""
+        """Expire old requests to join the cluster, and add each requesting node that needs no operator's approval.
+
+        A node is left alone if an earlier ``add`` is still waiting for the admission of its data directory
+        (incarnation).
+        """
         self.join_requests.run_once()
         for request in self.join_requests.requests:
             if request.is_automatic and not self._node_replacement.is_pending(request.entry.id, request.incarnation):
@@ -184,10 +189,10 @@ class MembershipManager:
         self._node_replacement.check_quorum(remaining, f"cannot remove {name}")
 
     def _check_format(self) -> None:
-        """Raise if some node is too old to read member lists with addresses, which a membership change writes.
+        """Raise an error if some node runs a version that is too old for membership changes.
 
-        If the log already contains such a list, any node that is too old has already stopped, so there is nothing to
-        check.
+        A change writes a member list with addresses to the log, and an old node stops when it meets such an entry. If
+        the log already has one, any old node has already stopped, so the check is skipped.
         """
         rejection = None if self._address_book.has_logged_addresses else self._format_error()
         if rejection is not None:

@@ -87,7 +87,10 @@ def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = N
 
 
 def resume(disk: Disk, random: Random) -> None:
-    """Finish moving the old files aside if that was interrupted. A node that is waiting to be added must have no data.
+    """Finish moving the old files aside, if the reset of this data directory was interrupted.
+
+    A reset first writes a new identity, which says that the node is waiting to be added to the cluster. It then moves
+    the old files. A waiting node that still has data was therefore interrupted between those steps.
 
     Raises:
         StorageFailed: The disk failed.
@@ -103,9 +106,10 @@ def resume(disk: Disk, random: Random) -> None:
 
 
 def finish(disk: Disk, cluster_id: bytes, members: dict[str, bytes], admitted_index: int) -> None:
-    """Record that the cluster has admitted the directory, so that a broker can start.
+    """Complete a rebuild: record in the identity file that the cluster has accepted this data directory as a member's.
 
-    Raise OSError if the disk fails.
+    ``admitted_index`` is the log entry that accepted it. A broker can now start on the directory. Raises OSError if the
+    disk fails.
     """
     bootstrap.finish_joining(disk, cluster_id=cluster_id, members=members, admitted_index=admitted_index)
 

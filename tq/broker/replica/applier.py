@@ -115,7 +115,10 @@ class Applier:
         return True
 
     def on_state_replaced(self) -> None:
-        """Continue from the snapshot that has replaced the store's state."""
+        """Continue after this node has installed a snapshot from the leader, which replaced the store's contents.
+
+        The state machine is created again from the store, and the applied index jumps to the snapshot's index.
+        """
         assert self.store.checkpointed_index >= self.applied_index, "the snapshot is older than the applied state"
         self.machine = self._new_machine()
         self.applied_index = self.store.checkpointed_index
@@ -142,7 +145,11 @@ class Applier:
             return self.machine.apply(entry.index, entry.data)
 
     def _grow_and_replay(self) -> None:
-        """Roll the store back to its checkpoint, enlarge its map, and replay the entries up to the applied index."""
+        """Enlarge the store after it has become full, and restore the state at the applied index.
+
+        LMDB's memory map can grow only between transactions. The changes since the last checkpoint are therefore rolled
+        back, and their log entries are applied again. The results are discarded, because they were already delivered.
+        """
         self._replay_count += 1
         self.store.rollback()
         self.store.grow()

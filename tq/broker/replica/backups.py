@@ -187,18 +187,20 @@ class BackupManager:
             raise LowDiskSpace
 
     def _start_copy(self, backup: Backup) -> None:
-        """Start copying the store's checkpoint to the backup's file in the background. Raise LowDiskSpace if it cannot
-        fit.
+        """Start a background thread that copies the store's last checkpoint to the backup's file.
+
+        Raises LowDiskSpace if the copy would not fit on the disk.
         """
         self._check_disk_space(self._store.statistics().used_bytes)
         self._disk.make_directory(DIRECTORY)
         try:
             copy = self._store.copy(limits.SNAPSHOT_CREATE_MS_MAX)
         except Backpressure:
-            return  # The next tick tries again.
+            return  # The store has too many open readers. The next tick tries again.
         backup.copy_attempts += 1
         path = backup.path = f"{DIRECTORY}/{backup.id.hex()}-{backup.copy_attempts}{COPY_SUFFIX}"
         try:
+            # Unlike a snapshot, a backup needs no Raft term, so pass 0.
             writer = SnapshotWriter(copy, 0, self._disk, path, self._free_bytes_min, self._clock.monotonic_ms())
         except OSError:
             copy.close()
@@ -259,6 +261,7 @@ class BackupManager:
         self._discard(backup)
 
     def _discard(self, backup: Backup) -> None:
+        """Forget a backup, whatever its stage: abort any copying, close its file, and delete that file."""
         del self._backups[backup.id]
         if backup.writer is not None:
             backup.writer.copy.close()  # This aborts the background job.

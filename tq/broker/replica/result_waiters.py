@@ -58,7 +58,11 @@ class WaitRegistry:
     def wait_for_signal(
         self, id: bytes, name: str, wait_ms: int, callback: Callable[[bool], None]
     ) -> Callable[[], object]:
-        """Like ``wait_for_task``, but wait until ``on_signal`` reports a signal with this name for the task."""
+        """Call ``callback`` once: with True when task ``id`` is sent the signal ``name``, or with False after
+        ``wait_ms``.
+
+        Returns a function that cancels the wait.
+        """
         return self._wait_for((id, name), wait_ms, callback)
 
     def on_signal(self, id: bytes, name: str) -> None:
@@ -91,7 +95,11 @@ class WaitRegistry:
         return lambda: self._remove(self._by_index, index, wait)
 
     def on_applied(self, index: int, events: EventBatch) -> None:
-        """Finish the waits for an applied entry's index and for the tasks that it finished."""
+        """End the waits that the newly applied log entry satisfies: those for its ``index``, and for the tasks that it
+        finished.
+
+        ``events`` holds the entry's task events in *runs*. Each run has one kind of event and the IDs of its tasks.
+        """
         if self._by_task:
             by_task = self._by_task
             for run in events.runs:
@@ -106,9 +114,11 @@ class WaitRegistry:
             self._finish_all(self._by_index, heapq.heappop(self._indexes), True)
 
     def on_state_replaced(self, index: int) -> None:
-        """Handle a snapshot at ``index``.
+        """Update the waits after this node has installed a snapshot from the leader, which covers the log up to
+        ``index``.
 
-        Any task may have finished, so all task waits end and their callers check again.
+        The node never applied the entries that the snapshot replaces, so any task may have finished unnoticed. All
+        waits for tasks and signals therefore end, and their callers check the state again.
         """
         for id in list(self._by_task):
             self._finish_all(self._by_task, id, True)

@@ -44,6 +44,11 @@ class SnapshotWriter:
     """Writes a copy of the store to a file. Only ``run`` may be called from another thread."""
 
     def __init__(self, copy: StoreCopy, term: int, disk: Disk, path: str, free_bytes_min: int, started_ms: int) -> None:
+        """Create the file ``path``, to which ``run`` will write ``copy``.
+
+        ``term`` is the Raft term of the last entry in the copy. Writing stops if the disk has less than
+        ``free_bytes_min`` free.
+        """
         self.copy = copy
         self.term = term
         self.path = path
@@ -189,8 +194,13 @@ class SnapshotCreator:
         self._background.start(self._writer.run)
 
     def _poll_write(self, writer: SnapshotWriter) -> None:
-        """Offer the snapshot if it is finished, or abandon it if it has failed."""
-        # Check the term, not the role: a leader may have to send a snapshot before it can commit anything.
+        """Check on the background thread that is writing the snapshot file.
+
+        If it has finished, hand the snapshot to the Raft node for sending. If it has failed, delete the file and try
+        again later.
+        """
+        # `leader_term` is set from the election on, even before the leader has committed anything. That matters,
+        # because a leader may have to send a snapshot before it can commit.
         if not self._node.leader_term:
             writer.copy.close()  # No follower will request it, so abort the background job.
         try:
@@ -208,6 +218,7 @@ class SnapshotCreator:
             self._offer(writer)
 
     def _abandon(self, writer: SnapshotWriter, reason: str) -> None:
+        """Delete an unfinished snapshot file, log the reason, and delay the next attempt."""
         self._writer = None
         writer.close()
         remove_copy(self._disk, writer.path)
@@ -260,6 +271,9 @@ class SnapshotCreator:
         self._wake()  # Make the Raft node's loop run, so that those iterations pass even while it is idle.
 
     def _remove_leftovers(self) -> None:
+        """Delete the snapshot copies that an earlier process left behind. They were never synced, so they may be
+        incomplete.
+        """
         for name in self._disk.list(DIRECTORY):
             if name.endswith(COPY_SUFFIX):
                 remove_copy(self._disk, f"{DIRECTORY}/{name}")
@@ -268,7 +282,8 @@ class SnapshotCreator:
 def remove_copy(disk: Disk, path: str) -> None:
     """Delete a copy of the store if it still exists. Raise StorageFailed if the disk fails."""
     try:
-        if disk.exists(path):  # Installing another leader's snapshot clears the directory.
+        # The file is gone if this node has since installed a snapshot from a new leader, which clears the directory.
+        if disk.exists(path):
             disk.remove(path)
     except OSError as error:
         raise StorageFailed(f"cannot remove {path}: {error.strerror or error}") from error

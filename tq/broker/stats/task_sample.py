@@ -33,13 +33,17 @@ class TaskSample:
         self._next_position = 0  # The position, among all added IDs, of the next ID to keep.
 
     def add(self, ids: Sequence[bytes]) -> None:
-        """Offer task IDs to the sample. IDs that are not chosen are skipped without being read."""
+        """Add task IDs, of which the sample keeps one from each block of ``weight`` consecutive IDs.
+
+        The loop jumps from one chosen position to the next, so the other IDs cost nothing.
+        """
         first_position = self._added_count
         self._added_count += len(ids)
         while self._next_position < self._added_count:
             self.ids.append(ids[self._next_position - first_position])
             if len(self.ids) == SAMPLES_MAX:
                 self._drop_half()
+            # Choose a pseudorandom position in the next block, so that a periodic workload cannot distort the sample.
             offset = 0 if self.weight == 1 else _hash(self.ids[-1]) % self.weight
             self._next_position = len(self.ids) * self.weight + offset
 

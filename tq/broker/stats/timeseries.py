@@ -76,11 +76,11 @@ class _Resolution:
         self.current_step: int | None = None
 
     def advance_to(self, step: int, gauges: array[int]) -> None:
-        """Make ``step`` the current time step, and reset the ring buffer slots of all steps since the previous current
-        one.
+        """Make ``step`` the current time step. The ring buffer slots of the new steps still hold old counts, so clear
+        them.
 
-        ``gauges`` holds the number of pending tasks and the age of the oldest ready task. These values are stored for
-        the previous step and for all new steps.
+        ``gauges`` holds the number of pending tasks and the age of the oldest ready task. These two values are stored
+        for the step that was current until now, and for each new step.
         """
         if self.current_step is None:
             self.current_step = step
@@ -114,7 +114,11 @@ class _Resolution:
         return None if ring is None else self._sum(ring.first, [ring])
 
     def combined_history(self, queues: Container[int]) -> NodeHistory | None:
-        """Return the summed history of those of ``queues`` that are tracked."""
+        """Return the sum of the counts of ``queues`` for each time step, or None if nothing has been recorded yet.
+
+        Only the busiest queues have their own ring buffers, and the other queues are left out. The ``TOTAL`` ring,
+        which counts all queues, only supplies the first time step.
+        """
         total_ring = self.rings.get(TOTAL)
         rings = [ring for queue, ring in self.rings.items() if queue != TOTAL and queue in queues]
         return None if total_ring is None else self._sum(total_ring.first, rings)
@@ -165,10 +169,11 @@ class TimeSeries:
                 buffered[kind_and_queue] = buffered.get(kind_and_queue, 0) + count
 
     def advance_to(self, time_ms: int) -> None:
-        """Move the hourly and the daily time series forward to the log time ``time_ms``.
+        """Move the hourly and the daily time series forward to ``time_ms``, a time on the Raft log's clock.
 
-        All earlier entries must already be recorded. The finished time steps get the current number of pending tasks
-        and the age of the oldest ready task (the gauges).
+        The events of all earlier log entries must already be recorded. Nothing happens while the time is still in the
+        current ten-second step. Otherwise, each finished step stores the current number of pending tasks and the age of
+        the oldest ready task (the gauges).
         """
         if time_ms < self._until_ms:
             return
@@ -212,7 +217,10 @@ class TimeSeries:
         self._marks.append([time_ms, kind, facts])
 
     def on_state_replaced(self) -> None:
-        """Discard all counts, because this node did not see the entries that the snapshot skipped."""
+        """Discard all counts, because this node has just installed a snapshot from the leader.
+
+        The node never applied the log entries that the snapshot replaces, so its counts would have a gap.
+        """
         for resolution in self._resolutions:
             resolution.rings.clear()
             resolution.current_step = None

@@ -390,7 +390,10 @@ def _format_build(node: NodeStatus) -> str:
 
 
 def _describe_status(status: ClusterStatus) -> list[str]:
-    """Return the headline and the node problems, as in ``tq cluster-status``."""
+    """Return the lines that ``tq cluster-status`` shows for the cluster's overall health and for each node's problems.
+
+    ``problem.about`` names the affected node. Problems of the whole cluster have no such name, and are left out.
+    """
     from tq.observability.diagnostics import list_problems
     from tq.observability.node_diagnostics import format_headline
 

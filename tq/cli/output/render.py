@@ -209,7 +209,11 @@ def bytes_to_json(value: bytes | None) -> Any:
 
 
 def to_json(value: Any, name: str = "") -> Any:
-    """Convert a client record, or one of its fields, to JSON-compatible values."""
+    """Convert a record that the client returned, or one of its fields, to JSON-compatible values.
+
+    Bytes become ``{"text": ...}`` or ``{"base64": ...}``. For a single field, pass its ``name``, because a fencing
+    token is recognized by its name and converted specially.
+    """
     from tq.client.to_json import to_json_value
 
     return to_json_value(value, bytes_to_json, name)

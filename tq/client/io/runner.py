@@ -71,9 +71,11 @@ class Runner(ABC):
             raise
 
     def drop(self, subscription: Subscription) -> None:  # noqa: B027  # Overriding is optional.
-        """End a subscription whose reader was garbage-collected without ``unsubscribe``.
+        """End a subscription whose event iterator was garbage-collected without being closed.
 
-        This can be called at any point on any thread. A driver that cannot handle that safely keeps the subscription.
+        The garbage collector can call this on any thread, in the middle of any other code. By default, this does
+        nothing, and the subscription stays open. A subclass overrides it only if it can safely unsubscribe at such a
+        moment.
         """
 
     @abstractmethod

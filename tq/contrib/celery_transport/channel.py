@@ -57,7 +57,10 @@ class Subscription:
 
 
 class Channel(virtual.Channel):
-    """A kombu channel on tq, through which Celery declares queues, publishes messages and consumes them."""
+    """A kombu channel on tq, whose durable queues store messages as tq tasks, and whose transient queues store nothing.
+
+    Celery declares queues, publishes messages and consumes them through this channel.
+    """
 
     Message = ReceivedMessage
     supports_fanout = True
@@ -67,10 +70,14 @@ class Channel(virtual.Channel):
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self.closed = False
+        # The registered consumers, by consumer tag.
         self._subscriptions: dict[str, Subscription] = {}
+        # The tasks that consumers have received but have not acknowledged or rejected yet, by delivery tag.
         self._deliveries: dict[str, Delivery] = {}
         self._delivery_tags = count(1)
+        # The Celery worker that consumes from this channel, or None if there is none.
         self._worker: Any = None
+        # This claims tq tasks in the background, and puts them into the inbox that `drain_events` reads.
         self._task_consumer = TaskConsumer(
             connection.tq,
             connection.create_client,
@@ -118,15 +125,17 @@ class Channel(virtual.Channel):
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
         """Bind a queue to an exchange.
 
-        A durable queue's binding is stored in the cluster, where publishers look it up. A transient queue instead
-        subscribes to the exchange through publish/subscribe.
+        A durable queue's binding is stored in the cluster, where publishers look it up. A transient queue stores no
+        messages, so it subscribes to the exchange through the broker's publish/subscribe feature instead.
         """
         exchange_type, bindings = self.typeof(exchange), self.connection.bindings
         is_fanout = exchange_type.type == "fanout"
-        # Senders declare the control exchanges themselves.
+        # Record a fanout exchange in the cluster, for publishers that have not declared it. That is unnecessary for the
+        # exchanges of Celery's remote control, which their publishers always declare.
         if is_fanout and not exchange.endswith(CONTROL_EXCHANGE_SUFFIX):
             bindings.add_fanout(exchange)
-        # On a fanout exchange, a queue with a single consumer is transient too. So is an undeclared queue.
+        # A queue is transient if it was declared so, and therefore has a subscriber. On a fanout exchange, a queue is
+        # also transient if it belongs to a single consumer or was never declared.
         is_transient = queue in self.connection.subscribers or (
             is_fanout and DECLARED_QUEUES.get(queue, TRANSIENT_QUEUE).has_one_consumer
         )
@@ -154,7 +163,11 @@ class Channel(virtual.Channel):
         self.connection.bindings.remove(exchange, (key, ANY_KEY if exchange_type.type == "fanout" else pattern, queue))
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
-        """Close a transient queue, or cancel a durable queue's waiting tasks and remove its bindings."""
+        """Delete a queue. With ``if_empty``, do nothing if it has messages.
+
+        A transient queue is only a publish/subscribe subscription, which is closed. For a durable queue, the queued
+        tasks are cancelled and the bindings are removed.
+        """
         if if_empty and self._size(queue):
             return
         # kombu also deletes transient queues that were already closed, and those must not be mistaken for durable ones.
@@ -166,7 +179,8 @@ class Channel(virtual.Channel):
 
     def _size(self, queue: str) -> int | None:
         """Return the number of queued messages, or None if the queue has no tasks and no settings."""
-        # A transient queue (one with a subscriber) stores nothing. An active outbox must work without a broker.
+        # A transient queue (one with a subscriber) stores nothing. While a transactional outbox is active, tasks go to
+        # the application's database. That must work during a broker outage, so the broker is not asked.
         if queue in self.connection.subscribers or current_outbox() is not None:
             return 0
         try:
@@ -243,9 +257,12 @@ class Channel(virtual.Channel):
         return str(self.typeof(exchange).type)
 
     def _inplace_augment_message(self, message: dict[str, Any], exchange: str, routing_key: str) -> None:
-        """Add the delivery information to a message. A text body is not encoded, so that it stays readable.
+        """Prepare a message for publishing, by modifying it in place.
 
-        The delivery tag identifies the message, so it is kept when kombu publishes the message again.
+        - The exchange, the routing key and a delivery tag are added. The tag identifies the message, so an existing one
+          is kept when kombu publishes the message again.
+        - Properties that AMQP and kombu do not define are dropped.
+        - A binary body is encoded as text. A text body is left as it is, so that it stays readable.
         """
         properties = message["properties"]
         properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
@@ -311,17 +328,18 @@ class Channel(virtual.Channel):
             self._update_claimed_queues()
 
     def _update_claimed_queues(self) -> None:
+        """Tell the background consumer which queues to claim tq tasks from, after a consumer was added or removed."""
         queues = [
             consumer.queue for consumer in self._subscriptions.values() if self._should_claim_from(consumer.queue)
         ]
         self._task_consumer.set_queues(list(dict.fromkeys(queues)))
 
     def _should_claim_from(self, queue: str) -> bool:
-        """Return whether this channel must claim tq tasks from a queue.
+        """Return whether a queue's messages can be stored tq tasks, which this channel must claim from the broker.
 
-        That applies to every durable queue. A transient queue normally has only a publish/subscribe subscriber. The
-        exception is a Celery worker's own non-fanout queue, because tasks that are sent directly to a worker are
-        stored.
+        That is true of every durable queue. A transient queue has a subscriber, and normally gets its messages only
+        through publish/subscribe. However, a Celery task that is sent directly to one worker's transient queue is
+        stored too. A Celery worker therefore also claims from its transient queues, except those on a fanout exchange.
         """
         subscriber = self.connection.subscribers.get(queue)
         return subscriber is None or (self._worker is not None and not subscriber.is_fanout)
@@ -374,13 +392,19 @@ class Channel(virtual.Channel):
         """Convert a claimed tq task to a kombu message, and track it until it is acknowledged or rejected."""
         message = self._build_message(decode_message(delivery.grant.payload, delivery.grant.id))
         grant = delivery.grant
+        # A task with a checkpoint was delivered before, because a consumer stores one when it starts or requeues a
+        # task.
         message.delivery_info["redelivered"] = grant.attempt > 1 or grant.crashes > 0 or grant.checkpoint is not None
         message.delivery = delivery
         self._deliveries[message.delivery_tag] = delivery
         return message
 
     def _build_message(self, raw: dict[str, Any]) -> ReceivedMessage:
-        """Wrap a decoded message for kombu, replacing its delivery tag with this channel's next sequence number."""
+        """Wrap a decoded message for kombu, and replace the publisher's delivery tag with this channel's next sequence
+        number.
+
+        As in AMQP, the tags must increase, because acknowledging with ``multiple`` also covers all lower tags.
+        """
         raw["properties"]["delivery_tag"] = str(next(self._delivery_tags))
         return self.Message(raw, channel=self)
 

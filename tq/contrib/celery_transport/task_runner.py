@@ -62,8 +62,11 @@ class CeleryWorkerApp:
     """Adapts a Celery app to the interface that ``tq.worker.handlers.load`` expects."""
 
     def __init__(self, app: Any) -> None:
+        """Register each task of the Celery ``app`` as a tq handler, and read the app's queues and brokers."""
         app.loader.init_worker()
-        exempt_continuations()  # A task's `retry` and `replace` must bypass any transactional outbox.
+        # The messages that a task's `retry` and `replace` send must go straight to the broker, and not into the
+        # application's database transaction (a transactional outbox).
+        exempt_continuations()
         scheduled_runs.install()  # This reports scheduled runs to Sentry and OpenTelemetry.
         self._celery = app
         self.worker_middleware = [LostTaskReporter(self)]
@@ -79,11 +82,18 @@ class CeleryWorkerApp:
         self.brokers: str | None
         self.brokers, key = parse_url(url) if url.startswith(("tq://", "tqs://")) else (None, None)
         self.access = {} if key is None else {"api_key": key}  # The credentials with which the worker connects.
-        self.pins = PINS  # This keeps the worker and Celery's own connections on the same cluster.
+        # The worker shares this record of the cluster's identity with Celery's own connections, so that they cannot
+        # reach different clusters.
+        self.pins = PINS
+        # The process from which the task processes are forked. `__enter__` starts it.
         self.fork_server: MainProcess | None = None
 
     def __enter__(self) -> None:
-        """Fork Celery's main process. The worker calls this at startup, before it has any threads."""
+        """Start the child process that acts as Celery's main process, and begin to answer ``celery inspect ping``.
+
+        The processes that run tasks are forked from that process. The worker calls this at startup, before it has any
+        threads, so that forking is safe.
+        """
         app, name = self._celery, get_node_name()
         self.fork_server = MainProcess(lambda: WorkerLifecycle(app, hostname=name, loglevel=logging.getLogger().level))
         if self.brokers is not None and app.conf.worker_enable_remote_control:
@@ -102,9 +112,10 @@ class LostTaskReporter(Observer):
         self._tasks = tasks
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
-        """Have Celery's main process log a failure that the task's own process could not report, such as a crash.
+        """Report a failure that the task's own process could not report, such as a crash of that process.
 
-        If the task has a Sentry cron monitor, its check-in is closed as failed too.
+        The report goes to the process from which task processes are forked (``fork_server``), which acts as Celery's
+        main process and logs it. If the task has a Sentry cron monitor, its check-in is closed as failed too.
         """
         # A task's process logs an exceeded time limit itself, before it exits.
         if self._tasks.fork_server is not None and failure.type != HARD_LIMIT:
@@ -131,11 +142,11 @@ def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
         message = virtual.Message(decode_message(payload, context.id), DecodingChannel(), accept=accept)
         request = Request(message, app=app, task=task, hostname=get_node_name())
     except Exception as invalid:
-        # Celery's consumer logs this too, which is how it reaches Sentry.
+        # Log the error as Celery's own worker does, because error trackers such as Sentry pick it up from the log.
         log.critical("cannot decode the message of task %s[%s]: %r", name, context.id, invalid, exc_info=True)
         raise
     signals.task_received.send(sender=task, request=request)
-    if request.revoked():  # The task has expired.
+    if request.revoked():  # Celery reports a task as revoked if its `expires` time has passed.
         return
     hard, soft = request.time_limits
     soft = soft or task.soft_time_limit or app.conf.task_soft_time_limit
@@ -150,7 +161,8 @@ def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
     except Stopped:
         raise
     except BaseException:
-        # An error outside the task's body, or SystemExit. Celery's pool has it stored, signalled and logged.
+        # This is an error outside the task's body, or SystemExit. As in Celery's own worker, `on_failure` stores it,
+        # sends the failure signal and logs it.
         request.on_failure(ExceptionInfo())
         raise
     else:

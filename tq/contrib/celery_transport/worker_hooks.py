@@ -23,9 +23,11 @@ log = logging.getLogger("tq.contrib.under_celery.worker")  # logging configurati
 
 
 def list_runnable_types(worker: Any) -> Sequence[str]:
-    """Return the task types that a worker can run.
+    """Return the tq task types that a consumer may claim. ``worker`` is its Celery worker, or None if it has none.
 
-    During a deployment, a task of a new type waits for a worker that has it. With other brokers, Celery discards it.
+    Any consumer can take messages that are not Celery tasks (``PLAIN_MESSAGE_TYPE``). A worker can also take the tasks
+    that its app defines. During a deployment, a task of a new type therefore stays queued until a worker has its code.
+    With other brokers, an old worker would receive the task and discard it.
     """
     return [PLAIN_MESSAGE_TYPE] if worker is None else [PLAIN_MESSAGE_TYPE, *sorted(worker.app.tasks)]
 
@@ -42,7 +44,11 @@ def find_worker(callback: Callable[..., object]) -> Any:
 
 
 def is_in_task() -> bool:
-    """Return whether this thread is running a task. Unlike a web request, a task can wait for brokers."""
+    """Return whether this thread is running a Celery task in a worker, rather than a direct or eager call.
+
+    Callers use this during a broker outage. A task can wait for the brokers to return, but a web request should fail
+    quickly.
+    """
     if "celery" not in sys.modules:
         return False
     from celery import current_task
@@ -51,7 +57,11 @@ def is_in_task() -> bool:
 
 
 def install_worker_hooks() -> None:
-    """In a Celery worker, make all tasks use tq's ``Request`` class, including tasks that have their own."""
+    """If this process is a Celery worker, patch it for use with tq.
+
+    Every task gets tq's extension of Celery's ``Request`` class, even if it declares its own class. That lets tq find a
+    running task in order to stop it. Scheduled runs are also reported to Sentry and OpenTelemetry.
+    """
     if "celery.worker" in sys.modules:
         from celery.worker import strategy
 
@@ -63,13 +73,14 @@ def install_worker_hooks() -> None:
 
 
 def stop_tasks(cancellations: list[CancelRequest]) -> None:
-    """Terminate the running tasks that ``tq cancel`` has named, using Celery's ``revoke``.
+    """Terminate the Celery tasks that this worker is running and that were cancelled in tq, such as with ``tq cancel``.
 
-    Each call gets its own thread, because ``revoke`` sends requests to the broker.
+    This uses Celery's ``revoke``. Each call gets its own thread, because ``revoke`` sends requests to the broker.
     """
     for cancellation in cancellations:
         request = ACTIVE_REQUESTS.get(cancellation.id)
-        # Celery's own `revoke` cancels with the longest grace period, because it lets a running task finish.
+        # A plain Celery `revoke` also arrives as a tq cancellation, marked by the grace period REVOKE_GRACE_S. It must
+        # let a running task finish, so it is ignored here.
         if request is not None and cancellation.grace < REVOKE_GRACE_S:
             arguments = {"terminate": True, "destination": [request.hostname]}
             threading.Thread(

@@ -67,8 +67,8 @@ def _never_raising_async(method: Callable[..., Any]) -> Callable[..., Any]:
 def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap structlog's ``_process_event``, which runs the processors, to intercept the line that they render.
 
-    A line for standard output or error is rate-limited and escaped, and is kept for the task's error. If a processor
-    raises, the failure is reported and the line is dropped.
+    A line for standard output or error is rate-limited and escaped. It is also kept, to be attached to the task's error
+    if the attempt fails. If a processor raises, the failure is reported and the line is dropped.
     """
 
     def observe(bound: Any, method: str, event: Any, values: Values) -> Any:
@@ -81,13 +81,15 @@ def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
         text = args[0]
         if isinstance(text, bytes):  # from a serializer such as orjson
             return (_sanitize_and_keep(text.decode(errors="replace"), method).encode() if is_console else text,), kwargs
-        # The application's renderer may add colours. They are preserved, unless a logged value could be their source.
+        # Escape sequences in logged values could manipulate a terminal, but the application's renderer also uses them
+        # for colours. Keep the colours only if no logged value contains an escape character.
         if "\x1b" in text and not isinstance(text, Line):
             logged = {"exc_info": method == "exception", **structlog.get_context(bound), **values, "event": event}
             if not has_escape(structlog.contextvars.get_contextvars() | logged):
                 text = Coloured(text)
         return (_sanitize_and_keep(text, method) if is_console else text,), kwargs
 
+    # structlog inspects the stack to find where a line was logged, so each wrapper must be hidden from it.
     observe_safely = _hide_from_call_site(never_raising(_hide_from_call_site(observe, process)), process)
 
     def process_event(bound: Any, method: str, event: Any, values: Values) -> Any:

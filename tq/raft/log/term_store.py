@@ -123,7 +123,11 @@ class TermStore:
         return cls((files[0], files[1]), current)
 
     def write(self, term: int, vote: str | None) -> None:
-        """Durably store a term and vote. This is the only method that may run on the sync thread."""
+        """Durably store a term and vote, by writing and syncing each of the two files in turn.
+
+        This blocks on the disk. It is the only method that may be called from the background thread that performs
+        syncs.
+        """
         record = TermVote(self.current.sequence + 1, term, vote)
         for file in self._files:
             _write(file, record)

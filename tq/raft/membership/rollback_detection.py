@@ -91,8 +91,9 @@ class RollbackDetector:
         newest, stored = tokens.recent[0], peer.tokens
         is_older = tokens.number < stored.number or tokens.at(stored.number) not in (None, stored.recent[0])
         if is_older or (peer.rejected_number and tokens.at(peer.rejected_number) == peer.rejected_token):
-            # Remember the copy's newest token, so that the copy stays rejected after it generates more tokens. Do not
-            # remember a token that the real directory also has, because the real directory would then be rejected too.
+            # The copy could generate so many tokens that the recorded number drops out of the ones it sends, and would
+            # then pass. Remember its newest token, to recognize it later. If the real directory has that token too,
+            # remember only the number, because the real directory must not be rejected.
             if stored.at(tokens.number) != newest:
                 self._record(node_id, attrs.evolve(peer, rejected_number=tokens.number, rejected_token=newest))
             elif not peer.rejected_number:

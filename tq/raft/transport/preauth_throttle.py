@@ -107,11 +107,10 @@ class PreauthBudget:
         self._balance_s = min(BURST_S, self._balance_s - seconds)
 
     def _refill(self, now_s: float) -> bool:
-        """Add the CPU time that unauthenticated connections have earned since the last call, and return whether any is
-        available.
+        """Add CPU seconds to the budget for the time since the last call, and return whether any budget is available.
 
-        They earn a fixed share of the elapsed time, plus a share of the time in which this thread was idle. A negative
-        charge adds to the balance.
+        The budget grows by ``CPU_SHARE`` of the elapsed time, plus ``IDLE_SHARE`` of the time in which this thread was
+        idle. The amount is added as a negative charge.
         """
         cpu_s = self.cpu_time_s()
         elapsed_s = now_s - self._refilled_s
@@ -157,11 +156,11 @@ class PreauthTicket:
         self._measuring_since_cpu_s = 0.0  # The thread's CPU time when the connection's task last resumed.
 
     async def wait_for_budget(self) -> None:
-        """Wait until the shared CPU budget allows reading the connection's first bytes, and start charging its CPU
-        time.
+        """Wait until this new connection may be read, and from then on charge its CPU time to the budget that the port
+        shares.
 
-        A connection neither waits nor is charged if its address has earned an exemption by authenticating earlier.
-        Raises Backpressure on a timeout.
+        The budget limits the CPU time of unauthenticated connections. A connection neither waits nor is charged if it
+        is exempt, which its address earns by having authenticated earlier. Raises Backpressure if the wait times out.
         """
         if not self._is_exempt and not self._budget.use_exemption(self._address):
             # CPU time that the connection's task used before this point is not charged.
@@ -182,8 +181,10 @@ class PreauthTicket:
                 self._charged_s = self._spent_s
 
     def on_authenticated(self) -> None:
-        """Refund the CPU time of a connection that has authenticated, and let one later connection from its address
-        skip the wait.
+        """Refund this connection's CPU time to the shared budget, which limits only connections that do not
+        authenticate.
+
+        The address also earns an exemption: its next connection does not have to wait for CPU budget.
         """
         self._budget.add_exemption(self._address)
         self._spent_s = 0.0  # Closing refunds the difference between the charged and the spent time.
@@ -237,10 +238,15 @@ class AcceptLimiter:
     """
 
     def __init__(self, budget: PreauthBudget, now_s: float) -> None:
+        """Start with a full bucket. ``budget`` is the CPU time that the admitted connections share until they
+        authenticate.
+        """
         self._budget = budget
         self._tokens = float(limits.HANDSHAKES_MAX)
         self._refilled_s = now_s
-        self._recent_addresses: set[str] = set()  # those seen since _window_start_s
+        # The addresses that have connected in the current second, which began at `_window_start_s`. They cannot use the
+        # last tokens, so that one address cannot lock out all others.
+        self._recent_addresses: set[str] = set()
         self._window_start_s = now_s
 
     def admit(self, address: str, now_s: float) -> PreauthTicket | None:

@@ -54,10 +54,10 @@ class RejectedPeer:
 
     @property
     def text(self) -> str:
-        """The reason to show to operators.
+        """The reason for the rejection, as shown to operators.
 
-        If a second broker is using a running member's name, the stored reason is replaced, because it would advise
-        giving up the real member's data directory.
+        For a peer with an empty data directory, the stored reason advises replacing the member's old directory with it.
+        That advice would be harmful if the real member is still running (DUPLICATE), so that case has its own text.
         """
         if self.kind is not RejectionKind.DUPLICATE:
             return self.reason
@@ -118,11 +118,12 @@ class RejectedPeers:
         rejection.is_duplicate |= rival_heard_ms is not None and rival_heard_ms > rejection.first_ms
 
     def on_accepted(self, ident: Ident) -> None:
-        """Forget the rejection of a node that has been accepted."""
+        """Forget that a node was being rejected, now that a connection from it has been accepted."""
         self._last_reasons.pop(ident.node_id, None)
         rejection = self._by_node.get(ident.node_id)
-        # Keep the rejection until the peer's rollback tokens have been checked, unless it now has another data
-        # directory. An older copy of a directory is accepted at first, and is rejected again when its tokens arrive.
+        # A peer that runs on an older copy of its data directory is accepted at first. It is rejected only when it
+        # sends its rollback tokens, which reveal the copy. So keep the rejection until the tokens have been checked,
+        # unless the peer now has a different directory (incarnation).
         if rejection is not None and (
             ident.rollback_tokens is not None or ident.incarnation != rejection.ident.incarnation
         ):

@@ -120,8 +120,9 @@ class TlsSocket:
         """
         self._read_ciphertext(size)
         data, is_eof = self._decrypt()
-        if self._outgoing.pending:  # a response to a key update, which goes out with the next send
+        if self._outgoing.pending:  # The peer requested a TLS key update. The response goes out with the next send.
             self._unsent += self._outgoing.read()
+            # Limit these responses. `_unreported_bytes` of the buffer are application data, which does not count.
             if len(self._unsent) > self._unreported_bytes + CONTROL_BYTES_MAX:
                 raise ConnectionAbortedError("the peer keeps requesting TLS key updates without reading the responses")
         if data or is_eof:

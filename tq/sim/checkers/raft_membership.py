@@ -16,9 +16,12 @@ class MembershipChecker:
     """
 
     def __init__(self, logs: LogMatchingChecker, committed: CommitChecker) -> None:
+        """Create the checker. ``logs`` lists the membership entries, and ``committed`` the committed entries."""
         self._logs = logs
         self._committed = committed
-        self._seen: dict[str, tuple[int, ...]] = {}  # The last checked log state of each node
+        # Each node's log state at its last check, to skip unchanged logs.
+        self._seen: dict[str, tuple[int, ...]] = {}
+        # The (index, term) of each change that has been checked.
         self._checked: set[tuple[int, int]] = set()
 
     def check_log(self, node_id: str, journal: Journal, *, leads_term: int, committed_index: int) -> None:

@@ -36,17 +36,22 @@ class Session:
     def __init__(self, id: bytes, name: str, types: list[str], queues: list[str], key: str | None = None) -> None:
         self.id = id
         self.name = name
-        self.types = types  # The worker's task types. Its features (see `Feature`) are sent in the same list.
+        # The worker's task types. The list also has the names of the optional features that it supports.
+        self.types = types
         self.features = FEATURES.intersection(types)
         self.queues = queues
         self.key = key  # The ID of the API key that owns the session, or None.
-        self.header_suffix = id + name.encode()  # The end of the header of each task that runs in this session.
-        self.seq = -1  # The number of the last claim that granted something.
-        self.first_fence = 0  # The fencing token of that claim's first grant.
-        self.grant_count = 0  # The number of grants in that claim.
+        # A running task's stored header ends with its session and worker name. This is precomputed for speed.
+        self.header_suffix = id + name.encode()
+        # A worker resends a claim (a request for tasks) if the response is lost. This and the next two fields describe
+        # its last successful claim, so that the same tasks can be returned. This is that claim's sequence number.
+        self.seq = -1
+        self.first_fence = 0  # The fencing token of the first task that the claim received.
+        self.grant_count = 0  # The number of tasks that the claim received.
         self.held_count = 0  # The number of leases that the session holds.
         self.should_drain = False
-        self._lanes: set[int] = set()  # The cached result of `claimable_lanes`.
+        # A cache of the combinations of task type and required features (lanes) that this worker can run.
+        self._lanes: set[int] = set()
         self._lanes_version = 0  # The version of the task type names from which that result was computed.
 
     def claimable_lanes(self, names: NameTable) -> set[int]:

@@ -1,4 +1,7 @@
-"""The stored record of a paused task's divergence. ``pause.py`` explains when it is written and deleted."""
+"""The *pause record*, which stores why a durable task is paused: where its code no longer matches its step history.
+
+``pause.py`` explains when the record is written and deleted.
+"""
 
 from __future__ import annotations
 
@@ -47,16 +50,17 @@ def read(txn: ReadTxn, id: bytes) -> Pause | None:
 
 
 def write(ctx: ApplyContext, task: Task, pause: Pause) -> None:
-    """Store a task's pause record, and count the task as paused if it had none."""
+    """Store why a task is paused. Unless it already had such a record, increase its queue's count of paused tasks."""
     if ctx.txn.get(Table.KEYS, keys.pause(task.id)) is None:
         ctx.counts.add(keys.count_paused(task.queue), 1)
     ctx.txn.put(Table.KEYS, keys.pause(task.id), cbor.dumps(list(pause)))
 
 
 def clear(ctx: ApplyContext, task: Task) -> None:
-    """Delete the task's pause record, if it has one.
+    """Delete the record of why a task is paused, if it has one, and decrease its queue's count of paused tasks.
 
-    Only a task with step records can be paused. The flag test therefore saves a lookup for most other tasks.
+    Only a task with steps can be paused. Testing HAS_CHECKPOINT_OR_STEPS first saves a store lookup for most other
+    tasks.
     """
     if task.flags & HAS_CHECKPOINT_OR_STEPS and ctx.txn.delete(Table.KEYS, keys.pause(task.id)):
         ctx.counts.add(keys.count_paused(task.queue), -1)

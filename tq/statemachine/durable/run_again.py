@@ -92,17 +92,20 @@ def _validate(ctx: ApplyContext, task: Task, spec: Spec, record_numbers: list[in
 
 
 def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spec:
-    """Build the spec of the new task that reruns the finished ``task``.
+    """Build the spec of the new task (the successor) that reruns the finished ``task``.
 
-    The new task receives the same parent results. It waits for the old task's last compensation, which could otherwise
-    undo its work.
+    The successor receives the same results of other tasks as the old task did. It also waits for the old task's last
+    compensation, which could otherwise undo the successor's work.
 
-    Options that belong to the original submission are removed: the idempotency key, debouncing, a unique key that is
-    held for a fixed time (``unique_ms``), retention for the submitting task (``kept_for``), and the count of
-    continue-as-new runs.
+    Options that belong only to the original submission are removed:
 
-    If there is nothing to wait for, a minimal delay keeps the new task from being queued before its step records are
-    copied.
+    - the idempotency key and debouncing;
+    - a unique key that is held for a fixed time (``unique_ms``);
+    - the retention of the result for the submitting task (``kept_for``);
+    - the count of continue-as-new runs.
+
+    The caller copies the step records after it has submitted the successor. If the successor has no unfinished task to
+    wait for, a minimal delay keeps it from being queued before then.
     """
     task_inputs = inputs.read_inputs(ctx.txn, task.id)
     final_undo = undo.find_final_undo(ctx.txn, task)
@@ -127,7 +130,8 @@ def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spe
 
 def _submit_successor(ctx: ApplyContext, spec: Spec) -> Task | TqError:
     """Submit the new task that reruns a finished one. Return it, or the error that rejects it."""
-    # The old task's options may need a newer format than this entry has. The state already has that format.
+    # `submit` rejects options that are newer than the log format of the current entry. This entry's format can be older
+    # than the old task's options, so use the stored state's format, which already supports them.
     entry_format, ctx.format = ctx.format, ctx.state_format
     item: Any = submit(ctx, Submit([encode(spec)]))[0]
     ctx.format = entry_format

@@ -5,8 +5,6 @@ running attempt may write, and only the next record, so late or repeated writes 
 records as opaque bytes (``tq/model/step_record.py`` defines their encoding), except that it reads their kind to decide
 which workers can replay them. They stay until the task is purged, whatever its final state.
 
-from tq.statemachine.durable import mailbox, pause_record, references
-
 A record can carry an *undo*, which is the spec of the task that compensates the step (``undo.py``).
 
 | Key in HISTORY | Value                                               |
@@ -107,10 +105,12 @@ def append_steps(ctx: ApplyContext, command: Remember) -> list[Any] | TqError:
 def _append_step(
     ctx: ApplyContext, id: bytes, fence: int, number: int, record: bytes, undo: bytes | None, has_progressed: bool
 ) -> Any:
-    """Append a step record, with its optional compensation (``undo``), to a running task's history.
+    """Append record ``number`` to the step log of the running task ``id``, with an optional compensation (``undo``).
 
-    Returns APPLIED, ALREADY for a repeated record, FULL at a size limit, or STALE if ``fence`` is not current or
-    ``number`` leaves a gap. Recording a signal removes it from the mailbox, and progress resets the attempt count.
+    ``has_progressed`` means that this run got further than all earlier ones, which resets the task's attempt count.
+
+    Returns APPLIED on success, ALREADY for a repeated record, or FULL at a size limit. Returns STALE if ``fence`` is
+    not the fencing token of the running attempt, or if ``number`` would leave a gap.
     """
     txn = ctx.txn
     raw = txn.get(Table.TASKS, id)
@@ -135,6 +135,7 @@ def _append_step(
     # A new step shows that the task is no longer stuck at a mismatch between its code and its history.
     if header.is_durable:
         pause_record.clear(ctx, task)
+    # If the record says that the task received a signal, remove that signal from the task's unread ones (its mailbox).
     received_signal = signal_record.find_receipt(record) if is_durable else None
     if received_signal is not None:
         mailbox.remove(txn, id, *received_signal)
@@ -148,7 +149,10 @@ def _append_step(
 
 
 def append_resolution(ctx: ApplyContext, task: t.Task, record: bytes) -> bool:
-    """Append a record on behalf of an operator. The task must not be running. Return False if the step log is full."""
+    """Append a record of an operator's decision (``tq resolve``) about how a paused task should continue.
+
+    The task must not be running. Return False if the step log is full.
+    """
     header = read_header(ctx.txn, task)
     size_bytes = header.size_bytes + len(record)
     if header.record_count == limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX:
@@ -161,11 +165,15 @@ def append_resolution(ctx: ApplyContext, task: t.Task, record: bytes) -> bool:
 def build_undo(
     raw: bytes, id: bytes, previous_undo: bytes | None, exists: Callable[[bytes], bool] = lambda _id: True
 ) -> bytes:
-    """Build the spec with which a compensation for task ``id`` is submitted.
+    """Turn the compensation that task ``id`` recorded for a step (the encoded spec ``raw``) into the spec to submit.
 
-    The compensation runs after the task has finished, and receives the task as its input. It also waits for the
-    previous compensation, and for those of its own dependencies that exist, because the step that it undoes may have
-    submitted a task that is still running.
+    The compensation receives the outcome of task ``id`` as its input. It starts only after all of these have finished:
+
+    - Task ``id`` itself.
+    - ``previous_undo``, the compensation before it, so that compensations run one at a time.
+    - The tasks that ``raw`` lists as dependencies. A compensation that undoes a submitted task depends on that task,
+      which may still be running. A dependency is dropped unless it ``exists``, because the compensation is recorded
+      before that task is submitted.
 
     Raises:
         InvalidRequest: ``raw`` is not a valid spec.
@@ -196,7 +204,11 @@ def read_header(txn: ReadTxn, task: t.Task) -> Header:
 
 
 def read_header_of(txn: ReadTxn, id: bytes) -> Header:
-    """Return the summary of a task's step log by task ID. An extra trailing byte means ``is_durable``."""
+    """Return the summary of the step log of task ``id``, which is empty if the task has no records.
+
+    The last field, ``is_durable``, is not part of the packed struct. It is true if an extra byte follows the struct,
+    which keeps other headers in their older format.
+    """
     raw = txn.get(Table.HISTORY, keys.step_log_head(id))
     return _EMPTY_HEADER if raw is None else Header._make((*_HEADER.unpack_from(raw), len(raw) > _HEADER.size))
 
@@ -248,7 +260,10 @@ def read_page(
 
 
 def iter_undos_reversed(txn: ReadTxn, id: bytes, below: int) -> Iterator[tuple[int, bytes]]:
-    """Yield ``(record number, undo spec)`` for the records below number ``below``, newest first."""
+    """Yield the compensations (undos) of task ``id`` whose step records are numbered below ``below``, newest first.
+
+    Each item is the record's number and the encoded spec of the compensation task.
+    """
     for key, spec in scan_range(
         txn, Table.HISTORY, keys.undo(id, 0), keys.undo(id, below), _PAGE_ROWS, is_reversed=True
     ):
@@ -256,7 +271,9 @@ def iter_undos_reversed(txn: ReadTxn, id: bytes, below: int) -> Iterator[tuple[i
 
 
 def records_with_undo(txn: ReadTxn, id: bytes) -> set[int]:
-    """Return the numbers of the records that have an undo, including undos that were rejected."""
+    """Return the numbers of the step records of task ``id`` that have a compensation (undo), even one that was
+    rejected.
+    """
     stop = limits.STEP_LOG_ROWS_MAX
     return {
         keys.unpack_step_number(key)
@@ -266,7 +283,10 @@ def records_with_undo(txn: ReadTxn, id: bytes) -> set[int]:
 
 
 def reject_undo(txn: Txn, id: bytes, number: int, rejection: Row) -> None:
-    """Replace an undo that can never be submitted with its ``[id, type, message]``."""
+    """Record that the compensation (undo) for step record ``number`` of task ``id`` can never be submitted.
+
+    The compensation's spec is replaced with ``rejection``, which is ``[its ID, its task type, the error message]``.
+    """
     txn.delete(Table.HISTORY, keys.undo(id, number))
     txn.put(Table.HISTORY, keys.rejected_undo(id, number), cbor.dumps(rejection))
 
@@ -285,7 +305,9 @@ def delete(ctx: ApplyContext, task: t.Task) -> None:
     header = read_header(ctx.txn, task)
     if not header.record_count:
         return
+    # The tasks that the records name were retained for replays, and are no longer needed for that.
     references.delete(ctx, task)
+    # Count the deletion toward the limit on the work that one log entry may do.
     ctx.read_bytes += header.record_count * RECORD_COST_BYTES + header.size_bytes
     row_keys = [keys.step_log_row(task.id, number) for number in range(header.record_count)]
     if header.undo_count:

@@ -72,7 +72,10 @@ def current_sweep(txn: ReadTxn) -> int:
 
 
 def _mark_task_names(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
-    """Mark the queue and type names of the next ``limit`` tasks. Return the number of tasks scanned."""
+    """Scan the next ``limit`` tasks, and mark their queue and type names as in use. Return the number of tasks scanned.
+
+    Tasks store these names as numbers from a shared table. A later phase deletes the names that are not marked.
+    """
     rows = ctx.txn.scan(Table.TASKS, sweep.last_key + b"\0", None, limit)
     # The 4-byte queue and type numbers are adjacent in a header, so they are sliced out and deduplicated together.
     assert TYPE_OFFSET == QUEUE_OFFSET + 4
@@ -88,7 +91,10 @@ def _mark_task_names(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
 def _delete_unmarked(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
     """Scan the next ``limit`` queue names or type names, and delete those that no task uses. Return the number scanned.
 
-    A queue's name stays if the queue has settings, or until all its round-robin rows have been deleted.
+    An earlier phase has put the names that tasks use into ``names.marked``.
+
+    An unused queue name is still kept if the queue has settings. A queue that served its tasks in round-robin order
+    also has rows for that order. They are deleted ``limit`` at a time, and the name is kept until none remain.
     """
     kind = keys.KIND_QUEUE if sweep.phase == _QUEUES else keys.KIND_TYPE
     names: NameTable = ctx.queues if sweep.phase == _QUEUES else ctx.types

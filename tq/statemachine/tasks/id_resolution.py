@@ -16,7 +16,10 @@ RootCause = tuple[bytes, str]
 
 
 def with_resolved_parents(spec: Spec, targets: Mapping[bytes, bytes]) -> Spec:
-    """Return the task with each parent that is a key of ``targets`` replaced by its value."""
+    """Return ``spec`` with its dependencies (parents) redirected according to ``targets``, a map from old ID to new ID.
+
+    A parent is redirected if it turned out to be a duplicate of an existing task, or if a newer submission replaced it.
+    """
     if not targets:
         return spec
     return spec._replace(
@@ -66,10 +69,10 @@ class IdResolver:
         return debounce.find_replacement(self._txn, self._actual_ids.get(id) or id)
 
     def resolve_many(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Return ``{submitted ID: actual ID}`` for each of ``ids`` that stands for a different task.
+        """Return ``{submitted ID: actual ID}`` for each of ``ids`` whose work is done by a task with a different ID.
 
-        The ID of a duplicate stands for the original task. The ID of a debounced task stands for its latest
-        replacement.
+        That happens in two cases. If the submission was a duplicate, the actual task is the original. If newer
+        submissions have replaced the task (debouncing), the actual task is the latest replacement.
         """
         originals = {id: original for id in ids if (original := self._actual_ids.get(id)) and original != id}
         replacements = debounce.find_replacements(self._txn, [originals.get(id, id) for id in ids])

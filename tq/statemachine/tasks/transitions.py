@@ -112,7 +112,11 @@ def to_waiting(ctx: ApplyContext, task: Task, event: Event) -> None:
 
 
 def to_suspended(ctx: ApplyContext, task: Task, until_ms: int | None, reason: Reason = Reason.ASLEEP) -> None:
-    """Suspend or pause a durable task. The caller saves it."""
+    """Move a durable task to WAITING, so that it needs no worker until it resumes. The caller saves the task.
+
+    ``reason`` tells whether the task is suspended in a sleep or wait, or is paused because its code no longer matches
+    its step history. If ``until_ms`` is given, a timer wakes the task at that time.
+    """
     task.reason = reason
     _change_state(ctx, task, Event.WAIT, State.WAITING)
     task.due_ms = until_ms or 0
@@ -128,11 +132,14 @@ def to_pending(
     keeps_position: bool = False,
     position: tuple[int, int] | None = None,
 ) -> None:
-    """Make a task pending, so that a worker can claim it as soon as its key limits allow.
+    """Make a task pending, so that a worker can claim it as soon as its per-key limits (such as concurrency) allow.
 
-    By default, the task goes to the end of the queue. In a queue that serves fair keys in round-robin order, it goes
-    into the next round that has no task with its key. With ``keeps_position``, it returns to its previous position.
-    ``position`` specifies an unused ``(log index, ordinal)`` instead.
+    The task's place in its queue is chosen as follows:
+
+    - With ``keeps_position``, the task returns to its previous place.
+    - Some queues alternate between their tasks' ``fair_key`` values, with one task per key in each round. There, the
+      task goes into the next round that has no task with its key.
+    - Otherwise, the task goes to ``position``, an unused ``(log index, ordinal)``, or by default to the end.
     """
     _change_state(ctx, task, event, State.PENDING)
     if not keeps_position:
@@ -160,7 +167,11 @@ def to_scheduled(ctx: ApplyContext, task: Task, event: Event, due_ms: int) -> No
 
 
 def to_running(ctx: ApplyContext, task: Task, session: bytes, worker: str, fence: int) -> None:
-    """Start an attempt. ``attempts.claim`` does this in bulk. The caller counts and delivers the lease."""
+    """Start a new attempt of a task, and lease the task to the worker ``session`` with the fencing token ``fence``.
+
+    The caller adds the lease to the session's count and sends the task to the worker. For speed, ``attempts/claim.py``
+    also has its own version of these changes for many tasks at a time.
+    """
     _change_state(ctx, task, Event.CLAIM, State.RUNNING)
     task.attempt += 1
     task.fence = fence
@@ -197,9 +208,10 @@ def to_final(
     *,
     is_timed_out: bool = False,
 ) -> None:
-    """Move a task to a final state, delete its timers and checkpoint, start its retention, and notify its dependents.
+    """Move a task to a final state, delete its timers and checkpoint, arrange its purge, and notify its dependents.
 
-    A task with the OWN_RETENTION flag is exempt from the cluster's periodic purge.
+    Most finished tasks are deleted by the cluster's periodic purge. The OWN_RETENTION flag exempts a task from that,
+    either because another task still needs its result or because its queue has its own retention time.
 
     If a durable task did not complete, its compensations are scheduled. They wait longer if the handler may still be
     running, which is the case after a timeout (``is_timed_out``), a deadline, or the end of a cancellation's grace
@@ -245,11 +257,13 @@ def to_final(
 
 
 def notify_children(ctx: ApplyContext, task: Task | Group, kind: int) -> None:
-    """Queue a notification that tells the dependents of a task or group that it has ended or was retried (``kind``).
+    """Store a notification for the tasks that depend on a task or group. ``kind`` is PARENT_ENDED or PARENT_RETRIED.
 
-    The notification is delivered at the end of this log entry or in a later one. If debouncing replaced the task, the
-    notification also carries the ID of the replacement.
+    There can be many dependents, so they are not updated here. The notification is delivered to them at the end of this
+    log entry or in later ones. If the task ended because a newer submission replaced it (debouncing), the notification
+    also carries the ID of the replacement.
     """
+    # The last item stays None until the delivery of PARENT_RETRIED uses it to note which dependents to cover.
     notification = [kind, task.id, int(task.state), task.reason, None]
     if kind == PARENT_ENDED and task.reason == Reason.REPLACED:
         notification.append(debounce.find_replacement(ctx.txn, task.id))
@@ -258,10 +272,11 @@ def notify_children(ctx: ApplyContext, task: Task | Group, kind: int) -> None:
 
 
 def release_inputs(ctx: ApplyContext, task: Task, *, is_purging: bool = False) -> None:
-    """Record that a task no longer needs its parents' results, and start the retention of those that no other task
-    needs.
+    """Record that a task no longer needs the results of its parents (the tasks that it depends on).
 
-    If the task is being purged, each parent's retention counts from the time that parent ended.
+    A finished parent is not purged while any task needs its result. For each parent that this task was the last to
+    need, the countdown to the purge (the retention period) now starts. If this task is itself being purged, that period
+    counts from the time at which the parent ended.
     """
     if not task.flags & t.HAS_PARENTS:
         return
@@ -270,21 +285,27 @@ def release_inputs(ctx: ApplyContext, task: Task, *, is_purging: bool = False) -
 
 
 def release_input(ctx: ApplyContext, id: bytes, consumer: bytes) -> None:
-    """Record that ``consumer`` no longer needs the result of ``id``. If nothing else does, start its retention."""
+    """Record that the task ``consumer`` no longer needs the result of task ``id``.
+
+    A finished task is not purged while any task needs its result. If ``consumer`` was the last, the countdown to the
+    purge of ``id`` starts.
+    """
     ctx.txn.delete(Table.KEYS, keys.input_consumer(id, consumer))
     if inputs.find_consumer(ctx.txn, id) is None:
         _start_retention(ctx, id)
 
 
 def _start_retention(ctx: ApplyContext, id: bytes, *, counts_from_end: bool = False) -> None:
-    """Set the purge timer and result TTL of a finished task whose result no other task needs any more.
+    """Start the timers that purge a finished task and expire its result, now that no other task needs the result.
 
-    The retention period counts from now, or with ``counts_from_end`` from the time at which the task ended.
-    ``state_value`` stores the purge time.
+    The task is purged after its retention period. That period counts from now, or with ``counts_from_end`` from the
+    time at which the task ended. The purge time is stored in ``task.state_value``.
     """
     task = load(ctx, id)
     if task is None or task.state not in FINAL_STATES:
-        return  # An unfinished task has no retention yet. A group's members are checked one by one as they expire.
+        # An unfinished task gets its timers when it ends. If there is no task, `id` can be a group, whose members are
+        # checked individually when they are due to be purged.
+        return
     # This row stores when the result stopped being needed, which is the start of its TTL.
     ctx.txn.put(Table.KEYS, keys.freed(id), keys.pack_u64(ctx.time_ms))
     task.state_value = max(
@@ -320,7 +341,10 @@ def extend_retention(ctx: ApplyContext, task: Task) -> None:
 
 
 def retain_for(ctx: ApplyContext, task: Task, wait_ms: int) -> None:
-    """Set a finished task to be purged after ``wait_ms``, unless it is still referenced then."""
+    """Replace a finished task's purge time with a timer that fires after ``wait_ms``.
+
+    When the timer fires, the task is purged, unless another task still needs it then.
+    """
     pause_retention(ctx, task)  # This cancels the task's current purge timer or default retention.
     task.state_value = ctx.time_ms + wait_ms
     ctx.txn.put(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id), b"")
@@ -328,11 +352,11 @@ def retain_for(ctx: ApplyContext, task: Task, wait_ms: int) -> None:
 
 
 def recheck_delay_ms(ctx: ApplyContext, item: Task | Group) -> int:
-    """Return how long to postpone the purge of a finished task or group that is still referenced.
+    """Return how long to postpone the purge of a finished task or group (``item``) that another task still needs.
 
-    The delay is at least the item's retention period, and at least NEEDED_KEEP_MS_MIN. In newer state formats it grows
-    with the item's age, up to the default retention period, so that an item that stays referenced is checked less
-    often.
+    The delay is the time for which such an item is normally kept, but at least NEEDED_KEEP_MS_MIN. From state format
+    WORKFLOW_RULES_FORMAT on, the delay also grows with the item's age, up to FINISHED_KEEP_MS_DEFAULT. An item that is
+    needed for a long time is therefore checked less often.
     """
     wait_ms = max(retention_ms(ctx, item, item.state), limits.NEEDED_KEEP_MS_MIN)
     if ctx.state_format < WORKFLOW_RULES_FORMAT:
@@ -357,7 +381,10 @@ def stop_result_ttl(ctx: ApplyContext, task: Task) -> None:
 
 
 def retention_ms(ctx: ApplyContext, item: Task | Group, state: State) -> int:
-    """Return the retention for a final state. For a group, this is the longest among its queues."""
+    """Return how long a task or group that has finished in ``state`` is kept before it is purged.
+
+    Each queue can have its own setting. A group's members can be in several queues, and the longest setting applies.
+    """
     if isinstance(item, Group):
         numbers = [ctx.queues.numbers.get(name) for name in item.queues]
         return max(
@@ -368,6 +395,7 @@ def retention_ms(ctx: ApplyContext, item: Task | Group, state: State) -> int:
 
 
 def _queue_retention_ms(ctx: ApplyContext, queue: int | None, state: State) -> int:
+    """Return how long a queue keeps tasks that finished in ``state``: its own setting, or else the cluster's."""
     own_ms = None if queue is None else ctx.queue_settings.get(queue).retention_ms(state)
     if own_ms is not None:
         return own_ms
@@ -395,13 +423,14 @@ def delete_state_rows(ctx: ApplyContext, task: Task) -> None:
 
 
 def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> None:
-    """Set a task's state, delete the rows of its old state, and update the counters and its unique key.
+    """Set a task's state, delete the rows of its old state, and update the queue's task counts.
 
+    A task with a unique (deduplication) key holds that key only in some states, so the key is taken or released here.
     The caller writes the rows of the new state and saves the task.
     """
     old = None if event is Event.SUBMIT else task.state
     t.check_transition(old, event, new)
-    held_key = old is not None and holds_unique_key(task.flags, old)
+    held_key_before = old is not None and holds_unique_key(task.flags, old)
     if old is not None:
         _leave_state(ctx, task, is_granted=new is State.RUNNING)
         ctx.counts.add(keys.count_state(task.queue, old, _counter_band(task, old)), -1)
@@ -415,15 +444,19 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
     if task.flags & t.HAS_EXTENDED_OPTIONS and old in QUEUED_STATES and new not in QUEUED_STATES:
         debounce.release_key(ctx, task)
     ctx.counts.add(keys.count_state(task.queue, new, _counter_band(task, new)), 1)
-    holds_key = holds_unique_key(task.flags, new)
-    if holds_key and not held_key:
+    holds_key_now = holds_unique_key(task.flags, new)
+    if holds_key_now and not held_key_before:
         ctx.txn.put(Table.KEYS, keys.unique(task.unique_hash, task.id), b"")
-    elif held_key and not holds_key:
+    elif held_key_before and not holds_key_now:
         ctx.txn.delete(Table.KEYS, keys.unique(task.unique_hash, task.id))
 
 
 def _counter_band(task: Task, state: State) -> int:
-    """Return the *band* under which a task is counted: its priority range, or a separate band if it is suspended."""
+    """Return which of its queue's counters for ``state`` includes this task.
+
+    There is one counter (a *band*) for each priority range. Suspended durable tasks have a separate one, whatever their
+    priority.
+    """
     return (
         keys.SUSPENDED_BAND
         if state is State.WAITING and task.reason in SUSPENDED_REASONS
@@ -439,7 +472,11 @@ def holds_unique_key(flags: int, state: State) -> bool:
 
 
 def _leave_state(ctx: ApplyContext, task: Task, *, is_granted: bool = False) -> None:
-    """Delete the index rows and timers of a task's current state. ``is_granted`` means that it is starting."""
+    """Delete the index rows and timers that belong to a task's current state, before the task leaves that state.
+
+    ``is_granted`` means that a worker has claimed the pending task. The task then counts toward its per-key concurrency
+    and rate limits, if it has any (the LIMITED flag).
+    """
     txn = ctx.txn
     state = task.state
     if state is State.PENDING:
@@ -499,7 +536,11 @@ def _leave_final_state(ctx: ApplyContext, task: Task) -> None:
 
 
 def result_ttl_ms(ctx: ApplyContext, task: Task) -> int:
-    """Return how long a task's result is kept. The spec is parsed only if the header does not determine the value."""
+    """Return how long a task's result is kept.
+
+    The task's submitted options (its spec) are stored separately and are costly to read. They are read only if a flag
+    shows that the task has its own TTL and ``task`` does not carry the value.
+    """
     if task.effective_options is not None:
         return task.effective_options.result_ttl_ms
     has_own_ttl = bool(task.flags & t.OWN_RESULT_TTL)

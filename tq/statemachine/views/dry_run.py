@@ -21,13 +21,15 @@ PAGE_BYTES: Final = limits.MIB
 
 
 def dry_run(txn: ReadTxn, verb: int, task_filter: Filter, until_ms: int) -> Iterator[list[Task]]:
-    """Yield the tasks that a job would touch among those that existed at ``until_ms``, in the job's order.
+    """Yield pages of the tasks that a bulk operation would affect, in the order in which it would process them.
 
-    Each page takes little work and may be empty. The store may change between two pages, so no page uses a header
-    that was read for an earlier page.
+    ``verb`` is the code of the action: cancel, retry or purge. Only tasks that existed at ``until_ms`` are included.
+
+    Each page takes little work and may be empty. The store may change between two pages, so each page reads its tasks
+    afresh.
 
     Raises:
-        InvalidState: The job cannot act on tasks in the filter's states.
+        InvalidState: The action cannot be applied to tasks in the filter's states.
     """
     states = target_states(verb, task_filter.states)
     if isinstance(states, TqError):
@@ -67,7 +69,12 @@ def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> 
 
 
 def _match(matcher: Matcher, headers: list[Pair]) -> tuple[list[Task], int]:
-    """Check headers until PAGE_BYTES have been read. Return the matching tasks and the number of headers checked."""
+    """Apply a filter to tasks, given as ``(ID, stored header)``. Return the matching tasks and the number of tasks
+    checked.
+
+    Some filters also have to read a task's spec or history, and ``matcher`` counts those bytes. To limit the work for
+    one page, checking stops early once it has read ``PAGE_BYTES``.
+    """
     stop_bytes = matcher.spec_bytes + matcher.history_bytes + PAGE_BYTES
     tasks = []
     for checked, (id, raw) in enumerate(headers, 1):

@@ -26,10 +26,16 @@ REJECTED_SHOWN: Final = 100
 def explain_started(
     txn: ReadTxn, task: Task, header: step_log.Header, facts: WireFacts, is_visible: Callable[[bytes], bool] | None
 ) -> str:
-    """Describe a compensation in progress. ``is_visible`` is None if the caller can see every queue."""
+    """Describe the compensation of a finished task's steps, once it has started, as a clause for ``tq explain``.
+
+    The clause mentions compensations that are blocked, have failed or were rejected. The details are also added to
+    ``facts``, the machine-readable part of the explanation. ``is_visible`` tests whether the caller's API key may see a
+    task, and is None if the key may see all tasks.
+    """
     facts["is_undone"] = True
     sentence = "; compensation of its steps has started"
-    # Once compensation has started, a timer (`undo_ms`) means that the next undo is waiting for capacity.
+    # Compensation tasks (undos) are submitted newest step first. If a timer (`undo_ms`) is set to continue that, the
+    # next one could not be submitted yet.
     waiting = (
         next(step_log.iter_undos_reversed(txn, task.id, header.undos_pending_below), None) if header.undo_ms else None
     )
@@ -74,7 +80,10 @@ def _explain_failed(
 
 
 def _name_step(txn: ReadTxn, task: Task, number: int) -> str:
-    """Return a phrase for the step whose record has this number. The broker does not validate records."""
+    """Return "step 'NAME'" for the task's step record ``number``, or "its step" if the record cannot be decoded.
+
+    The broker stores the records that workers send without validating them, so a record can be malformed.
+    """
     rows, _cursor, _size = step_log.read_page(txn, task.id, keys.U32.pack(number), 0)
     try:
         _kind, _key, name, *_ = cbor.loads(rows[0][1])

@@ -73,9 +73,13 @@ _RESUMED_ORDINAL_BASE: Final = 1 << 31  # Higher than any ordinal that an entry 
 
 
 def begin_waiting(ctx: ApplyContext, task: Task, spec: Spec) -> None:
-    """Store a new task's dependencies, then make it wait, run or be skipped according to its parents' states."""
+    """Store a new task's dependencies, then make it wait, run or be skipped according to its parents' states.
+
+    The *parents* are the tasks and groups that it depends on.
+    """
     task.flags |= t.HAS_PARENTS
-    # Since the batch was validated, one of its own tasks may have replaced a parent through debouncing.
+    # With debouncing, a new task replaces a queued task that has the same key. An earlier task of this batch may have
+    # replaced a parent since the batch was validated, so depend on the replacement instead.
     spec = with_resolved_parents(
         spec, debounce.find_replacements(ctx.txn, [parent for parent, _condition in spec.depends_on])
     )
@@ -100,10 +104,11 @@ def retry(ctx: ApplyContext, task: Task, delay_ms: int | None) -> bool:
 
 
 def retain_replacement(ctx: ApplyContext, replacement: bytes, task: Task) -> None:
-    """Keep the task that replaces a debounced ``task`` from being purged until the dependents have moved to it.
+    """Keep the task ``replacement`` from being purged until the dependents of ``task`` have been moved to it.
 
-    For that purpose, the old task is registered as needing the replacement's result. The dependents are moved later,
-    when the notification that ``task`` has ended is delivered.
+    A newer submission has replaced ``task`` (debouncing). The tasks that depend on it are moved to the replacement only
+    later, possibly in another log entry. A task is not purged while its result is needed, so the old task is registered
+    as needing the replacement's result until then.
     """
     if task.flags & t.HAS_CHILDREN:
         mark_parent(ctx, replacement)
@@ -131,15 +136,14 @@ def request_delivery(ctx: ApplyContext, _command: DependentsStep) -> None:
 
 
 def deliver_notification(ctx: ApplyContext, budget: int) -> int:
-    """Update up to ``budget`` dependents of the task or group with the oldest queued notification.
+    """Take the oldest queued notification about a task or group (the parent), and update up to ``budget`` dependents.
 
-    If that parent ended, its waiting children are resumed, queued or skipped. If debouncing replaced it, they wait for
-    the replacement instead. If it was retried, the children that were skipped because of it are restored.
+    - If the parent ended, its waiting dependents are resumed, queued or skipped.
+    - If a newer submission replaced the parent (debouncing), they wait for the replacement instead.
+    - If the parent was retried, the dependents that were skipped because of it are retried too.
 
-    Each child has a row under the parent, with the *position* that identifies the child's current wait. A row whose
-    position no longer matches the child's header is obsolete.
-
-    Returns the amount of ``budget`` used, or 0 if no notification is queued.
+    The notification is deleted once all dependents are updated. Returns the amount of ``budget`` used, or 0 if no
+    notification is queued.
     """
     txn = ctx.txn
     first = txn.first(Table.KEYS, keys.PROPAGATION_PREFIX, NOTIFICATIONS_END)
@@ -147,8 +151,9 @@ def deliver_notification(ctx: ApplyContext, budget: int) -> int:
         return 0
     key, raw = first
     kind, parent, state, reason, until, *replacements = notification = cbor.loads(raw)
-    if kind == PARENT_RETRIED and until is None:  # Cover every child that has been skipped so far.
-        # The limit is saved in the notification, because its delivery can take several log entries.
+    if kind == PARENT_RETRIED and until is None:  # This is the notification's first delivery.
+        # Limit the notification to the dependents that have been skipped so far. Save that limit, because the delivery
+        # can take several log entries.
         until = notification[4] = keys.POSITION.pack(*ctx.next_position())
         txn.put(Table.KEYS, key, cbor.dumps(notification))
     rows = txn.scan(Table.KEYS, *notification_range(key, notification), budget)
@@ -156,6 +161,8 @@ def deliver_notification(ctx: ApplyContext, budget: int) -> int:
         txn.delete(Table.KEYS, row)
         _, _, _, position, id, condition = keys.CHILD.unpack(row)
         child = load(ctx, id)
+        # A task gets a new position (log index and ordinal) whenever it starts to wait or is skipped. A row with
+        # another position is left over from an earlier wait.
         if child is None or keys.POSITION.pack(child.ready_index, child.ready_ordinal) != position:
             continue
         if kind == PARENT_ENDED and child.state is State.WAITING and is_suspended(child):
@@ -177,10 +184,11 @@ def deliver_notification(ctx: ApplyContext, budget: int) -> int:
 
 
 def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int | None) -> None:
-    """Check the parents of a submitted or retried task, and decide what happens to the task.
+    """Check the dependencies (edges) of a submitted or retried task, and skip it, queue it or make it wait.
 
-    It is skipped if a dependency can never be met, and queued if all are met. Otherwise it waits, and is registered
-    with each unfinished parent. ``delay_ms`` overrides the task's own delay.
+    The task is skipped if a dependency can never be met, and queued if all are met. Otherwise it waits, and a row under
+    each unfinished parent ensures that it is notified when that parent ends. ``delay_ms`` overrides the task's own
+    delay.
     """
     txn = ctx.txn
     raw = txn.get(Table.KEYS, keys.parents(task.id))
@@ -190,7 +198,7 @@ def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int |
     to_waiting(ctx, task, event)
     task.ready_index, task.ready_ordinal = ctx.next_position()
     previous = read_edges(txn, task.id)
-    edges = with_replacements(txn, previous)  # Debouncing may have replaced some parents.
+    edges = with_replacements(txn, previous)  # Newer submissions may have replaced some parents (debouncing).
     if event is not Event.SUBMIT or edges != previous:  # A submission has just written its edges.
         _put_edges(ctx, task.id, raw, previous, edges)
     result = evaluate(txn, edges)
@@ -206,7 +214,8 @@ def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int |
             Table.KEYS,
             [(keys.child(parent, PARENT_ENDED, position, task.id, condition), b"") for parent, condition in result],
         )
-        if ctx.state_format < WORKFLOW_RULES_FORMAT:  # Otherwise _put_edges has marked every parent.
+        # Flag the parents as having dependents. In newer state formats, `_put_edges` has already done that.
+        if ctx.state_format < WORKFLOW_RULES_FORMAT:
             mark_parents(ctx, [parent for parent, _condition in result])
         task.state_value = len(result)
         save(ctx, task)
@@ -216,10 +225,11 @@ def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int |
 def _register_inputs(ctx: ApplyContext, task: Task, task_inputs: Inputs) -> None:
     """Record that a task needs its parents' results, which are given as ``(parent, parameter)`` pairs.
 
-    The retention timer of a finished parent is stopped, unless another task that needs its result has stopped it
-    already.
+    A parent that has already finished would be purged after some time, and its result would be lost. Its purge is
+    therefore put on hold, unless another task that needs the result has already done that.
     """
     ids = list(dict.fromkeys([id for id, _parameter in task_inputs]))
+    # `mark_parents` flags the parents as having dependents, and returns the stored headers of those that are tasks.
     for id, raw in mark_parents(ctx, ids).items():
         if t.state_of(raw) in FINAL_STATES:
             parent = must_load(ctx, id)
@@ -258,13 +268,15 @@ def mark_parents(ctx: ApplyContext, parents: Sequence[bytes]) -> dict[bytes, byt
 
 
 def _put_edges(ctx: ApplyContext, child: bytes, times: bytes, previous: Edges, edges: Edges) -> None:
-    """Replace a task's ``previous`` dependencies with ``edges``, which are ``(parent, condition)`` pairs.
+    """Replace the ``previous`` dependencies of the task ``child`` with ``edges``, which are ``(parent, condition)``
+    pairs.
 
-    ``times`` starts with the task's packed delay and time limits (TIMES), which are stored in the same row.
+    The row that lists the dependencies starts with the task's delay and time limits, packed as TIMES. They are copied
+    from the start of ``times``, so a caller can pass the whole old row.
     """
     txn = ctx.txn
     txn.put(Table.KEYS, keys.parents(child), times[: TIMES.size] + b"".join([EDGE.pack(*edge) for edge in edges]))
-    # The reverse rows keep each parent from being purged while the child may need it (see `retention_refs`).
+    # Also list the child under each parent. These rows keep a parent from being purged while the child may need it.
     if ctx.state_format >= WORKFLOW_RULES_FORMAT:
         txn.delete_many(Table.KEYS, [keys.dependent(parent, child) for parent, _condition in previous])
         txn.put_many(Table.KEYS, [(keys.dependent(parent, child), b"") for parent, _condition in edges])
@@ -272,10 +284,11 @@ def _put_edges(ctx: ApplyContext, child: bytes, times: bytes, previous: Edges, e
 
 
 def _redirect_edge(ctx: ApplyContext, child: Task, parent: bytes, condition: int, replacement: bytes) -> bool:
-    """Replace a child's dependency on a debounced ``parent`` with a dependency on ``replacement``.
+    """Make ``child`` depend on ``replacement`` instead of ``parent``, which a newer submission has replaced
+    (debouncing).
 
-    If the child takes the parent's result as an input, it now takes the replacement's result. Returns whether the child
-    already depended on the replacement with the same condition.
+    If the child takes the parent's result as an argument, it now takes the replacement's result. Returns whether the
+    child already depended on the replacement with the same condition.
     """
     txn = ctx.txn
     raw = txn.get(Table.KEYS, keys.parents(child.id))
@@ -295,9 +308,11 @@ def _redirect_edge(ctx: ApplyContext, child: Task, parent: bytes, condition: int
 
 
 def _follow_replacement(ctx: ApplyContext, child: Task, parent: bytes, condition: int, replacement: bytes) -> None:
-    """Make a waiting ``child`` depend on ``replacement``, the task that replaced its debounced ``parent``.
+    """Make ``child`` wait for ``replacement`` instead of ``parent``, which a newer submission has replaced
+    (debouncing).
 
-    The child either has an ordinary dependency on the parent or has delegated its result to the parent.
+    The child can be waiting for one of two reasons. Either it has an ordinary dependency on the parent, or it has
+    already run and has *delegated* to the parent, which means that the parent's result is to become its own.
     """
     txn = ctx.txn
     is_duplicate = False
@@ -305,7 +320,8 @@ def _follow_replacement(ctx: ApplyContext, child: Task, parent: bytes, condition
     if delegated is None:
         is_duplicate = _redirect_edge(ctx, child, parent, condition, replacement)
     elif deadlocks.DeadlockDetector(txn, child.id).find_deadlock(replacement) is not None:
-        # Waiting for the replacement would deadlock on an order key, so the child gets the replaced task's outcome.
+        # Tasks with the same order key run one at a time, which can make the replacement wait for the child. To avoid
+        # that deadlock, the child resumes with the outcome of the replaced task.
         resume(ctx, child)
         return
     else:
@@ -345,10 +361,10 @@ def _resolve_edge(ctx: ApplyContext, child: Task, cause: SkipCause, reason: int)
 def _release(ctx: ApplyContext, task: Task, delay_ms: int | None) -> None:
     """Queue a waiting task whose dependencies are all met. Its delay and expiry start counting now.
 
-    ``delay_ms`` overrides the task's own delay. The row for the task's skip cause is set to an empty value, which
-    records that the dependencies are permanently met.
+    ``delay_ms`` overrides the task's own delay.
     """
-    if inputs.read_delegate(ctx.txn, task.id) is not None:  # The task has run before, and waited for its delegate.
+    # A task that has already run and handed its result over to another task (its delegate) just continues.
+    if inputs.read_delegate(ctx.txn, task.id) is not None:
         resume(ctx, task)
         return
     raw = ctx.txn.get(Table.KEYS, keys.parents(task.id))
@@ -356,15 +372,18 @@ def _release(ctx: ApplyContext, task: Task, delay_ms: int | None) -> None:
     own_delay_ms, not_before_ms, expires_in_ms, _ = TIMES.unpack_from(raw)
     own_due_ms = not_before_ms or (ctx.time_ms + own_delay_ms)
     due = own_due_ms if delay_ms is None else ctx.time_ms + delay_ms
+    # This row normally says why a task was skipped. An empty value records that the dependencies were met, so that a
+    # later retry does not check them again.
     ctx.txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
     enqueue(ctx, task, expires_in_ms or None, None, Event.DEPENDENCY, due)
 
 
 def resume(ctx: ApplyContext, task: Task) -> None:
-    """Make a task pending again after it waited for its children, or for the task to which it delegated.
+    """Make a task that has already run pending again, because the tasks that it was waiting for have finished.
 
-    The task does not queue behind everything submitted since. It returns to the queue position of the log entry that
-    last started it, which is derived from its fencing token.
+    The task should not queue behind everything that was submitted in the meantime. Queues are ordered by ``(log index,
+    ordinal)``, and the task's fencing token encodes that pair for the claim that last started it. The task returns to
+    that log index. ``_RESUMED_ORDINAL_BASE`` keeps its ordinal distinct from those that the entry itself assigned.
     """
     index, ordinal = divmod(task.fence, limits.FENCE_ORDINALS)
     to_pending(ctx, task, Event.DEPENDENCY, position=(index, _RESUMED_ORDINAL_BASE + ordinal))
@@ -376,11 +395,12 @@ def _skip(ctx: ApplyContext, task: Task, cause: SkipCause, reason: Reason) -> No
 
 
 def _record_skip_cause(ctx: ApplyContext, task: Task, cause: SkipCause) -> None:
-    """Record which parent made this task be skipped, so that retrying that parent also retries the task.
+    """Record which parent caused this task to be skipped, so that retrying that parent also retries the task.
 
     The caller saves the task.
     """
-    # A new position makes the task's rows under its other parents obsolete.
+    # The task may still be registered as waiting for other parents. Those rows are valid only while they carry the
+    # task's current position (log index and ordinal), so a new position cancels them all.
     task.ready_index, task.ready_ordinal = ctx.next_position()
     ctx.txn.put(Table.KEYS, keys.skip_cause(task.id), cbor.dumps([cause.parent, cause.condition, int(cause.state)]))
     ctx.txn.put(Table.KEYS, _skipped_key(task, cause.parent, cause.condition), b"")
@@ -388,9 +408,10 @@ def _record_skip_cause(ctx: ApplyContext, task: Task, cause: SkipCause) -> None:
 
 
 def set_skip_cause(ctx: ApplyContext, task: Task, parent: bytes) -> None:
-    """Record ``parent`` as the reason why this task was skipped, so that retrying ``parent`` also retries the task.
+    """Arrange for a skipped task to be retried when ``parent`` is retried, instead of the parent that caused the skip.
 
-    The new cause is stored as a parent that had to succeed but is dead. Nothing changes if the task has no skip cause.
+    To that end, the task's recorded cause is replaced, as if it had been skipped because ``parent`` had to succeed but
+    is dead. Nothing changes if the task has no recorded cause.
     """
     cause = read_skip_cause(ctx.txn, task.id)
     if cause is not None and cause.parent != parent:
@@ -415,7 +436,7 @@ def _skipped_key(task: Task, parent: bytes, condition: int) -> bytes:
 
 
 def _restore_skipped(ctx: ApplyContext, task: Task) -> None:
-    """Retry a skipped task because the parent that caused the skip was retried.
+    """Retry a skipped task because the parent (dependency) that caused the skip was retried.
 
     If another parent's outcome still prevents it from running, the task stays skipped with that parent as the cause.
     """
@@ -427,7 +448,8 @@ def _restore_skipped(ctx: ApplyContext, task: Task) -> None:
             _record_skip_cause(ctx, task, SkipCause(parent, condition, state))
             save(ctx, task)
         if ctx.state_format >= WORKFLOW_RULES_FORMAT and task.flags & t.HAS_CHILDREN:
-            notify_children(ctx, task, PARENT_ENDED)  # A task that delegated to it may be waiting again.
+            # A task that takes its result from this one may have been retried too, and would now wait forever.
+            notify_children(ctx, task, PARENT_ENDED)
         return
     emit(ctx, EventKind.RETRIED, task)
     task.attempt = task.crashes = task.snoozes = 0

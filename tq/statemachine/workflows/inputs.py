@@ -41,7 +41,11 @@ SCANNED_MAX: Final = 100
 
 
 def next_attempt_inputs(txn: ReadTxn, task: Task) -> Inputs:
-    """Return the inputs that the task's next attempt receives."""
+    """Return the results that the task's next attempt receives, as ``(ID of the source, parameter name)`` pairs.
+
+    These are normally the results of its parents. However, an earlier attempt may have *delegated* to another task or
+    group, whose result is to become this task's own. The next attempt then receives only that result.
+    """
     if not task.flags & t.HAS_PARENTS:
         return ()
     delegated = read_delegate(txn, task.id)
@@ -79,12 +83,17 @@ def is_result_gone(txn: ReadTxn, parent: bytes) -> bool:
 
 
 def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
-    """Return the task's queue number and lane. A lane is the type number plus a bit per required worker feature."""
+    """Return the number of the task's queue, and the *lane* within that queue from which workers claim the task.
+
+    Some tasks need a feature that not every worker has, such as receiving other tasks' results or replaying steps. The
+    lane is the task type's number plus one bit for each such feature, so that only suitable workers claim the task.
+    """
     lane = task.type
     if next_attempt_inputs(txn, task):
         lane |= NEEDS_INPUTS
     header = step_log.read_header(txn, task)
-    # Only a task that has continued as new has this row. Older workers would reuse the step IDs of its earlier runs.
+    # This row shows that the task has restarted itself with `continue_as_new`. Older workers must not run it, because
+    # they would give its steps the same IDs as in its earlier runs.
     has_continued = task.flags & t.HAS_EXTENDED_OPTIONS and txn.get(Table.KEYS, keys.original_content(task.id))
     if header.is_durable or has_continued:
         lane |= NEEDS_STEPS | NEEDS_DURABLE
@@ -129,7 +138,8 @@ def find_consumer(txn: ReadTxn, parent: bytes) -> bytes | None:
 
 def list_consumers(txn: ReadTxn, parent: bytes, max_count: int) -> list[bytes]:
     """Return up to ``max_count`` tasks that may still need this parent's result."""
-    # A consumer's key is this prefix plus its ID. The row at the bare prefix has another purpose, so it is skipped.
+    # Each such task (a consumer) has a row whose key is this prefix plus its ID. The row at the bare prefix stores when
+    # the result stopped being needed, so the scan starts after it.
     start = keys.freed(parent)
     return [key[len(start) :] for key, _ in txn.scan(Table.KEYS, start + b"\0", keys.prefix_end(start), max_count)]
 
@@ -140,10 +150,10 @@ def has_consumer(txn: ReadTxn, task: Task) -> bool:
 
 
 def find_purge_blocker(txn: ReadTxn, task: Task) -> bytes | None:
-    """Return a task that prevents the purge of this task, or None.
+    """Return the ID of another task that still needs this finished task and therefore prevents its purge, or None.
 
-    Such a task needs this task or an enclosing group (see ``find_direct_blocker``). Only a task with the HAS_CHILDREN
-    flag can be needed directly.
+    The other task can need this task directly, which is possible only if this task has the HAS_CHILDREN flag. It can
+    also need a group that contains this task, so each enclosing group is checked too.
     """
     consumer = find_direct_blocker(txn, task.id, task.state) if task.flags & t.HAS_CHILDREN else None
     member = task.member
@@ -155,11 +165,14 @@ def find_purge_blocker(txn: ReadTxn, task: Task) -> bytes | None:
 
 
 def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
-    """Return the ID of a task that prevents the manual purge of this finished task or group, or None.
+    """Return the ID of a task that prevents the manual purge of the finished task or group ``id``, or None.
 
-    A task prevents the purge if it needs the item's result, or if it is an unfinished durable task that submitted or
-    awaits the item. If the item did not complete, skipped tasks do not count as needing its result. Older state formats
-    check only whether any task needs the result.
+    Two kinds of task prevent the purge:
+
+    - A task that needs the result of ``id``. If ``id`` did not complete, tasks that were skipped do not count.
+    - An unfinished durable task that submitted ``id`` or waits for it.
+
+    State formats before WORKFLOW_RULES_FORMAT check only whether any task needs the result.
     """
     if format_version.load(txn) < WORKFLOW_RULES_FORMAT:
         return find_consumer(txn, id)
@@ -173,10 +186,12 @@ def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
 
 
 def _find_durable_owner(txn: ReadTxn, id: bytes) -> bytes | None:
-    """Return the ID of an unfinished durable task that submitted the item ``id`` or awaited it in its latest wait.
+    """Return the ID of an unfinished durable task that submitted the task or group ``id``, or that last waited for it.
 
-    Returns None if there is no such task. Only tasks record who submitted them (KEPT_FOR), so for a group the search
-    descends to its first member.
+    Return None if there is no such task.
+
+    A submitted task has a row with the value KEPT_FOR that names its submitter. A group has no such row, so its first
+    member is checked instead, through any nested groups.
     """
     current = id
     for _ in range(limits.GROUP_DEPTH_MAX):

@@ -54,6 +54,11 @@ class Matcher:
     """Pairs the steps, sleeps and waits of one replay with the history entries of one attempt."""
 
     def __init__(self, history: History, attempt_history: AttemptHistory) -> None:
+        """Index the history entries of one attempt. An entry holds the records of one step, sleep or wait.
+
+        ``attempt_history`` has two kinds. A replay must make the call of each *required* entry. The *reusable* entries
+        are from failed attempts, and a replay may use their results but does not have to.
+        """
         self._history = history
         self._attempt_history = attempt_history
         # Every entry that a call can match, by key.
@@ -68,7 +73,8 @@ class Matcher:
         self.unused_reusable = {
             key: entry for key, entry in attempt_history.reusable.items() if self._needs_match(entry)
         }
-        # `(end order, key)` of the unmatched entries that have ended, with the earliest last.
+        # For each unmatched entry that has an outcome, the outcome's position in the recorded order and the entry's
+        # key. The earliest is last, so that it can be popped.
         self._orders = sorted(
             ((entry.end_order, key) for key, entry in self.unmatched.items() if entry.end_order is not None),
             reverse=True,
@@ -77,8 +83,8 @@ class Matcher:
     def _needs_match(self, entry: Entry) -> bool:
         """Return whether a replay is expected to make the call that this history entry records.
 
-        In an ``@app.durable_task``, it is unless an operator has skipped the entry. In an ordinary ``@app.task``, it is
-        unless the call was cancelled or an earlier replay has already left it out.
+        An ``@app.durable_task`` must make every recorded call, except those that an operator has skipped. An ordinary
+        ``@app.task`` need not make a call that was cancelled (``CUT``), or that an earlier replay has already left out.
         """
         if self._history.is_durable:
             return entry.number not in self._history.skipped_rows
@@ -144,10 +150,12 @@ class Matcher:
         return False
 
     def match_same_call(self, held: Collection[Call]) -> Call | None:
-        """Bind the oldest unmatched entry to an equal call that now follows a different step, and return that call.
+        """Match the oldest unmatched history entry to a call that has only moved within the function, and return that
+        call.
 
-        ``held`` lists the calls that are waiting because they matched nothing exactly. Return None unless exactly one
-        of them has the entry's name and is equal to it.
+        A call's key can depend on the step before it. If changed code puts another step there, the call no longer
+        matches its entry exactly. ``held`` lists the calls that are waiting because they had no exact match. Return
+        None unless exactly one of them has the entry's name and is otherwise equal to the recorded call.
         """
         key, entry = next(iter(self.unmatched.items()))
         calls = [call for call in held if call.name == entry.first_record.name and call.entry is None]
@@ -159,9 +167,13 @@ class Matcher:
     def apply_resolution(self, held: Collection[Call]) -> Call | None:
         """Apply an operator's decision about a task that paused because its code no longer matched its step history.
 
-        ``held`` lists the calls that are waiting because they match no history entry. The operator may have allowed one
-        of them to run, or may have given it the outcome of the entry at which the task paused. Return that call, or
-        None if no decision applies.
+        ``held`` lists the calls that are waiting because they match no history entry. For the entry at which the task
+        paused, the operator can have made one of two decisions:
+
+        - Let a call run as a new step (``run_permissions``).
+        - Give a call the entry's recorded outcome (``assigned_calls``).
+
+        Return the call that the decision names, or None if no decision applies.
         """
         history = self._history
         if not history.assigned_calls and not history.run_permissions:
@@ -178,8 +190,8 @@ class Matcher:
                     history.use_run_permission(number)
                     return call
             calls = [call for call in new_calls if call.name == history.assigned_calls.get(entry.number)]
-            # Concurrent calls can share a name. Prefer one with the record's preceding step, and then with its position
-            # among the calls.
+            # Several waiting calls can have that name. Prefer one that follows the same step as the recorded call did,
+            # and then one that has the same position among the run's calls.
             if calls:
                 call = min(
                     calls,
@@ -203,7 +215,12 @@ class Matcher:
 
     @property
     def first_uncalled_order(self) -> float:
-        """The position of the earliest recorded outcome whose call the replay has not made yet, or infinity."""
+        """The position, in the order in which outcomes were recorded, of the first outcome whose call has not been
+        replayed.
+
+        The value is infinity if there is no such outcome. A replay returns outcomes in the recorded order, so later
+        outcomes have to wait for this one.
+        """
         orders = self._orders
         while orders:
             earliest_order, key = orders[-1]
@@ -226,15 +243,18 @@ class Matcher:
         ]
 
     def find_resembled(self, call: Call) -> Entry | None:
-        """Return a failed attempt's unused result whose work this new call may be about to repeat, or None.
+        """Return a result from a failed attempt that probably belongs to this unmatched call, or None.
 
-        The call did not match the result exactly, but changed code could explain that. The caller then pauses the task
-        instead of repeating a side effect. The result must have the call's name, and one of two things must be true:
+        After a code change, a call may no longer match the result that it stored in a failed attempt. Running it would
+        repeat a side effect, so the caller pauses the task if such a result is found.
 
-        - The result is from the only operation that followed the step which now precedes the call.
-        - Both the result and the call belong to a step without arguments.
+        The result must be unused and have the call's name. In addition, one of these must be true:
 
-        A result is ignored if an operator has allowed the call to run as new in spite of it.
+        - The call follows some step, and the result is from the only operation that followed that step in the failed
+          attempt.
+        - Neither the call nor the recorded step has arguments (``is_bare``).
+
+        A result is ignored if an operator has allowed the call to run in spite of it.
         """
         if call.entry is not None or call.key in self._attempt_history.retried:
             return None
@@ -251,11 +271,14 @@ class Matcher:
 
     @cached_property
     def _only_successors(self) -> dict[bytes, Entry]:
-        """Map a step's key to the completed operation that followed that step in a failed attempt.
+        """For each step that exactly one operation followed in a failed attempt, that operation's entry, by the step's
+        key.
 
-        A step that was followed by several operations is left out, because a new call cannot be paired with one of
-        them.
+        Only operations that completed are included. A new call that follows the same step is probably that operation
+        with changed code. If several operations followed the step, there is no telling which one the call corresponds
+        to.
         """
+        # Map each operation's key to the key of the step before it. `retried` adds the operations that failed.
         preceding_keys = self._attempt_history.retried | {
             key: entry.first_record.after for key, entry in self._entries.items()
         }
@@ -269,7 +292,7 @@ class Matcher:
 
     @cached_property
     def _bare_results(self) -> list[Entry]:
-        """The failed attempts' results of steps without arguments."""
+        """The entries of the steps that have no arguments (*bare* steps) and that completed in a failed attempt."""
         return [
             entry
             for entry in self._attempt_history.reusable.values()

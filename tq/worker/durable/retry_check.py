@@ -24,13 +24,17 @@ CHECK: Final[ContextVar[Sequencer | None]] = ContextVar("tq_check", default=None
 
 
 def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> None:
-    """Before a retry, check that the code still matches each failed attempt whose results have not been reused.
+    """Before a retry, verify that a ``def`` task function still makes the calls of its failed attempts.
 
-    The function is replayed once for each such attempt, without starting new work. Raises ``Stopped`` if the code no
-    longer matches, which pauses the task.
+    Otherwise, changed code could miss a result that such an attempt stored, and repeat the step. The function is
+    replayed once for each failed attempt with results that have not been reused. Each replay starts no new work. Raises
+    ``Stopped`` if the code no longer matches, which pauses the task.
     """
 
     def run(sequencer: Sequencer) -> None:
+        """Replay the function once, with ``sequencer`` ordering its steps. The task is paused if it omits a recorded
+        call.
+        """
         # Mark the coroutines and threads of this replay, so that none can take part in the retry.
         CHECK.set(sequencer)
         try:

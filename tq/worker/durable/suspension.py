@@ -70,27 +70,31 @@ class WaitFailure(NamedTuple):
 
 
 class WaitTracker:
-    """The waits of one run of a durable task."""
+    """The sleeps and waits of one run of a durable task, which decide when the task is suspended to free its worker
+    slot.
+    """
 
     def __init__(self, step_log: StepLog, lock: threading.RLock) -> None:
-        # The body of the WAIT outcome once the task is suspended, otherwise None.
+        # Once the task is suspended, the report for the broker of what should wake it. Otherwise None.
         self.suspension: list[Any] | None = None
         # The tasks that the function submitted and is waiting for, or is about to wait for.
         self.children: set[bytes] = set()
         # The numbers of the signals that this run has received or is about to receive.
         self.claimed_signals: set[int] = set()
-        # The objects that order the waits of each event loop, by the ID of the loop's thread.
+        # The waits on one event loop share a watcher, which polls the broker for them. These are the watchers, by
+        # thread ID.
         self.watchers: dict[int, object] = {}
         self.failures: list[WaitFailure] = []  # The errors that waits have raised.
-        # For each wait that is active or was interrupted, a function that returns its failure record if the awaited
-        # task is known to have failed.
+        # An awaited task can fail without the task function receiving the error, because the wait was interrupted. For
+        # each such wait, and for each active one, this holds a function that returns the step record of the failure, or
+        # None if the awaited task is not known to have failed.
         self.undelivered: dict[bytes, Callable[[], bytes | None]] = {}
         self.last_active_ms = 0  # The monotonic time at which the function last did anything other than wait.
         # Whether to log the next step or wait as lost work, because the task function has already returned.
         self.reports_dropped_branch = False
         self._step_log = step_log
         self._lock = lock
-        self._active: dict[ActiveWait, object] = {}  # With the loop task or thread that is in each wait.
+        self._active: dict[ActiveWait, object] = {}  # Each wait in progress, with its coroutine or thread.
         self._threads: set[threading.Thread] = set()  # The threads that have called a step or a wait.
         self._working = 0  # The number of open `working` blocks.
         self._waited_ms = 0  # The time during which a wait was active, up to `_waiting_since_ms`.
@@ -99,9 +103,10 @@ class WaitTracker:
 
     @contextmanager
     def owning(self, *children: bytes) -> Iterator[None]:
-        """Track child tasks while they are submitted and awaited, so that they are cancelled with this task.
+        """List these child tasks in ``self.children`` during the block, so that cancelling this task also cancels them.
 
-        The block includes the submission because a cancellation can arrive before its response.
+        The block covers both the submission of the children and the wait for them, because a cancellation can arrive
+        before the broker has responded to the submission.
         """
         with self._lock:
             self.children.update(children)
@@ -109,13 +114,17 @@ class WaitTracker:
             yield
         finally:
             with self._lock:
-                # After a cancellation, the children stay listed, because the worker has yet to report them.
+                # After a cancellation, the worker still needs the list, to tell the broker which children to cancel.
                 if not self._step_log.context.cancelled:
                     self.children.difference_update(children)
 
     @contextmanager
     def awaiting(self, wait: ActiveWait) -> Iterator[None]:
-        """Register a wait for the duration of the block."""
+        """Register ``wait`` as in progress during the block. If the task is suspended meanwhile, this wait can wake it.
+
+        This also adds up the time during which any wait is in progress, because waiting may use only a small part of
+        the attempt's timeout.
+        """
         with self._lock:
             self.last_active_ms = self._step_log.now_ms
             if not self._active:
@@ -131,10 +140,12 @@ class WaitTracker:
 
     @contextmanager
     def working(self) -> Iterator[None]:
-        """Prevent suspension during the block, in which the task starts or finishes a wait.
+        """Prevent the task's suspension during the block, in which it submits tasks, or starts or finishes a wait.
 
-        A suspended task is woken only by its active waits, and this wait is not active yet or any more. The block
-        counts as activity of the function, and the calling thread is noted as one of the function's threads.
+        A suspended task is woken only by the waits that are registered with ``awaiting``. The work in this block is not
+        registered, so nothing would wake the task to continue it.
+
+        The end of the block resets the task's idle time, and notes that the calling thread belongs to the task.
         """
         with self._lock:
             self._working += 1
@@ -147,7 +158,9 @@ class WaitTracker:
                 self.note_thread()
 
     def note_thread(self) -> None:
-        """Note that the calling thread runs a branch of the function."""
+        """Remember that the calling thread runs code of this task, so that the task is not suspended early while it
+        works.
+        """
         with self._lock:
             self._threads.add(threading.current_thread())
 
@@ -184,22 +197,28 @@ class WaitTracker:
         step_log.check_open()
 
     def _is_only_waiting(self) -> bool:
-        """Return whether the run is active but has no work in progress and no unstored records."""
+        """Return whether this run of the task could be suspended now without losing anything.
+
+        The run must not have ended or be stopping. No step or submission may be in progress, and the broker must have
+        stored all of the run's step records.
+        """
         step_log = self._step_log
         is_open = not step_log.is_closed and not step_log.is_stopping
         return is_open and not self._working and step_log.can_suspend and step_log.writer.is_flushed()
 
     def _should_suspend(self, channel: Channel) -> bool:
-        """Return whether to suspend a task that is only waiting, and log what makes that harmful or impossible.
+        """Return whether to suspend a task that is only waiting. ``channel`` is the task's link to its worker.
 
-        A task that has been idle for ``suspend_after_ms`` is suspended, even if that interrupts one of its coroutines
-        (branches). It is suspended earlier only if that is useful and none of its coroutines or threads is still
-        working. A task inside an event loop timeout is never suspended.
+        - A task inside an event loop timeout, such as ``asyncio.timeout``, is never suspended. A warning is logged if
+          it stays idle for long.
+        - A task that has been idle for ``suspend_after_ms`` is suspended. A warning is logged if that interrupts one of
+          its coroutines (branches).
+        - A task is suspended earlier only if that is useful and none of its coroutines or threads is still working.
         """
         context, is_idle_long_enough = self._step_log.context, self.idle_ms >= channel.suspend_after_ms
         if not is_idle_long_enough and not self._gains_from_early_suspension(channel):
             return False
-        # An event loop timeout would restart on every replay.
+        # A suspended task resumes by replaying its function. That would restart the timeout, which might never expire.
         if any(wait.has_loop_timeout for wait in self._active) or has_asyncio_timeout(context):
             if not self._is_warned and self.idle_ms >= CANNOT_SUSPEND_WARNING_MS:
                 from tq.worker.log import warn_cannot_suspend  # Submit-only installations lack structlog.
@@ -254,13 +273,17 @@ class WaitTracker:
         )
 
     def _build_suspension(self) -> list[Any]:
-        """Return the body of the WAIT outcome, which tells the broker which tasks, signals and time wake this task."""
+        """Return the report that the worker sends for a suspended task, which lists the tasks, signals and time that
+        wake it.
+        """
         ids = {id: is_child for wait in self._active for id, is_child in wait.ids.items()}
         wake_times_ms = [wait.until_ms for wait in self._active if wait.until_ms is not None]
         signals = sorted({name for wait in self._active for name in wait.signals})
         # Tasks and signals beyond the limit cannot wake the task, so it wakes on a timer to check them itself.
         if max(len(ids), len(signals)) > limits.AWAITED_MAX:
             wake_times_ms.append(self._step_log.log_ms + OVERFLOW_RECHECK_MS)
+        # The run counts as progress only if it got past all recorded steps. `is_rerun` means that it is still
+        # replaying.
         has_replayed_history = not self._step_log.is_rerun
         return _suspension_body(ids, min(wake_times_ms, default=None), signals, has_progressed=has_replayed_history)
 
@@ -284,7 +307,11 @@ class WaitTracker:
         return {id(failure.error) for failure in self.failures}.issuperset(map(id, parts_of(error)))
 
     def failures_causing(self, error: BaseException) -> list[WaitFailure]:
-        """Return the wait failures that appear in the error's causes, contexts or exception groups."""
+        """Return the failures of awaited tasks that led to ``error``.
+
+        ``self.failures`` holds the exceptions that this run received from awaited tasks. One of them led to ``error``
+        if it is that error, or is reachable from it through ``__cause__``, ``__context__`` or an exception group.
+        """
         to_visit: list[BaseException | None] = [error]
         chain_ids: set[int] = set()
         while to_visit:
@@ -301,11 +328,18 @@ class WaitTracker:
 def _suspension_body(
     ids: dict[bytes, bool], until_ms: int | None, signals: list[str], *, has_progressed: bool
 ) -> list[Any]:
-    """Build the WAIT outcome's body, which tells the broker what should wake a suspended task.
+    """Encode the worker's report of a suspended task (the WAIT outcome), which tells the broker what should wake the
+    task.
 
-    ``ids`` maps each awaited task to whether it is this task's own child. IDs beyond ``AWAITED_MAX`` cannot wake the
-    task. Children among them are listed separately, so that they are still cancelled with it. Empty trailing fields are
-    omitted.
+    Empty trailing fields are omitted.
+
+    Args:
+        ids: Maps each awaited task to whether the suspended task submitted it, which makes it a child. Only the first
+            ``AWAITED_MAX`` can wake the task. Any further children are listed separately, so that they are still
+            cancelled with it.
+        until_ms: The time at which the task wakes in any case, or None.
+        signals: The names of the signals that wake the task.
+        has_progressed: Whether the run made progress, in which case it does not use up an attempt.
     """
     awaited = list(ids.items())
     extra_children = [id for id, is_own in awaited[limits.AWAITED_MAX :] if is_own]

@@ -81,7 +81,12 @@ class AsyncioExecutor:
     # ---- the worker's thread -----------------------------------------------------------------------
 
     def open(self, factories: Mapping[str, Factory]) -> dict[str, Any]:
-        """Start the loop, and block until it has created and returned these resources. Raises ``ResourceFailed``."""
+        """Start the loop's thread, and block until it has created the objects that are injected into handlers
+        (resources).
+
+        ``factories`` has the function that creates each resource. Return the resources by name, or raise
+        ``ResourceFailed``.
+        """
         self._factories = factories
         self._thread.start()
         self._opened.wait()
@@ -99,7 +104,9 @@ class AsyncioExecutor:
         return self._thread.ident or 0
 
     def post(self, function: Callable[[], None]) -> None:
-        """Schedule a call on the loop. Safe to call from any thread."""
+        """Schedule ``function`` on the asyncio loop, from any thread. Do nothing if the loop has not started or is
+        closed.
+        """
         if self._loop is not None:
             try:
                 self._loop.call_soon_threadsafe(function)
@@ -127,7 +134,10 @@ class AsyncioExecutor:
             self._handlers_stopped.wait()
 
     def close(self) -> None:
-        """Close the resources and stop the loop, without a time limit."""
+        """Cancel the running handlers, and wait without a time limit for the loop's thread to end.
+
+        Before it ends, that thread closes the objects that were injected into handlers (resources).
+        """
         self.cancel_handlers()
         self._thread.join()
 
@@ -157,7 +167,11 @@ class AsyncioExecutor:
             self._handlers_stopped.set()
 
     def _run_until_served(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Run the loop until ``_serve`` returns, and resume it if a task raises ``SystemExit`` or calls ``stop()``."""
+        """Run the loop until its main coroutine, ``_serve``, returns at shutdown.
+
+        Task code can interrupt the loop earlier, by raising ``SystemExit`` or calling ``loop.stop()``. That must not
+        end the other handlers, so the error is logged and the loop is resumed.
+        """
         serving = loop.create_task(self._serve())
         while not serving.done():
             try:
@@ -168,7 +182,11 @@ class AsyncioExecutor:
                 self._log.error("asyncio event loop resumed after task code stopped it", exc_info=error)
 
     async def _serve(self) -> None:
-        """Create the resources, wait for shutdown, cancel the remaining tasks, and close the resources."""
+        """Run as the loop's main coroutine, from the executor's start to its shutdown.
+
+        This creates the objects that are injected into handlers (resources), and then waits while handlers run as other
+        asyncio tasks. At shutdown, it cancels the remaining tasks and closes the resources.
+        """
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._log_unhandled_error)
         forks.register_asyncio_loop(loop)
@@ -208,6 +226,9 @@ class AsyncioExecutor:
                 self._start_task(attempt)
 
     def _start_task(self, attempt: RunningAttempt) -> None:
+        """Run an attempt's handler in a new asyncio task. The task is kept in ``executor_handle``, so that it can be
+        cancelled.
+        """
         attempt.executor_handle = task = asyncio.get_running_loop().create_task(
             _run_attempt(attempt), name=attempt.handler.type
         )
@@ -250,10 +271,10 @@ def is_stopped_branch(details: dict[str, Any]) -> bool:
 
 
 async def _run_attempt(attempt: RunningAttempt) -> AttemptOutcome:
-    """Run the handler, and return its outcome.
+    """Run an attempt's ``async def`` handler, and return its outcome.
 
-    A cancellation that the worker did not request counts as the handler's error. As for any error, the handler's
-    ``gives_up`` predicate decides whether it is permanent.
+    If the worker did not ask the handler to stop, a ``CancelledError`` from it counts as a failure of the task. As for
+    any error, the handler's ``gives_up`` function decides whether the task may be retried.
     """
     try:
         return await ainvoke(attempt.handler, attempt.payload, attempt.context, asyncio.CancelledError)
@@ -261,6 +282,6 @@ async def _run_attempt(attempt: RunningAttempt) -> AttemptOutcome:
         if attempt.context.cancelled:
             raise
         return outcome_of_error(error, attempt.handler.gives_up)
-    # `ainvoke` lets a group escape only if it contains nothing but cancellations.
+    # `ainvoke` handles other exception groups itself, so this one contains only cancellations. The same rule applies.
     except BaseExceptionGroup as group:
         return STOPPED_OUTCOME if attempt.context.cancelled else outcome_of_error(group, attempt.handler.gives_up)

@@ -25,7 +25,12 @@ VARIABLE_LOADS: Final = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")
 
 
 def release_leaked_lock(frame: FrameType) -> None:
-    """Release the lock that ``frame`` has just acquired for a ``with`` block, if it is interrupted at that point."""
+    """Release the lock of a ``with lock:`` statement, if ``frame`` is interrupted between acquiring it and starting the
+    block.
+
+    An exception at that point skips ``__exit__``, so the lock would stay locked. The point is recognized by the frame's
+    last executed instructions, ``ENTER_OPERATIONS``. The instructions before those load the lock.
+    """
     executed = [
         instruction
         for instruction in dis.get_instructions(frame.f_code)
@@ -41,11 +46,17 @@ def release_leaked_lock(frame: FrameType) -> None:
 
 
 def _evaluate(instructions: list[dis.Instruction], frame: FrameType) -> Any:
-    """Return the value of the variable or attribute that the last instructions load, or None for other expressions."""
+    """Find the object in a ``with`` statement from the bytecode ``instructions`` that precede it, without running any
+    code.
+
+    The instructions must end by loading a variable of ``frame``, or a chain of attributes such as ``self._lock``.
+    Return None for any other expression.
+    """
     last = instructions[-1]
     if last.opname == "LOAD_ATTR" and not last.is_jump_target:
         owner = _evaluate(instructions[:-1], frame)
         value = inspect.getattr_static(owner, last.argval, None)
+        # `getattr_static` runs no properties, but for a `__slots__` attribute it returns only the descriptor.
         is_slot = type(value) is MemberDescriptorType
         return getattr(owner, last.argval, None) if is_slot else value
     if any(load in last.opname for load in VARIABLE_LOADS):

@@ -104,6 +104,9 @@ class ExitTimer:
         self._disarmed.set()
 
     def _wait_and_exit(self, code: int) -> None:
+        """Run in the timer's thread: unless it is disarmed in time, log where the main thread is stuck and exit with
+        ``code``.
+        """
         if not self._disarmed.wait(self._timeout_s):
             location = user_code_location(threading.main_thread().ident or 0)
             get_log().error("handlers or resources did not stop in time, forcing exit", code=code, **location)

@@ -27,6 +27,7 @@ class LeaseExpiryService:
         self._propose = propose
 
     def run_once(self) -> None:
+        """Propose ending the worker sessions, and then the single leases, whose heartbeats have stopped."""
         try:
             self._expire_sessions()
             self._expire_leases()
@@ -44,6 +45,7 @@ class LeaseExpiryService:
         draining = [session for session in expired if leases.sessions[session].is_draining]
         lost = [session for session in expired if not leases.sessions[session].is_draining]
         if lost:
+            # A command's weight counts toward the limit on work per log entry. A session weighs as much as its leases.
             weight = sum(map(leases.session_weight, lost))
             self._propose(SessionsEnd(lost), weight, len(lost) * ITEM_BYTES, _ignore_result)
             leases.mark_ending(sessions=lost)
