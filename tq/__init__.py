@@ -330,6 +330,7 @@ sys.meta_path.append(_compat.OldPathFinder())
 
 
 def __getattr__(name: str) -> Any:
+    """Import a public name, such as ``tq.App``, when it is first used, so that ``import tq`` stays fast."""
     module = _MODULE_BY_NAME.get(name)
     if module is None:
         raise AttributeError(f"module 'tq' has no attribute {name!r}")

@@ -143,7 +143,8 @@ class Signal(Generic[T]):
     def check_raw(self, value: Any) -> None:
         """Raise ``InvalidRequest`` if the value is bytes or None and the signal's declared type does not allow that.
 
-        This check is needed because the default codec does not validate such values.
+        The default codec passes such values through without validating them. It does validate the items of a list, so
+        the check encodes the value inside a list and discards the result.
         """
         codec, hint = self.app.codec, self.hint
         if isinstance(codec, JsonCodec) and hint is not Any and (value is None or isinstance(value, bytes)):
@@ -164,13 +165,13 @@ class Signal(Generic[T]):
         return self.app.handle((yield from send(self, to, value, idempotency_key)))
 
     def _send_with_start(self, call: Workflow[R], value: T, idempotency_key: str | None) -> Effects[TaskHandle[R]]:
-        """Send the signal to the task that ``call`` describes, and let the broker submit that task if it does not
-        exist.
+        """Send the signal to the task that ``call`` describes. The broker first submits that task if it does not exist.
 
-        ``call`` must be a single task without an ``undo`` option. The broker receives only that task's spec, so the
-        compensation could not be registered.
+        ``call`` is a workflow, but it must consist of a single task call. That task must not have a compensation (the
+        ``undo`` option), because the request carries only one task and could not register another.
         """
         node = call.nodes[0] if isinstance(call, Workflow) and len(call.nodes) == 1 else None
+        # `chosen` holds the options that were set on the task.
         if not isinstance(node, TaskNode) or node.task.chosen.get("undo"):
             raise InvalidRequest.of("call", call, "must be one call without an `undo`, such as `cart.task(customer)`")
         spec = node.task.call(node.args, node.kwargs, None)

@@ -261,7 +261,11 @@ class ClientCore:
     # ---- Interface for callers -----------------------------------------------------------------------
 
     def start(self, make_request: RequestFactory, deadline_ms: int | None, waiter: Any = None) -> Call:
-        """Start a call. Its request is in the next ``take_output`` if the connection is ready and has capacity."""
+        """Create and start a call, which is one request that a caller waits for, and return it.
+
+        The request is sent immediately if the connection is ready and not too many requests are in flight. Otherwise it
+        is queued. ``waiter`` is the lock or event on which the caller sleeps, or None.
+        """
         call = self.prepare(make_request, deadline_ms, waiter)
         self.begin(call)
         return call
@@ -290,8 +294,7 @@ class ClientCore:
     def give_up(self, call: Call) -> None:
         """Fail a pending call with a timeout error, because its deadline has passed or its caller has stopped waiting.
 
-        A reply that arrives later is dropped. The call is not left in ``finished``, because the driver has no caller to
-        wake.
+        If the request is in flight, the broker is told to stop holding it open. A reply that arrives later is dropped.
         """
         if call.done:
             return
@@ -299,6 +302,7 @@ class ClientCore:
             self._send_give_up(call)
         self._remove_call(call)
         self._finish(call, error=self.timeout_error(call))
+        # ``finished`` lists the calls whose callers must be woken, and nobody is waiting for this one.
         self.finished.remove(call)
 
     def abandon(self, call: Call) -> None:
@@ -483,8 +487,9 @@ class ClientCore:
     def _connect_timeout_ms(self, full_timeout_ms: int) -> int:
         """Return the timeout for connecting to the current broker address.
 
-        It is shorter than ``full_timeout_ms`` for an address that was discovered instead of configured, and while other
-        addresses remain to be tried.
+        An address that a broker advertised (a discovered address) may be unreachable from here, so it gets a short
+        timeout. A configured address also gets a short one while others remain to be tried. Otherwise the timeout is
+        ``full_timeout_ms``.
         """
         assert self._address is not None
         if self._addresses.is_discovered(self._address):
@@ -509,11 +514,11 @@ class ClientCore:
     def on_rejected(self, error: TqError) -> None:
         """Handle an error from connection setup or from the HELLO handshake, and move on to another broker address.
 
-        A non-retryable error is saved, and fails the queued calls once every address has been tried.
+        A non-retryable error is saved. If no other address works either, the queued calls fail with it.
 
-        If the client has connected before (``hello`` is set), its settings are known to be valid. Other errors, such as
-        a bad certificate, are then broker problems that an operator will probably fix. Only authentication errors are
-        saved in that case.
+        There is one exception. If the client has connected before (``hello`` is set), its settings are known to be
+        valid. An error such as a bad certificate is then a problem of the broker, which an operator will probably fix,
+        so the calls keep waiting. An authentication error is still saved.
         """
         if self.state is State.CLOSED:
             return
@@ -602,8 +607,8 @@ class ClientCore:
             self._addresses.learn(message, self.cluster_id)
         else:
             self.observe_index(getattr(message, "index", 0))  # Later reads must be at least as recent as this reply.
-            # The cluster has served a request, so the client no longer switches to a restored cluster without first
-            # searching for this one.
+            # A reply proves that this cluster works. If a cluster that was restored from a backup responds later, the
+            # client will therefore search for this one before it switches.
             self._has_received_reply = self._addresses.pin.is_confirmed = True
             call = self._in_flight.pop(message.rid, None)
             if call is not None:
@@ -720,13 +725,19 @@ class ClientCore:
     # ---- Event subscriptions -------------------------------------------------------------------------
 
     def _on_subscribe_reply(self, reply: m.SubscribeReply) -> None:
-        """Record where a new subscription starts, and whether it has missed events."""
+        """Handle the broker's confirmation of an event subscription. Record whether events were missed, and where to
+        resume.
+
+        ``subscription.position`` is the (log index, number within that log entry) of the last event received. After a
+        reconnection, the subscription resumes after that position.
+        """
         subscription = self._subscriptions.get(reply.rid)
         if subscription is None:
             return
         if not reply.complete:
             subscription.complete = False
-        # No starting position was requested, so a reconnection must resume after all events of this log entry.
+        # A new subscription has no position yet. It starts after the last possible event of the broker's current log
+        # entry.
         if subscription.position is None:
             subscription.position = (reply.index, ORDINAL_LAST)
 
@@ -837,7 +848,8 @@ class ClientCore:
         self._requeue_in_flight()
         now_ms = self._clock.monotonic_ms()
         assert self._address is not None
-        # Only configured addresses count toward a round. After an address that a broker advertised, move straight on.
+        # A discovered address is one that a broker advertised. Only configured addresses count toward a round, so try
+        # the next address immediately.
         if self._addresses.is_discovered(self._address):
             self._addresses.on_failure(self._address, now_ms)
             self.state = State.IDLE
@@ -851,8 +863,8 @@ class ClientCore:
             for call in queued_calls:
                 self._finish(call, error=self._permanent_rejection)
             self._permanent_rejection = None
-        # If a different cluster has responded, keep trying without a backoff until the client's own cluster has been
-        # looked for at every known address.
+        # Back off after the first round, with one exception. If a different cluster has responded, the client first
+        # tries every known address without a delay, in case its own cluster is still at one of them.
         if completed_rounds >= 1 and not self._addresses.should_keep_searching:
             self.state = State.BACKOFF
             self._state_deadline_ms = now_ms + backoff_ms(completed_rounds, self._random.below(BACKOFF_MS_MAX))
@@ -861,11 +873,12 @@ class ClientCore:
             self.state = State.IDLE
 
     def _fail_unreachable_calls(self, now_ms: int) -> None:
-        """Fail the queued calls that have waited too long without any reachable broker, if the client has such a
-        timeout.
+        """Fail the queued calls that have waited for ``_unreachable_timeout_ms`` while no broker was reachable.
 
-        Nothing fails while a replacement for the client's cluster has responded, because the client may be about to
-        switch to it. Calls without a deadline, such as resubscriptions, have no waiting caller and never fail this way.
+        A different cluster, such as one restored from a backup, may have responded at one of the addresses
+        (``has_replacement``). The client may be about to switch to that cluster, so no call fails in the meantime.
+
+        Calls without a deadline, such as resubscriptions, have no waiting caller and never fail this way.
         """
         if self._unreachable_timeout_ms is None or self._addresses.has_replacement:
             return
@@ -915,13 +928,14 @@ class ClientCore:
     # ---- Helpers -------------------------------------------------------------------------------------
 
     def _finish(self, call: Call, reply: Any = None, error: TqError | None = None) -> None:
-        """Complete a call with a reply or an error, and add it to ``finished`` so that the driver wakes its caller."""
+        """Complete a call with a reply or an error, and list it in ``finished`` so that its caller gets woken."""
         call.reply = reply
         call.error = error
         call.done = True
         self.finished.append(call)
         if error is not None and call.subscription is not None and call.waiter is None:
-            # A resubscription has no caller, so the subscription's reader gets the error.
+            # This call was reopening an event subscription after a reconnection, so no caller is waiting for it. The
+            # code that reads the events receives the error instead.
             call.subscription.sink(error)
 
     def _remove_call(self, call: Call) -> None:

@@ -24,8 +24,10 @@ def get_native_thread_starter() -> Callable[[Callable[[], object], tuple[()]], o
 def adapt_client() -> None:
     """Make tq's blocking client work in a process that gevent or eventlet has monkey-patched.
 
-    The client's fast path, in which the calling thread uses the socket directly, is disabled. It saves nothing with
-    green threads, and eventlet lets only one green thread wait for a socket.
+    Normally, a calling thread may use the client's socket directly instead of going through the I/O thread. This fast
+    path is disabled here. It saves nothing with green threads, and eventlet lets only one green thread wait for a
+    socket.
     """
+    # The function returns None unless ``threading`` is monkey-patched.
     if get_native_thread_starter() is not None:
         sync_driver.SyncDriver.is_fast_path_enabled = False

@@ -84,7 +84,12 @@ class TracingClient(ClientMiddleware):
         self._tracer = _get_tracer(tracer_provider)
 
     def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
-        """End the request's remaining spans, and record the error on them if the request fails."""
+        """Run one client call, and make sure that every submission span that starts during it also ends.
+
+        ``verb`` is the name of the client method, and ``steps`` is the generator that performs it. ``before_submit``
+        adds a span to the list in ``_OPEN_SPANS`` for each task, and ``after_submit`` normally removes and ends it. If
+        the call fails first, the spans that are still in the list are marked as failed and ended here.
+        """
         spans: list[Span] = []
         outer_spans = _OPEN_SPANS.get()
         _OPEN_SPANS.set(spans)
@@ -100,7 +105,10 @@ class TracingClient(ClientMiddleware):
                 span.end()
 
     def before_submit(self, spec: TaskSpec) -> TaskSpec:
-        """Start a span. If the headers already contain a trace context, keep it and link the span to it."""
+        """Start the span for submitting a task, and return the task with the span's trace context in its headers.
+
+        If the headers already contain a trace context, they stay unchanged, and the new span links to that context.
+        """
         existing = trace.get_current_span(propagate.extract(spec.headers or {}, TraceContext())).get_span_context()
         span = self._tracer.start_span(
             f"send {spec.queue}",
@@ -108,6 +116,8 @@ class TracingClient(ClientMiddleware):
             attributes=_build_attributes(spec.type, spec.queue, "send"),
             links=[Link(existing)] if existing.is_valid else [],
         )
+        # The span stays open in the current client call's list until the broker responds. Without such a call, it ends
+        # now.
         spans = _OPEN_SPANS.get()
         if spans is None:
             span.end()
@@ -120,13 +130,15 @@ class TracingClient(ClientMiddleware):
         return add_trace_context(spec, context)
 
     def after_submit(self, spec: TaskSpec, submitted: Submitted) -> None:
-        """Record the task ID and outcome on the submission's span and on the caller's span."""
+        """Record the broker's response to a submission on the caller's span, and end the submission's span."""
         error: TqError | None = submitted.error
         name = "tq.task.refused" if error is not None else "tq.task.submitted"
         attributes = {"tq.task.outcome": submitted.outcome, "messaging.message.id": submitted.id}
         trace.get_current_span().add_event(name, attributes)
-        if sending := _OPEN_SPANS.get():
-            span = sending.pop(0)
+        # ``before_submit`` opened one span per task. Responses arrive in the same order, so the first open span is this
+        # task's.
+        if open_spans := _OPEN_SPANS.get():
+            span = open_spans.pop(0)
             span.set_attributes(attributes)
             if error is not None:
                 _mark_failed(span, error)
@@ -139,7 +151,10 @@ def _mark_failed(span: Span, error: BaseException) -> None:
 
 
 def _record_exception(span: Span, error: BaseException) -> None:
-    """Add an exception event. ``record_exception`` would raise if the error's ``__str__`` does."""
+    """Add an exception event to the span.
+
+    This replaces OpenTelemetry's ``Span.record_exception``, which raises if the error's ``__str__`` method does.
+    """
     attributes = {
         "exception.type": _get_qualified_name(error),
         "exception.message": safe_str(error),
@@ -204,7 +219,8 @@ class TracingWorker(Observer):
                 elif isinstance(deciding(error), Snooze):  # `deciding` also looks inside an exception group.
                     span.add_event("snoozed")
                 else:
-                    # An exception that only controls retries (a `Verdict`) gets no event, except for `RetryAfter`.
+                    # Handlers raise a `Verdict`, such as `Fatal`, to tell tq whether to retry. It is not recorded as an
+                    # exception event, unless it is `RetryAfter`. The span is marked as failed either way.
                     if not isinstance(error, Verdict) or isinstance(error, RetryAfter):
                         _record_exception(span, error)
                     _mark_failed(span, error)

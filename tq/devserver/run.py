@@ -87,8 +87,10 @@ def main(options: DevOptions, environ: Mapping[str, str], print_line: PrintLine,
 
 
 def control_node(listen: str, action: str, node: str) -> str:
-    """Kill or start a node of the ``tq dev`` that runs one of these brokers. Return its report, or raise
-    ``ConfigError``.
+    """Ask a running ``tq dev`` to kill or start one of its broker nodes, and return its response.
+
+    ``listen`` is a comma-separated list of broker addresses, whose ports identify that ``tq dev`` process. ``action``
+    is "kill" or "start". Raises ``ConfigError`` if the command fails.
     """
     ports = [address.rpartition(":")[2] for address in listen.split(",")]
     return control_socket.send_command(ports, f"{action} {node}")

@@ -238,9 +238,10 @@ class Node:
 
     @property
     def catch_up_index(self) -> int | None:
-        """The index that a follower must apply to catch up with the commit index at its first contact with the leader.
+        """The log index that this follower must apply before it counts as caught up and ready for clients.
 
-        It is None while there is no live leader or the index is not known yet.
+        The index covers everything that was committed when the leader first contacted this node. It is None while there
+        is no live leader or the index is not known yet.
         """
         return None if self.leader_commit is None else self._follower.get_catch_up_index(self.commit_queue.commit_index)
 
@@ -317,11 +318,14 @@ class Node:
             InvalidRequest: ``data`` is empty or larger than ``ENTRY_BYTES_MAX``.
         """
         self._check_accepts_proposals()
-        # The type byte NO_OP keeps PySyncObj from interpreting the entry.
+        # PySyncObj reads an entry's first byte as its type, and would unpickle any entry that is not a NO_OP.
         return self._proposals.add(self.term, data, prefix=NO_OP)
 
     def change_voters(self, voters: list[str], incarnation: bytes | None = None) -> tuple[int, int]:
-        """Propose a list with one voter more or fewer, and return its (term, index). It takes effect in the next tick.
+        """Propose a new list of voters, which must have one voter more or fewer than the current list.
+
+        ``incarnation`` is the ID of an added voter's data directory. The list takes effect when the next ``tick``
+        appends it to the log. Return the (term, index) of that log entry.
 
         Raises:
             NotLeader: this node is not the leader.
@@ -336,37 +340,43 @@ class Node:
         return self._proposals.add_membership(self.term, payload)
 
     def replace_voter(self, name: str, incarnation: bytes) -> tuple[int, int]:
-        """Propose that the member ``name`` continue with a new data directory, whose id is ``incarnation``.
+        """Propose that the member ``name``, which has lost its data directory, continue with a new one.
 
-        Return the entry's (term, index).
+        ``incarnation`` is the ID of the new directory. That directory has none of the old log, so the proposed entry
+        makes the member a non-voter. The leader later restores its vote automatically.
 
-        The member regains its vote automatically (``membership/changes.py``). Raises the same errors as
-        ``change_voters``.
+        Return the entry's (term, index). Raises the same errors as ``change_voters``.
         """
         return self._propose_change(self.membership.encode_replacement, name, incarnation)
 
     def add_member(
         self, name: str, incarnation: bytes, addresses: tuple[str, ...] = (), other_addresses: Mapping[str, tuple[str, ...]] | None = None,
     ) -> tuple[int, int]:  # fmt: skip
-        """Propose ``name`` as a non-voter, and return the entry's (term, index).
+        """Propose adding the node ``name`` to the cluster as a non-voter, and return the entry's (term, index).
 
-        The member is promoted once it is caught up and the number of voters stays odd (``membership/reconciler.py``).
-        ``other_addresses`` are the addresses of the existing members. Raises the same errors as ``change_voters``.
+        ``incarnation`` is the ID of the node's data directory, and ``addresses`` are its network addresses.
+        ``other_addresses`` are those of the existing members.
+
+        The leader later makes the node a voter, once it has caught up and the promotion leaves an odd number of voters.
+        Raises the same errors as ``change_voters``.
         """
         return self._propose_change(
             self.membership.encode_addition, name, incarnation, addresses, other_addresses or {}
         )
 
     def remove_member(self, name: str) -> tuple[int, int]:
-        """Propose marking ``name`` as leaving, and return the entry's (term, index).
+        """Start removing the member ``name``, by proposing a log entry that marks it as leaving.
 
-        An available voter leaves after its successor is promoted. A leader that is leaving transfers leadership first.
+        The leader completes the removal in later entries. If the member is a reachable voter, it stays until another
+        member has become a voter in its place. If it is the leader, it transfers leadership first. Return the entry's
+        (term, index).
         """
         return self._propose_change(self.membership.encode_removal, name)
 
     def update_addresses(self, addresses: Mapping[str, tuple[str, ...]]) -> tuple[int, int]:
-        """Propose new addresses for members, and return the entry's (term, index). Votes and incarnations do not
-        change.
+        """Propose a member list with new network addresses, by node ID, and return the entry's (term, index).
+
+        Nothing else about the members changes.
         """
         return self._propose_change(self.membership.encode_address_change, addresses)
 
@@ -415,10 +425,10 @@ class Node:
         return self._transfer.target
 
     def start_read(self) -> int:
-        """Start a linearizable read, and return its ticket. ``reads.take`` later returns the index at which to serve
-        it.
+        """Start a linearizable read (Raft's ReadIndex), and return a number that identifies it. Raises NotLeader.
 
-        Raises NotLeader.
+        The read starts a new round of heartbeats. Once a quorum has responded to that round, this node is known to
+        still be the leader. ``reads.take`` then returns the log index at which to serve the read.
         """
         self._check_is_leader("Send the request to the leader")
         self._leader.read_round += 1
@@ -440,7 +450,11 @@ class Node:
 
     @property
     def needs_turn(self) -> bool:
-        """Whether the node has work for ``turn``, its main processing step. Check this after ``receive``."""
+        """Whether the node has work to do now, so that the caller should run ``turn``, the node's main processing step.
+
+        Check this after passing a message to ``receive``. Only an idle leader can skip the step, and only if it has no
+        entries to sync to disk and no committed entries to deliver.
+        """
         return (
             not self.is_idle_leader
             or self.journal.needs_sync
@@ -488,10 +502,13 @@ class Node:
         self._is_processing = False
 
     def _should_process(self, peer: str, message: m.Message, incarnation: bytes | None) -> bool:
-        """Return whether a message from ``peer`` should be processed, given the cluster's membership.
+        """Return whether the cluster's membership allows this node to process a message from ``peer``.
 
-        A response to replication must come from a member, and a vote must come from a voter. In both cases,
-        ``incarnation`` must identify that node's admitted data directory. Requests are accepted from any node.
+        A response to replication counts only from a member, and a vote counts only from a voter. In both cases,
+        ``incarnation``, the ID of the peer's data directory, must be the one in the member list. A peer with another
+        directory does not have the log and the votes that the member had stored.
+
+        Requests are accepted from any node, because the sender may be a new member that is not in this node's log yet.
         """
         match message:
             case m.Ack() | m.Reject() | m.SnapshotAck():
@@ -502,10 +519,10 @@ class Node:
                 return not self.membership.is_only_voter  # a single voter neither follows nor elects another node
 
     def on_peer_exit(self, peer: str) -> None:
-        """Report that a peer's process has exited: its port refuses connections, and all its connections are closed.
+        """Handle the exit of a peer's process. If that peer was the leader, the next election starts sooner than usual.
 
-        This is a hint that speeds up failover (``elections.py``). Call ``turn`` afterwards. Do not call this when a
-        connection has only broken.
+        Call this only if the peer's port refuses connections and all its connections are closed. A broken connection is
+        not enough, because the peer may still be running. Afterwards, call ``turn``, the node's main processing step.
         """
         self._check_healthy()
         self._now_s = self._clock.monotonic_s()
@@ -580,11 +597,17 @@ class Node:
         self.elections.on_leader_contact(self._now_s)
 
     def _handle_append(self, peer: str, message: m.Append) -> None:
-        """Append the leader's entries, pass the verified commit index to PySyncObj, and queue the response."""
+        """Handle the leader's AppendEntries message: store its entries, advance the commit index, and queue the
+        response.
+
+        tq appends the entries itself. The PySyncObj library receives only a heartbeat, which tells it the leader and
+        the commit index.
+        """
         self._on_leader_contact(peer, message)
         if self._snapshot_receiver.final_part is not None:
             return  # A snapshot's final part has arrived, and the snapshot is about to replace the log.
         response = self._follower.handle_append(message, self._syncobj.commit_index, self._wall_ms, self._now_s)
+        # Only the entries that are known to match the leader's log may be committed on this node.
         commit_index = min(message.commit_index, self._follower.match_index)
         # An acknowledgement shows that the log matches the leader's, so any partly received snapshot is not needed.
         if isinstance(response, m.Ack):
@@ -597,13 +620,14 @@ class Node:
     def _handle_snapshot_part(self, peer: str, message: m.SnapshotPart) -> None:
         """Store a snapshot part and queue the response. After the last part, install the snapshot."""
         self._on_leader_contact(peer, message)
-        # PySyncObj never sees snapshots. Send it a heartbeat with an unchanged commit index, so that it follows
-        # ``peer``.
+        # PySyncObj never sees snapshot messages. A heartbeat with an unchanged commit index tells it that ``peer`` is
+        # the leader.
         self._syncobj.feed_heartbeat(peer, message.term, self._syncobj.commit_index, self._now_s)
         response = self._snapshot_receiver.handle_part(message, self._follower, self._wall_ms)
         if response is not None:
             self._outbox.append((peer, response))
-        # There is no response while a disk sync is awaited, or if the snapshot is complete and must be installed.
+        # A missing response means that the snapshot is complete, or that the response must wait for a disk sync. In the
+        # first case, the snapshot now replaces the log.
         elif self._install_snapshot():
             # The log now covers the snapshot, so handling the same part again produces the final acknowledgement.
             self._handle_snapshot_part(peer, message)
@@ -624,12 +648,18 @@ class Node:
         return True
 
     def _handle_response(self, peer: str, message: m.Ack | m.Reject | m.SnapshotAck) -> None:
-        """Process a follower's response if this node is the leader of its term, and complete any confirmed reads."""
+        """Process a follower's response to entries, a heartbeat or a snapshot part, if this node is the leader of its
+        term.
+
+        The response may complete the quorum that confirms this node's leadership. The linearizable reads that were
+        waiting for that confirmation are then released.
+        """
         if self._syncobj.role is not Role.LEADER or self._leader.term != message.term:
             return
+        # Store the follower's wall clock relative to this node's monotonic clock, to detect clock skew later.
         self._peer_clock_offsets_ms[peer] = message.wall_ms - round(self._now_s * 1000)
         needs_tick = self._leader.handle_response(peer, message, self._now_s)
-        # The successor may now be up to date.
+        # During a leadership transfer, the next tick must check whether the chosen successor now has the whole log.
         self._is_tick_requested |= needs_tick or self._transfer.target is not None
         self.reads.confirm(self._leader.confirmed_round())
 
@@ -645,12 +675,17 @@ class Node:
         self._sync.wake = wake
 
     def wait_ms(self) -> int:
-        """Return how long the driver may sleep before it runs the node again, or 0 if there is work now."""
+        """Return how many milliseconds the loop that runs this node may sleep, or 0 if the node has work now.
+
+        The node has work if its log must be synced to disk, if a timer is due, or if ``_needs_tick`` is true. That
+        property means that the PySyncObj library must run without waiting for a timer, for example to append queued
+        proposals.
+        """
         longest_wait_ms = limits.RAFT_SINGLE_NODE_WAKE_MS  # This also applies to a single node, which has no timers.
         if self._sync_job is None and self.journal.needs_sync:
             return 0  # A disk sync must be started.
         if not self.can_tick:
-            return longest_wait_ms  # Nothing can be done until the disk sync ends, which wakes the driver.
+            return longest_wait_ms  # PySyncObj must wait for the disk sync, whose end wakes the loop.
         wait_s = self.next_deadline_s - self._clock.monotonic_s()
         if wait_s >= longest_wait_ms / 1000 and not self._needs_tick:
             return longest_wait_ms
@@ -675,7 +710,8 @@ class Node:
         should_sync_first = is_quiet_follower and journal.needs_sync and not journal.is_syncing
         if not should_sync_first:
             self._tick_and_send()
-        # A tick can append further entries, which need another sync. A sync on a thread ends the loop while it runs.
+        # A tick can append further entries, which need another sync. If the sync runs on another thread, ``is_syncing``
+        # stays true and this loop ends. A later call then collects the result.
         while journal.needs_sync and not journal.is_syncing:
             self._sync_job = journal.begin_sync()
             self._sync.start(self._sync_job.run)
@@ -684,18 +720,26 @@ class Node:
         self._is_processing = False
 
     def _tick_and_send(self) -> None:
-        """Advance the Raft state machine if that is currently safe, and pass the outgoing messages to ``send``."""
+        """Run one step (a tick) of the PySyncObj library, and pass the outgoing messages to the ``send`` callback.
+
+        The tick is skipped while it could commit or send entries that must be synced to disk first (``can_tick``).
+        """
         if self.can_tick:
             try:
                 self.tick()
             except OSError as error:
+                # The log reports its own I/O errors, so this one comes from a snapshot that the leader is sending.
                 raise StorageFailed(f"cannot read the outgoing snapshot: {error.strerror or error}") from error
         if self.send is not None:
             for peer, message in self.take_messages():
                 self.send(peer, message)
 
     def _finish_sync(self) -> None:
-        """Record the result of the current sync job, if it has finished."""
+        """Check whether the disk sync of the log has finished, and if so, continue the work that was waiting for it.
+
+        ``_sync_job`` is the sync that was started last, or None if its result has already been handled. The sync may
+        run on another thread, so ``take`` returns None until it has finished.
+        """
         if self._sync_job is None:
             return
         result = self._sync.take()
@@ -705,8 +749,10 @@ class Node:
             self.on_synced()
 
     def on_synced(self) -> None:
-        """Resume the work that was waiting for a sync: acknowledgements, a snapshot installation or a
-        deferred append.
+        """Continue the work that had to wait until the log was synced to disk.
+
+        A leader can now count its followers' acknowledgements of the synced entries. A follower can now install a
+        snapshot that it has received, and process an AppendEntries message that it had postponed.
         """
         self._is_tick_requested |= self._leader.on_synced()
         self._install_snapshot()
@@ -735,10 +781,11 @@ class Node:
 
     @property
     def _needs_tick(self) -> bool:
-        """Whether the Raft library must be stepped now, without waiting for a timer.
+        """Whether the PySyncObj library must run a step (a tick) now, without waiting for a timer.
 
-        That is so if a single voter has yet to elect itself, if proposals are queued, or if other code requested a
-        step.
+        PySyncObj elects a leader, appends entries and commits them only during a tick. A tick is therefore needed while
+        a single voter has yet to elect itself, while proposals are queued, and when another method has set
+        ``_is_tick_requested``. That flag is ignored in a cluster of one node, which has no peer to send anything to.
         """
         # A single voter needs steps until PySyncObj has elected it and its first entry is committed. Only then does
         # ``self.role`` become LEADER.
@@ -757,14 +804,18 @@ class Node:
         return self.elections.deadline_s
 
     def tick(self) -> None:
-        """Step the PySyncObj library once, if the node's role has work for it.
+        """Run one step (a tick) of the PySyncObj library, if this node has work for it.
 
         A leader appends queued proposals to the log, commits entries and sends them. A follower starts an election if
         its timer has expired.
+
+        The caller must check ``can_tick`` first. In a cluster with a single voter, a tick would commit entries even if
+        they are not on disk yet.
         """
         if not self.can_tick:
             raise InternalError("a single voter must not tick before its log is synced")
         self._now_s = now_s = self._clock.monotonic_s()
+        # ``has_work`` is true if something other than a timer needs this tick, such as a queued proposal.
         has_work, self._is_tick_requested = self._needs_tick, False
         if self._syncobj.role is Role.LEADER:
             # A single voter commits its entries in a tick without any response, so it always ticks.
@@ -781,10 +832,11 @@ class Node:
         self._refresh_state()
 
     def _tick_follower(self) -> bool:
-        """Request prevotes if the election timer has expired, and return whether PySyncObj was ticked.
+        """Do a follower's periodic work, and return whether that included a step (a tick) of the PySyncObj library.
 
-        A follower also ticks after every ``_FOLLOWER_TICK_ENTRIES`` commits, so that PySyncObj's applied index never
-        lags far behind.
+        If the election timer has expired, the follower asks its peers for prevotes and runs a tick. It also runs one
+        after every ``_FOLLOWER_TICK_ENTRIES`` committed entries. PySyncObj advances its own applied index only during a
+        tick, and that index would otherwise fall far behind.
         """
         syncobj, now_s = self._syncobj, self._now_s
         has_timed_out = now_s >= self.elections.deadline_s and self.membership.can_campaign
@@ -796,19 +848,26 @@ class Node:
         return True
 
     def _advance_last_applied(self) -> None:
-        """Tick PySyncObj so that its applied index catches up with its commit index."""
+        """Run one step (a tick) of the PySyncObj library, in which it advances its own applied index to its commit
+        index.
+
+        tq applies the entries itself. PySyncObj's index still matters, because the library would stall if the log
+        dropped entries that it has not passed yet.
+        """
         self._last_tick_commit_index = self._syncobj.commit_index
         self._syncobj.tick(self._now_s)
 
     def _tick_leader(self, has_work: bool) -> None:
         """Do the leader's work: check the quorum, append proposals, commit, and send entries, heartbeats and snapshots.
 
-        ``has_work`` means that a step (tick) of the PySyncObj library was requested. ``tick_leader`` runs one, and
-        returns False if this node has lost its leadership, which ends the method.
+        The PySyncObj library does much of this work in steps, called ticks. This method runs up to three of them:
 
-        Up to three ticks run. The first is the periodic quorum check, the second appends the queued proposals, and the
-        third commits and sends entries. A single proposal is sent in the tick that appends it. A sending tick examines
-        every peer, so it runs only when needed.
+        1. The first checks periodically that a quorum still responds.
+        2. The second appends the queued proposals. If there is only one proposal, this tick also sends it.
+        3. The third commits and sends entries. It examines every peer, so it runs only when needed.
+
+        ``has_work`` means that the caller needs at least one tick. ``syncobj.tick_leader`` returns False if this node
+        has lost its leadership, and the method then stops.
         """
         syncobj, now_s = self._syncobj, self._now_s
         self._leader.set_time(now_s, self._wall_ms)
@@ -858,10 +917,11 @@ class Node:
         self._leader.send_snapshots(now_s)
 
     def _reconcile_membership(self) -> None:
-        """Propose the next step of any unfinished addition or removal of members, even if an earlier leader started it.
+        """On the leader, propose the next step of an unfinished addition or removal of members.
 
-        A leader that is itself leaving transfers leadership instead. Each step is a log entry with the complete new
-        membership. PySyncObj adds only one voter per entry, so an entry that promotes two members is proposed twice.
+        The log records which members are joining or leaving, so this also continues a change that an earlier leader
+        started. Each step is a log entry with the complete new member list. If the leader itself is the next to leave,
+        it transfers leadership instead.
         """
         if self.role is not Role.LEADER or self._transfer.target is not None or self._proposals.is_full:
             return
@@ -879,14 +939,18 @@ class Node:
             return
         if not self._leader.has_active_quorum(change.voters):
             return  # Too few of the new voters respond to commit the change or to revert it.
+        # PySyncObj adds only one voter per log entry. A step that adds two voters therefore proposes the same list
+        # twice.
         entry_count = max(1, len(change.new_voters))
         for _ in range(entry_count):
             self._proposals.add_membership(self.term, voter_lists.encode(change.voters, change.records))
 
     def _queue_change(self, payload: bytes, voters: tuple[str, ...]) -> tuple[str, ...]:
-        """Queue a membership entry in PySyncObj, and return PySyncObj's voters after it.
+        """Queue a log entry that holds a new member list (``payload``) in the PySyncObj library.
 
-        PySyncObj adds or removes one voter per entry. A list with unchanged voters is queued as an ordinary entry.
+        ``voters`` are the voters before the entry, and the result is PySyncObj's voters after it. PySyncObj can add or
+        remove only one voter per entry. If the list changes no voter, for example because it only adds a non-voter,
+        PySyncObj receives it as an ordinary entry.
         """
         added, removed = self.membership.diff_voters(payload, voters)
         if added is None and removed is None:
@@ -936,9 +1000,10 @@ class Node:
     # ---- state changes ----------------------------------------------------------------------------
 
     def _refresh_state(self) -> None:
-        """Read PySyncObj's state, and update the commit index, the leader's state and the reported role.
+        """Bring this node's commit index, replication state and role up to date after a call into the PySyncObj
+        library.
 
-        A new commit index is limited to the entries that are synced on this node. The leader's replication state is
+        The commit index is limited to the entries that this node has synced to disk. The leader's replication state is
         discarded when leadership is lost, or when no other member is left to replicate to.
         """
         syncobj, journal = self._syncobj, self.journal
@@ -953,8 +1018,10 @@ class Node:
             self._notify_removed_member()
             if self.membership.on_committed(commit_index):
                 self._is_tick_requested |= not self.membership.is_stable
+        # ``_leader.term`` is nonzero only while this node has the replication state of a leader.
         if self._leader.term and self.membership.is_only_voter:
-            self.reads.confirm(self._leader.read_round)  # a single voter is its own quorum
+            # A single voter needs no peer to confirm that it is still the leader, so its pending reads may be served.
+            self.reads.confirm(self._leader.read_round)
             if self._is_only_member:
                 self._leader.end_term()
         if self._leader.term and syncobj.role is not Role.LEADER:
@@ -967,7 +1034,12 @@ class Node:
             self._update_role()
 
     def _drain_syncobj_outbox(self) -> None:
-        """Collect the votes that PySyncObj granted. Any other message, or any message from a single voter, is a bug."""
+        """Take the messages that the PySyncObj library wants to send, and pass them to tq's election code.
+
+        These can only be votes that this node has granted, because entries are sent through a callback and tq creates
+        all other messages itself. A single voter has no peer to vote for. Anything else is a bug and raises
+        InternalError.
+        """
         for peer, message in self._syncobj.outbox:
             if message["type"] != "response_vote" or self.membership.is_only_voter:
                 raise InternalError(f"PySyncObj sent an unexpected {message['type']} message to {peer}")
@@ -1087,10 +1159,10 @@ class Node:
         self._keep_bytes = self._keep_bytes_max if log_bytes_max is None else min(log_bytes_max, self._keep_bytes_max)
 
     def compact(self, index: int) -> None:
-        """Allow the log to drop the entries up to ``index``, which must be in a durable checkpoint of the store.
+        """Allow the log to drop the entries up to ``index``. The store must already have saved their effects to disk.
 
-        Unless the disk is nearly full, entries are kept for peers that are receiving a snapshot or catching up after
-        one.
+        A peer that is receiving a snapshot, or is catching up after one, still needs the entries that follow the
+        snapshot. Those entries are kept unless the disk is nearly full.
         """
         self._check_healthy()
         if index > self.commit_queue.delivered_index:
@@ -1100,9 +1172,11 @@ class Node:
             limit_index = self._leader.get_compaction_limit(self._now_s)
             index = index if limit_index is None else min(index, limit_index)
         if self._syncobj.role is not Role.LEADER:
-            # PySyncObj would stall forever if entries were compacted before it applied them
+            # PySyncObj would stall forever if entries were dropped before it has applied them, so let it catch up
+            # first.
             self._advance_last_applied()
             self._refresh_state()
+        # Keep ``_keep_bytes`` of the log for lagging peers, unless this node has no peers.
         if self.journal.compact(index, 0 if self._is_only_member else self._keep_bytes):
             self._leader.on_compacted()
 

@@ -190,8 +190,13 @@ class SyncObjAdapter:
         self.role = _ROLES[new]
 
     def _send_append(self, peer: str, message: dict[str, Any]) -> bool:
-        """Pass an append that PySyncObj sends during a tick to ``on_append``, and return whether it may send more."""
+        """Handle an AppendEntries message that PySyncObj wants to send to ``peer``, by calling the ``on_append``
+        callback.
+
+        The callback sends tq's own message with the same entries. Return whether the peer can take more entries now.
+        """
         assert self._on_append is not None
+        # PySyncObj is in the middle of a step, so the cached values may be outdated. The message has the current ones.
         self.term, self.commit_index = message["term"], message["commit_index"]
         return self._on_append(peer, message["prevLogIdx"], message["prevLogTerm"], len(message["entries"]))
 
@@ -255,6 +260,7 @@ class SyncObjAdapter:
     def _feed(self, member: SyncObjNode | None, message: dict[str, Any], now_s: float) -> None:
         """Deliver a message to PySyncObj as if it had arrived from ``member`` at ``now_s``."""
         self._now_s = now_s
+        # The library cannot be given a clock, so its time function is replaced for the duration of the call.
         clock = library.monotonicTime
         library.monotonicTime = self._clock
         try:
@@ -299,13 +305,18 @@ class SyncObjAdapter:
     # ---- messages from peers, translated for PySyncObj ---------------------------------------------
 
     def feed_vote_request(self, peer: str, term: int, last_index: int, last_term: int, now_s: float) -> None:
-        """Deliver a RequestVote. If PySyncObj grants it, the vote appears in ``outbox``."""
+        """Pass a candidate's RequestVote message to PySyncObj.
+
+        If PySyncObj grants the vote, it adds a response to ``outbox``, the list of messages that it wants to send.
+        """
         request = {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
         self._feed(self._get_node(peer), request, now_s)
 
     def advance_term(self, peer: str, term: int, now_s: float) -> None:
-        """Become a follower in ``term``, by delivering a vote request that can never be granted. This is safe in any
-        role.
+        """Make PySyncObj a follower in the higher ``term``. This is safe in any role.
+
+        PySyncObj has no method for that, but it adopts the term of any vote request. This method therefore passes it a
+        request from ``peer`` whose last log term is -1, so that no vote is granted.
         """
         self.feed_vote_request(peer, term, 0, -1, now_s)
 
@@ -327,8 +338,9 @@ class SyncObjAdapter:
         self._feed(self._get_node(peer), message, now_s)
 
     def feed_ack(self, peer: str, matched_index: int, now_s: float) -> None:
-        """Report that ``peer`` has synced the log up to ``matched_index``. This also resets its next index to the
-        following entry.
+        """Tell PySyncObj that the follower ``peer`` has synced the log to disk up to ``matched_index``.
+
+        PySyncObj then continues sending from the entry after ``matched_index``.
         """
         self._feed_response(peer, matched_index + 1, now_s, success=True, reset=False)
 
@@ -341,7 +353,11 @@ class SyncObjAdapter:
         self._feed_response(peer, 1, now_s, success=False, reset=False)
 
     def _feed_response(self, peer: str, next_index: int, now_s: float, *, success: bool, reset: bool) -> None:
-        """Deliver PySyncObj's form of an AppendEntries response."""
+        """Pass a follower's response to an AppendEntries message to PySyncObj, in the library's own format.
+
+        ``success`` means that the follower has all entries before ``next_index``. ``reset`` tells PySyncObj to resume
+        sending from ``next_index``.
+        """
         message = {"type": "next_node_idx", "next_node_idx": next_index, "reset": reset, "success": success}
         self._feed(self._get_node(peer), message, now_s)
 
@@ -456,7 +472,12 @@ class SyncObjLog:
         return _get_entry(journal, index)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append an entry for PySyncObj, substituting tq's own membership payload for the library's pickled one."""
+        """Append an entry to tq's journal. PySyncObj calls this for each proposal.
+
+        For a change of voters, PySyncObj passes a pickled entry in its own format. The journal receives tq's member
+        list instead, which ``change_voters`` has queued in ``_pending_membership``. Every stored entry must have the
+        type byte NO_OP, because PySyncObj would later unpickle any other entry.
+        """
         if command[:1] == _MEMBERSHIP and self._pending_membership:
             command = self._pending_membership.pop(0)
         if command[:1] != NO_OP:
@@ -590,8 +611,9 @@ class EntrySlice(Sequence[SyncObjEntry]):
 def _get_entry(journal: Journal, index: int) -> SyncObjEntry:
     """Return log entry ``index`` in the (payload, index, term) form that PySyncObj expects.
 
-    An entry that is only on disk is returned as a lazy object, which avoids reading its payload. The base entry
-    precedes the first stored entry, so it has a no-op as its payload.
+    ``journal.base_index`` is the entry just before the first stored one. Only its index and term are known, so its
+    payload is a no-op. An entry that is not cached in memory is returned as a lazy object, which avoids reading its
+    payload from disk.
     """
     if index == journal.base_index:
         return NO_OP, index, journal.base_term

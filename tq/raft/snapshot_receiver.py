@@ -76,8 +76,10 @@ class SnapshotReceiver:
             incoming.rejection = None
 
     def reset_log(self) -> bool:
-        """Reset the log to start after a complete snapshot, unless a sync is in progress. Return whether the log was
-        reset.
+        """Replace the log with an empty one that starts after the received snapshot, and return whether that was done.
+
+        Nothing happens until the whole snapshot has arrived, which sets ``final_part``. The reset also waits while the
+        log is being synced to disk.
         """
         part = self.final_part
         if part is None or self._journal.is_syncing:

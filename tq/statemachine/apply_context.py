@@ -126,7 +126,11 @@ class ApplyContext:
         self.values_changed: list[str] = []
 
     def next_position(self) -> tuple[int, int]:
-        """Return a new ``(log index, ordinal)`` that sorts after all earlier positions."""
+        """Return a new unique position for ordering things, such as the tasks in a queue, by when they happened.
+
+        A position is ``(index of the current log entry, counter within that entry)``, so it sorts after all earlier
+        ones.
+        """
         ordinal = self.ordinal
         self.ordinal = ordinal + 1
         return self.index, ordinal

@@ -229,7 +229,10 @@ class Report(Command):
 
     @property
     def format(self) -> int:
-        """The lowest log entry format that supports every reported outcome and the fields in its body."""
+        """The oldest version of the log format that can hold this command.
+
+        Later versions added kinds of outcomes and a field for failures, so the result depends on the reported outcomes.
+        """
         items: list[list[Any]] = self.items
         outcomes = {item[ITEM_OUTCOME] for item in items}
         if PAUSE in outcomes or CONTINUE in outcomes:
@@ -252,10 +255,11 @@ class Report(Command):
 
     @property
     def preferred_format(self) -> int:
-        """The log format to use once all voters support it.
+        """The version of the log format in which to write this command, if all voters support that version.
 
-        If a task delegates its result to other tasks (FOLLOW), this is the format that introduced the newer workflow
-        rules.
+        This can be newer than the minimum, ``format``. A FOLLOW outcome means that the task returned a workflow.
+        ``WORKFLOW_RULES_FORMAT`` is then preferred, because from that version on, a workflow's tasks are retained
+        together and every call in a group keeps its position.
         """
         has_follow = FOLLOW in [item[ITEM_OUTCOME] for item in self.items]
         return max(self.format, WORKFLOW_RULES_FORMAT if has_follow else 1)
@@ -520,7 +524,11 @@ class Remember(Command):
 
     @property
     def format(self) -> int:
-        """The lowest log entry format that supports the kind of every step record (``item[3]``)."""
+        """The oldest version of the log format that can hold this command.
+
+        ``item[3]`` is an encoded step record. Some kinds of records exist only since ``DURABLE_FORMAT``. For all
+        others, the version that introduced this command (``SINCE``) is enough.
+        """
         items: list[list[Any]] = self.items
         return DURABLE_FORMAT if any(is_durable_row(item[3]) for item in items) else self.SINCE
 
@@ -844,7 +852,11 @@ class NoteAction(enum.IntEnum):
 
 
 def _is_note_change(value: Any) -> bool:
-    """Check for one change to the key-value store: ``[action, key, body, ttl_ms]``, plus an optional rank for SET."""
+    """Return whether ``value`` is a well-formed change to an entry (a note) of the key-value store.
+
+    A change is ``[action, key, body, ttl_ms]``. The body is the value for SET, the member to count for COUNT, and None
+    otherwise. SET may have a fifth item, a rank, which keeps it from overwriting a value with a higher rank.
+    """
     if value.__class__ is not list or not 4 <= len(value) <= RANKED_NOTE_LENGTH:
         return False
     action, key, body, ttl_ms, *rank = value

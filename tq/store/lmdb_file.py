@@ -43,7 +43,11 @@ def table_name(table: Table) -> bytes:
 
 
 def open_environment(real_directory: str, map_bytes: int) -> lmdb.Environment:
-    """Open the LMDB database in a directory, with the sync settings that keep commits intact after a power loss."""
+    """Open the LMDB database in a directory, with the sync settings that keep commits intact after a power loss.
+
+    ``real_directory`` is a path in the operating system's file system. ``map_bytes`` is the size of the memory map,
+    which limits the size of the database. ``lib_version=0`` selects the 0.9 series of LMDB.
+    """
     return lmdb.open(
         real_directory,
         mode=0o600,

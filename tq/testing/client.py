@@ -75,16 +75,20 @@ class SimulatedDriver(Runner):
     # ---- callers --------------------------------------------------------------------------------------------
 
     def run(self, operation: Operation[T]) -> T:
-        """Perform an operation's effects, and return its result."""
+        """Run a client method to its end, and return its result. ``operation`` is a generator that yields I/O actions.
+
+        Inside a ``tq.testing.inline`` block, the tasks that the method has submitted also run before this returns.
+        """
         with self._runtime.driving():
             result = super().run(operation)
             self.run_submitted_work()
             return result
 
     def run_submitted_work(self) -> None:
-        """Report the calling thread's recent requests that can create work, such as submissions and retries.
+        """Pass the calling thread's recent requests that can make tasks runnable to the ``on_work_submitted`` callback.
 
-        The requests go to the ``on_work_submitted`` callback, which ``inline`` uses to run the tasks immediately.
+        Examples are submissions and retries. ``tq.testing.inline`` sets the callback in order to run those tasks
+        immediately. By default, the callback does nothing.
         """
         requests = self._submitted_by_thread.pop(threading.get_ident(), None)
         if requests:
@@ -92,9 +96,10 @@ class SimulatedDriver(Runner):
                 self.on_work_submitted(requests)
 
     def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
-        """Perform one effect of a client operation, such as sending a request.
+        """Carry out one I/O action (an effect) that a client method has yielded, such as sending a request.
 
-        A ``TimeSkip``, which only simulations use, advances virtual time until its condition holds or its time is up.
+        Simulations add one kind of effect, ``TimeSkip``. It advances virtual time until its condition holds or its time
+        is up.
         """
         if isinstance(effect, TimeSkip):
             return self._runtime.drive(effect.is_done, effect.wait_ms / 1000)
@@ -110,14 +115,16 @@ class SimulatedDriver(Runner):
     # ---- coroutines -----------------------------------------------------------------------------------------
 
     async def wait_until(self, is_done: Callable[[], bool], end_ms: int | None) -> bool:
-        """Advance the simulation and other coroutines until the condition holds or ``end_ms``.
+        """Wait until ``is_done`` returns True or the virtual time reaches ``end_ms``. Return the result of ``is_done``.
 
-        Return whether it holds.
+        If the test's own coroutine calls this, it advances the simulation while it waits. An async task handler cannot
+        do that, because the simulation is paused while the handlers' event loop (a ``HandoffLoop``) runs. A handler
+        therefore sleeps until the simulation wakes it.
         """
         loop = self._runtime.current_loop()
         if not isinstance(loop, HandoffLoop):
             return await self._runtime.drive_async(is_done, end_ms, yield_to_other_coroutines)
-        if not is_done():  # A handler must sleep, because the simulation is paused while the handler's loop runs.
+        if not is_done():
             event = loop.create_event()
             sleeper = SleepingHandler(is_done, end_ms, lambda: loop.post(event.set))
             self._sleepers[sleeper] = None
@@ -137,7 +144,11 @@ class SimulatedDriver(Runner):
     # ---- blocking and async callers -------------------------------------------------------------------
 
     def begin(self, make_request: RequestFactory, deadline_ms: int | None) -> Call:
-        """Start a request and record it in the history. A request that can create work is also saved for ``inline``."""
+        """Start a request, and note its start time for the history that the simulation checks.
+
+        A request that can make a task runnable, such as a submission, is also saved for ``run_submitted_work``. That
+        lets ``tq.testing.inline`` run the task before the submitting call returns.
+        """
         with self._runtime.driving():
             request = self._history.begin_request(make_request)
             if isinstance(request.message, WORK_CREATING_REQUESTS):
@@ -156,7 +167,10 @@ class SimulatedDriver(Runner):
         return unwrap_reply(call)
 
     def end_call(self, call: Call) -> None:
-        """Give up on a call that has not been answered, and record that in the history."""
+        """Fail a request (``call``) with a timeout error if it has no reply yet.
+
+        The failure is added to the recorded history of requests, against which the simulation checks tq's guarantees.
+        """
         if not call.done:
             self._core.give_up(call)
             self._history.record_response(call)
@@ -213,9 +227,10 @@ class SimulatedDriver(Runner):
         return is_quiescent(self._runtime)
 
     def waiting(self, timeout: float | None) -> AbstractContextManager[None]:
-        """Return a context manager that registers a wait without a timeout with the simulation during the block.
+        """Return a context manager to hold during a wait. If ``timeout`` is None, it counts the wait as unlimited.
 
-        For a wait with a timeout, the context manager does nothing.
+        The simulation uses that count to detect a deadlock, in which the test and all task handlers are waiting without
+        a timeout.
         """
         return waiting_without_timeout(self._runtime) if timeout is None else nullcontext()
 
@@ -297,6 +312,7 @@ class SimulatedDriver(Runner):
         return is_busy
 
     def _record_finished_calls(self) -> None:
+        """Add the requests that have just received a reply or an error to the history that the simulation checks."""
         for call in self._core.finished:
             self._history.record_response(call)
         self._core.finished.clear()
@@ -359,10 +375,12 @@ class SimulatedClient(Client):
         )
 
     def _create_driver(self) -> None:
+        """Create the simulated replacement for the component that performs the client's network I/O (the driver)."""
         self.driver = SimulatedDriver(self._core, self._runtime, self._history)
         self._driver = self.driver  # type: ignore[assignment]  # It has the same interface.
         self._run = self.driver.run
-        # Blocking a loop matters only in handlers. A test's blocking call drives the simulation.
+        # The real client objects to a blocking wait on any event loop. Here that applies only inside an async task
+        # handler, because a blocking call from the test itself advances the simulation.
         self._operations.would_block_loop = is_in_async_handler
 
     def close(self) -> None:
@@ -399,7 +417,8 @@ class SimulatedClient(Client):
         from tq.testing.async_client import SimulatedAsyncClient
 
         operations = copy(self._operations)
-        # Awaiting never blocks a loop, so remove the handler check that the blocking client has set on its instance.
+        # ``would_block_loop`` is the blocking client's check for waits inside async handlers. An async client never
+        # blocks an event loop, so its copy drops that check.
         del operations.would_block_loop
         return SimulatedAsyncClient(self._core, operations, self._chain, self._random, self.driver, self._runtime)
 

@@ -48,12 +48,14 @@ def wait_with_skips(
 def _wait(
     driver: SimulatedDriver, runtime: SimRuntime, operation: Operation[T], id: bytes, timeout: float | None
 ) -> Operation[T]:
-    """Run a client's polling wait for the task ``id``, and jump to the broker's next timer when it is far away.
+    """Run a client's wait for the task ``id``, and skip the virtual time in which nothing would happen.
 
-    The operation's effects are passed through unchanged, and a ``TimeSkip`` is inserted between polls.
+    ``operation`` is the client's normal polling loop: a generator that yields I/O actions (effects) and receives their
+    results. This generator passes both through unchanged. If the broker's next timer is far away, it also yields a
+    ``TimeSkip`` between two polls.
 
-    A wait without a timeout fails if nothing in the simulation can make progress at two consecutive polls. One such
-    poll is not enough, because the task may have just finished.
+    A wait without a timeout raises ``WaitTimeout`` if the simulation is quiescent, which means that nothing can make
+    progress.
     """
     started_ms = runtime.now_ms
     end_ms = None if timeout is None else started_ms + round(timeout * 1000)
@@ -67,7 +69,7 @@ def _wait(
                     is_quiescent = driver.is_quiescent_since(started_ms)
                     if (
                         is_quiescent and was_quiescent
-                    ):  # Only after one more poll, because the task may have just finished.
+                    ):  # The task may have just finished, so fail only at the second quiescent poll in a row.
                         driver.check_quiescence(started_ms)
                     was_quiescent = is_quiescent
                 value = yield effect
@@ -87,8 +89,8 @@ def _wait(
 def _skippable_ms(runtime: SimRuntime, end_ms: int | None) -> int:
     """Return how many virtual milliseconds a wait can skip before the broker's next timer is due.
 
-    Background timers are ignored, and the skip stops just before the wait's deadline ``end_ms``. The result is 0 if
-    there is no timer or no leader.
+    Timers for cleanup and for cron schedules (``BACKGROUND_TIMERS``) are ignored. The skip stops just before the wait's
+    deadline ``end_ms``. The result is 0 if there is no timer or no leader.
     """
     leader = runtime.leader()
     if leader is None:

@@ -195,13 +195,14 @@ class WorkerCore:
     # ---- the connection ----------------------------------------------------------------------------
 
     def on_connected(self, hello: m.HelloReply) -> None:
-        """Start using a new connection whose handshake has completed."""
+        """Start using a new connection. ``hello`` is the broker's reply to the completed handshake."""
         now_ms = self._clock.monotonic_ms()
         self._is_connected = True
         self._is_disconnect_requested = False
         self._goaway_deadline_ms = None
         self._keepalive.on_received(now_ms)
         self._backoff_until_ms = 0
+        # Task deadlines are expressed in the cluster's time, so note how it relates to the local clock.
         self.attempts.set_log_time(hello.time_ms)
         self.side_channel.on_connected([attempt.context for attempt in self.attempts.running.values()])
         self.leader_hint = None
@@ -329,7 +330,10 @@ class WorkerCore:
         return messages
 
     def wake_ms(self) -> int | None:
-        """Return the monotonic time by which ``step`` must be called even if nothing happens, or None."""
+        """Return the monotonic time of the worker's next timer, or None if there is no timer.
+
+        The caller must call ``step``, which handles the timers, by that time even if nothing else happens.
+        """
         due_times_ms = []
         attempts_ms = self.attempts.wake_ms
         if attempts_ms is not None:
@@ -338,7 +342,8 @@ class WorkerCore:
             due_times_ms.append(self._drain_until_ms)
         if self._is_connected and not self._is_disconnect_requested:
             now_ms = self._clock.monotonic_ms()
-            # Mirror ``step``, which sends nothing after GOAWAY or during a backoff.
+            # ``step`` sends nothing after the broker has announced its shutdown (GOAWAY) or during a backoff. The
+            # timers for sending are therefore ignored in those two cases.
             if self._goaway_deadline_ms is not None:
                 due_times_ms.append(self._goaway_deadline_ms)
             elif self._backoff_until_ms > now_ms:
@@ -363,18 +368,23 @@ class WorkerCore:
         return self._expected_step_ms
 
     def _add_register(self, messages: list[m.Message]) -> None:
-        """Append a registration unless one is in flight, along with the query that checks for misspelled queues."""
+        """Append the request that registers this worker and opens its session to ``messages``.
+
+        Nothing is added if that request is already in flight, or if the worker is shutting down.
+        """
         if self._register_rid is not None or self.state is not WorkerState.RUNNING:
             return
         self._register_rid = self._next_rid()
         settings = self._settings
-        # The worker announces the features that it supports as additional task types.
+        # The worker lists its optional features as if they were task types. An old broker then treats each as a type
+        # that no task has.
         types = [*self._handlers.types, *Feature][: limits.SESSION_TYPES_MAX]
         messages.append(
             m.RegisterWorker(
                 self._register_rid, self._next_session_id, settings.name, types, settings.queues, settings.info
             )
         )  # fmt: skip
+        # Also ask for the list of queues, in order to warn if the worker's queue names look misspelled.
         if self._queue_checker:
             messages.append(self._queue_checker.create_request(self._next_rid()))
 
@@ -419,14 +429,16 @@ class WorkerCore:
 
         New outcomes are held back for ``linger_ms``, so that more of them fit into one request.
         """
-        session = self.session or self._next_session_id  # The broker validates the fence, so any session ID works.
+        # The broker accepts an outcome based on the lease's fencing token, so any session ID works.
+        session = self.session or self._next_session_id
         batches = self._reports.take_batches(self._next_rid, now_ms, linger_ms)
         messages += [m.TaskResult(rid, session, items) for rid, items in batches]
 
     def _add_deregister(self, messages: list[m.Message]) -> None:
-        """Append the request that closes the session, once no outcomes are in flight.
+        """Append the request that closes the worker's session to ``messages``, unless it has already been sent.
 
-        Closing the session also releases the tasks whose outcomes the broker has rejected.
+        The request waits until the broker has responded to all outcome reports that are in flight. Outcomes that the
+        broker has rejected are not waited for, because closing the session returns their tasks to the queue.
         """
         if self._deregister_rid is None and not self._reports.has_in_flight:
             assert self.session is not None
@@ -434,7 +446,11 @@ class WorkerCore:
             messages.append(m.DeregisterWorker(self._deregister_rid, self.session))
 
     def _check_liveness(self, messages: list[m.Message], now_ms: int) -> None:
-        """Ping a silent broker. Drop the connection if it stays silent, or if its features may be outdated."""
+        """Append a ping to ``messages`` if the broker has been silent, and reconnect if it stays silent.
+
+        The worker also reconnects periodically if it has postponed a durable task because the brokers are too old. A
+        broker lists its features only during the handshake, so a new connection is the only way to notice an upgrade.
+        """
         liveness = self._keepalive.poll(now_ms)
         if self.attempts.is_waiting_for_upgrade and now_ms - self._connected_ms >= FEATURES_RECHECK_MS:
             self._drop_connection("reconnecting to check whether all brokers are upgraded")
@@ -460,7 +476,7 @@ class WorkerCore:
             self._drop_connection("broker is shutting down")
 
     def _drop_connection(self, event: str, **fields: Any) -> None:
-        """Ask the driver to close the connection and open another, and log the reason."""
+        """Ask the worker's I/O loop to close the connection and open another, and log ``event`` as the reason."""
         self._is_disconnect_requested = True
         self._log_event(event, fields)
 
@@ -498,7 +514,12 @@ class WorkerCore:
     # ---- grants ------------------------------------------------------------------------------------
 
     def _on_claim_reply(self, reply: m.ClaimReply) -> None:
-        """Start the granted tasks, or release them if the claim is obsolete or the worker is shutting down."""
+        """Handle the broker's reply to a request for tasks (a claim), and start the tasks that it has leased (the
+        grants).
+
+        The tasks are returned to the broker instead if the worker is no longer waiting for this claim, or if it is
+        shutting down.
+        """
         self.success_count += 1
         claim = self._claim
         if claim is None or reply.rid != claim.rid:
@@ -508,15 +529,19 @@ class WorkerCore:
         grants = reply.grants
         self._was_claim_full = len(grants) >= claim.max_n
         if not grants:
-            if claim.slots:  # A claim without a free slot only prefetches, and is expected to come back empty.
+            # A claim that was made without a free slot only prefetches, so an empty reply is normal and needs no
+            # backoff.
+            if claim.slots:
                 self._on_empty_claim(claim)
             return
         self._empty_claims = 0
-        self.side_channel.grant_index = reply.index  # These tasks' step histories must be read at least this recently.
+        # Later reads of these tasks' step histories must return data at least as recent as this log index.
+        self.side_channel.grant_index = reply.index
         if self.state is not WorkerState.RUNNING:
             self.attempts.release_grants(grants)
             return
         self.attempts.accept_grants(grants)
+        # Record how long each task was queued, for the metrics.
         if reply.waits_ms is not None:
             self.attempts.observe_waits(grants, reply.waits_ms)
 
@@ -538,7 +563,11 @@ class WorkerCore:
             self._claim_after_ms = now_ms + pause_ms // 2 + self._random.below(pause_ms)
 
     def _on_result_reply(self, reply: m.ResultReply) -> None:
-        """Forget the leases of acknowledged outcomes. A status that is a list means that the outcome was stale."""
+        """Handle the broker's reply to a batch of task outcomes, and stop renewing the leases of those tasks.
+
+        The reply has one status per outcome. A status that is a list means that the broker ignored the outcome, because
+        this worker no longer held the task's lease.
+        """
         self.success_count += 1
         items = self._reports.acknowledge(reply.rid)
         forget_lease = self.attempts.forget_lease
@@ -642,9 +671,12 @@ class WorkerCore:
     def on_request_failed(self, rid: int | None, error: TqError) -> None:
         """Handle a request that the broker rejected or that could not be encoded. Other requests are unaffected.
 
-        ``rid`` is None for an error that concerns the whole connection. Outcomes, checkpoints, step records and page
-        requests are queued again if a retry may help. Otherwise ``_retry_or_drop`` returns the item, and the error goes
-        to whoever is waiting for that item.
+        ``rid`` is the ID of the request, or None for an error that concerns the whole connection.
+
+        Four kinds of requests carry items for running or finished tasks: outcomes, checkpoints, step records, and
+        requests for the next page of a task's inputs or step history. ``_retry_or_drop`` queues such items again if a
+        retry may help. Otherwise it returns the item. A rejected outcome is then replaced with a failure, and for the
+        other kinds, the waiting handler receives the error.
         """
         if rid is None:
             self._drop_connection("broker is closing the connection", error=error.message)
@@ -676,9 +708,10 @@ class WorkerCore:
         elif self._claim is not None and rid == self._claim.rid:
             self._claim.rid = None
             if isinstance(error, Unsupported) and self._asks_for_waits:
-                self._asks_for_waits = False  # This broker relays claims to a leader that does not report waits.
+                # The leader is too old to report how long the claimed tasks were queued, so stop asking for that.
+                self._asks_for_waits = False
             elif isinstance(error, Unsupported) and self._claim.is_prefetching and self.attempts.supports_prefetch:
-                # This broker relays claims to a leader with an older version.
+                # The leader is too old to let workers claim tasks in advance, so stop prefetching.
                 self.attempts.supports_prefetch = False
             elif isinstance(error, SessionLost):
                 assert self.session is not None
@@ -712,11 +745,13 @@ class WorkerCore:
         return wait_ms // 2 + self._random.below(wait_ms)
 
     def _retry_or_drop(self, queue: RetransmitQueue[T], rid: int, error: TqError) -> T | None:
-        """Queue a rejected batch for resending, and return an item only if it must be given up.
+        """Handle the broker's rejection of the request ``rid``, which carried a batch of items from ``queue``.
+
+        Return an item that must be given up, or None if all items will be sent again.
 
         If the error does not depend on the batch's contents, the whole batch is resent after a backoff. Otherwise the
-        queue isolates the offending item. That item is retried indefinitely for a full disk, a few times for an
-        internal error, and never for any other error.
+        items are resent one at a time, to find the one that caused the error. That item is retried indefinitely for a
+        full disk, a few times for an internal error, and never for any other error.
         """
         is_internal, is_disk_full = isinstance(error, InternalError), isinstance(error, DiskFull)
         if (error.retryable and not is_disk_full) or isinstance(error, (Unauthenticated, PermissionDenied)):
@@ -730,7 +765,12 @@ class WorkerCore:
         return queue.on_rejected(rid, self._clock.monotonic_ms(), self._backoff_ms(error), tries)
 
     def _replace_rejected_outcome(self, item: OutcomeItem, error: TqError) -> None:
-        """Report a failed attempt in place of a permanently rejected outcome, or else let the lease expire."""
+        """Handle an attempt's outcome that the broker has rejected permanently, such as a result that is invalid.
+
+        The worker reports a failed attempt instead, so that the user learns the reason. If there is no such failure to
+        report, for example because that report was rejected too, the worker stops renewing the task's lease and lets it
+        expire.
+        """
         id, fence, kind, body = item
         replacement = replace_rejected_outcome(kind, body, error)
         fields = {"id": id.hex(), "fence": fence, "error": error.message}
@@ -741,15 +781,21 @@ class WorkerCore:
             self._log_event("broker rejected an outcome", fields)
             self._reports.add([id, fence, *replacement])
             attempt = self.attempts.leased.get(fence)
-            if attempt is not None and kind != FAIL:  # a rejected failure has been reported already
+            # Notify the failure hooks, unless the attempt had failed anyway and they were already notified.
+            if attempt is not None and kind != FAIL:
                 self.attempts.notify_failed(attempt, replacement[OUTCOME_BODY])
 
     def _drop_lost_outcomes(self, is_lost: Callable[[int], bool]) -> None:
-        """Discard rejected outcomes whose leases were lost while they waited for a retry. ``is_lost`` takes a fence."""
+        """Stop retrying the outcomes of tasks whose leases this worker has lost.
+
+        An outcome that the broker has rejected stays queued for a retry. Without the lease, the broker would ignore it.
+        ``is_lost`` takes a lease's fencing token, and returns whether that lease was lost.
+        """
         for item in self._reports.drop_rejected(lambda item: is_lost(item[ITEM_FENCE])):
             self._discard_stale_outcome(item)
 
     def _discard_stale_outcome(self, item: OutcomeItem) -> None:
+        """Drop and log a task's outcome, because this worker no longer holds the task's lease."""
         id, fence, _kind, _body = item
         self.attempts.forget_lease(fence)
         self.statistics.stale += 1

@@ -110,7 +110,11 @@ def _open_metrics(address: str | None) -> AbstractContextManager[MetricsServer |
 
 
 def _duplicate_stderr() -> log_setup.RawStream | None:
-    """Return a duplicate of standard error, so that logging continues if a handler closes it, as daemons do."""
+    """Return a duplicate of standard error, so that logging continues if a handler closes it, as daemons do.
+
+    Return None if there is no standard error, or if other code has redirected ``sys.stderr``. ``JsonStream`` is tq's
+    own wrapper around the stream, so it does not count as a redirection.
+    """
     if sys.__stderr__ is None or not (sys.stderr is sys.__stderr__ or isinstance(sys.stderr, log_setup.JsonStream)):
         return None
     return os.fdopen(os.dup(sys.__stderr__.fileno()), "wb", buffering=0)
@@ -179,13 +183,19 @@ def run_once(
         metrics=metrics,
     )
     keep_app_open(loaded.app)  # A handler's own `with app:` must not close the shared connection.
+    # The objects loaded so far live as long as the process, so the garbage collector can skip them.
     _freeze_garbage()
+    # Trio normally runs ready tasks in random order, but durable tasks need the same order when they are replayed.
     with fifo_scheduling():
         return trio.run(worker.serve)
 
 
 def _exit_or_restart(directory: str, code: int) -> NoReturn:
-    """End the process for an ``ExitTimer``. A hung handler does not prevent a requested restart."""
+    """Exit immediately with ``code``, or restart the program in ``directory`` if ``code`` is ``RESTART``.
+
+    A timer calls this when a shutdown takes too long, for example because a handler hangs. A requested restart must
+    still happen in that case.
+    """
     if code == RESTART:
         reload.restart_process(directory)
     os._exit(code)
@@ -200,8 +210,8 @@ def keep_app_open(app: Any) -> None:
 def resolve_connection_options(options: WorkerOptions, loaded: LoadedApp) -> ConnectionOptions:
     """Return the worker's connection options, and apply them to the app so that handlers submit to the same cluster.
 
-    ``access`` holds the API key and TLS arguments, where the command line overrides the app. ``pins`` is the app's
-    record of the cluster that it reached first, which the worker shares.
+    Options from the command line override those of the app. On both objects, ``access`` is a dictionary of the API key
+    and TLS arguments.
     """
     app = loaded.app
     if app is None:
@@ -210,6 +220,7 @@ def resolve_connection_options(options: WorkerOptions, loaded: LoadedApp) -> Con
         app.brokers = options.brokers
     app_options: dict[str, Any] = getattr(app, "access", {})
     app_options.update(options.access)
+    # ``pins`` records which cluster the app reached first. Sharing it keeps the worker on that same cluster.
     return ConnectionOptions(app.brokers, **app_options, pins=getattr(app, "pins", None))
 
 

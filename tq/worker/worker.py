@@ -127,7 +127,10 @@ class Worker:
         return getattr(self._loaded.app, "fork_server", None)
 
     async def serve(self) -> int:
-        """Create the resources, run until the worker stops, and close them. Return the exit code, or ``RESTART``.
+        """Run the worker until it stops. Return the exit code, or ``RESTART`` if the program should start again.
+
+        The app's resources, which are the values that handlers receive by dependency injection, are created first and
+        closed at the end.
 
         Raises:
             ResourceFailed: A resource could not be created. No task was claimed.
@@ -135,6 +138,7 @@ class Worker:
         """
         forks.install_fork_hooks()
         self._call_soon.token = trio.lowlevel.current_trio_token()
+        # The watchdog is a thread that detects when a handler blocks an event loop.
         self._watchdog.loops.append(WatchedLoop("trio", threading.get_ident(), self._call_soon))
         self._watchdog.start()
         with self._signals, exits.guard_exit_calls(), running_as_worker():
@@ -144,6 +148,8 @@ class Worker:
                 stack.callback(self._close_timer.disarm)
                 resource_values = await self._create_resources(stack)
                 asyncio_executor = self._start_asyncio_executor(stack, resource_values)
+                # The stack unwinds in reverse order, so this timer starts first. It forces an exit if closing the
+                # resources hangs.
                 stack.callback(lambda: self._close_timer.arm(self._exit_code))
                 core, failure = await self._run_executors(resource_values, asyncio_executor)
         self._log.info("worker stopped", worker=self._settings.name, **attrs.asdict(core.stats()))
@@ -174,7 +180,11 @@ class Worker:
         self._call_soon(self._quit)
 
     def _drain(self) -> None:
-        """Start a graceful shutdown, in which running tasks may finish but no new ones are claimed."""
+        """Start a graceful shutdown, in which running tasks may finish but no new ones are claimed.
+
+        If the app provides a process that forks the worker's children (a fork server), that process is notified too. An
+        immediate heartbeat tells the broker about the shutdown.
+        """
         if self._fork_server is not None:
             self._fork_server.on_drain()
         if self._driver is not None:
@@ -184,15 +194,21 @@ class Worker:
     def _wake_heartbeats(self) -> None:
         """Send a heartbeat now, to tell the broker that this worker is shutting down.
 
-        Its tasks then do not count a crash if the worker is killed before they finish.
+        The broker normally counts a crash against each task whose worker dies. After this heartbeat, it does not do so
+        if the worker is killed before its tasks finish.
         """
         if self._heartbeats is not None:
             self._heartbeats.wake()
 
     def _run_periodic_checks(self) -> bool:
-        """Undo handlers' changes to shared state and check for stuck slots. Return whether coroutines are running.
+        """Detect and repair problems that task handlers can cause. The watchdog thread calls this a few times per
+        second.
 
-        The watchdog calls this on its own thread, a few times per second.
+        The checks restore process state that a handler has changed, such as the standard streams and signal handlers.
+        They also return prefetched tasks to the broker if the event loop is blocked, and restart the worker if every
+        slot holds a handler that does not stop.
+
+        Return whether any async handler is running, because such a handler can block an event loop.
         """
         restored = self._process_state.restore()
         if restored:
@@ -229,6 +245,7 @@ class Worker:
             self._call_soon(lambda: self._restart("all slots are occupied by handlers that did not stop"))
 
     def _reinstall_signals(self) -> None:
+        """Restore the worker's shutdown signal handlers if a task has replaced them with its own."""
         if self._signals.is_overridden:
             self._log.warning("restored shutdown signal handlers that a task replaced")
             self._signals.reinstall()
@@ -245,10 +262,14 @@ class Worker:
             self._stop_timer.exit_now(self._exit_code)
 
     def _send_final_messages(self) -> None:
-        """Report the undelivered outcomes and close the session, without using the event loop."""
+        """Report the remaining task outcomes to the broker and close the session, while the event loop is blocked.
+
+        The messages are sent over a new, blocking connection.
+        """
         core = self._core
         if core is None or core.session is None:
             return
+        # Include the attempts that have finished on other threads, which the blocked loop has not processed yet.
         for completions in self._completion_queues:
             for attempt, outcome in completions.snapshot():
                 core.on_finished(attempt, outcome)
@@ -274,12 +295,16 @@ class Worker:
             self._drain()
 
     def _on_heartbeat_reply(self, session: bytes, reply: m.HeartbeatReply | SessionLost) -> None:
-        """Pass a heartbeat's reply, or the loss of the session, to the core. Runs on the event loop."""
+        """Pass the broker's reply to a heartbeat to the worker's state machine (``_core``). Runs on the event loop.
+
+        The reply is a ``SessionLost`` error if the broker no longer knows this worker's session.
+        """
         assert self._core is not None and self._driver is not None  # noqa: PT018
         if isinstance(reply, SessionLost):
             self._core.on_session_lost(session)
         else:
             self._core.on_heartbeat_reply(session, reply)
+        # Wake the worker's I/O loop, which carries out whatever the state machine has decided.
         self._driver.wake()
 
     # ---- resources and the asyncio executor -----------------------------------------------------------
@@ -293,7 +318,11 @@ class Worker:
         return resource_values | await resources.create_async_resources(self._resource_plan.trio, factories, stack)
 
     def _start_asyncio_executor(self, stack: AsyncExitStack, resource_values: dict[str, Any]) -> AsyncioExecutor | None:
-        """Start the asyncio executor if anything needs it, and add its resources to ``resource_values``."""
+        """Start the thread that runs an asyncio event loop, and return its executor. Return None if it is not needed.
+
+        The loop is needed if a handler runs on asyncio, or if a resource (a value that is injected into handlers) must
+        be created on asyncio. Those resources are created here and added to ``resource_values``.
+        """
         names = self._resource_plan.asyncio
         if not names and all(handler.executor != "asyncio" for handler in self._loaded.handlers):
             return None
@@ -392,7 +421,12 @@ class Worker:
         budget: RecyclingBudget,
         processes: ProcessExecutor,
     ) -> None:
-        """Start the heartbeats, the restart triggers and the connection, and run the driver until the core stops."""
+        """Connect to the brokers and process tasks until the worker stops.
+
+        ``core`` decides what to send and which handlers to run, and ``driver`` performs that I/O. This method also
+        starts the thread that sends heartbeats. If configured, it restarts the worker when a source file changes or the
+        memory limit is exceeded.
+        """
         settings, call_soon = self._settings, self._call_soon
         heartbeats = self._heartbeats = HeartbeatThread(
             self._access,

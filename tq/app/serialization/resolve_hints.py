@@ -75,5 +75,6 @@ def _resolve_annotation(annotation: Any, namespace: dict[str, Any]) -> Any:
         text = annotation if isinstance(annotation, str) else getattr(annotation, "__forward_arg__", str(annotation))
         name = getattr(error, "name", None)
         module = sys.modules.get(namespace.get("__name__", ""))
+        # A missing name may still be defined later, unless the module defines it only under `if TYPE_CHECKING`.
         may_resolve_later = module is None or name is None or not is_type_checking_only(module, name)
         return UnresolvedHint(text, str(error), may_resolve_later)

@@ -58,8 +58,9 @@ class AddressAnnouncer:
     def announce_to(self, peer: str) -> None:
         """Send this node's addresses to a reachable peer, if the peer might have outdated ones.
 
-        That is possible if the addresses have changed. It is also possible once the Raft log records them, because a
-        lagging peer may lack that entry. Otherwise nothing is sent, and peers use their own configuration.
+        There are two such cases. This node's addresses may have changed without being in the Raft log yet. Or they are
+        in the log, and a lagging peer may lack that entry. In all other cases, peers take the addresses from their own
+        configuration.
         """
         if self._is_own_change_unlogged or self._is_in_log:
             peer_and_client_address = cbor.loads(self._encoded_own_address)
@@ -73,8 +74,11 @@ class AddressAnnouncer:
             self._context.log.warning("peer address changed", peer=peer, address=entry.peer)
 
     def run_once(self) -> None:
-        """Announce this node's address to its peers periodically. On the leader, also write changed addresses to the
-        Raft log.
+        """Do the periodic work: announce this node's address when that is due, and record address changes on the
+        leader.
+
+        If any node's address has changed and the Raft log does not have the new one yet, the leader proposes an entry
+        with the addresses of all nodes.
         """
         context = self._context
         if context.clock.monotonic_ms() >= self._next_announce_ms:
@@ -111,11 +115,11 @@ class AddressAnnouncer:
         return self._encoded_own_address != self._saved_address and not self._is_in_log
 
     def _load_saved_address(self) -> bytes:
-        """Return the address that is saved in the data directory, creating the file if it is missing.
+        """Return this node's address as saved in its data directory, which shows whether the address has changed since.
 
-        A new node may replace one on another machine. It saves ``UNKNOWN_ADDRESS``, which differs from every real
-        address, so that it announces itself. An existing node lacks the file only if an older version created its
-        directory, and saves its current address.
+        If the file is missing, it is created. A node that was already a member lacks the file only because an older
+        version created its directory, so it saves its current address. A new node may be replacing one on another
+        machine, so it must announce its address. It saves ``UNKNOWN_ADDRESS``, which differs from every real address.
         """
         disk, is_new = self._context.disk, not self._context.node.membership.voters
         try:

@@ -133,17 +133,27 @@ class JoinClient:
         self.leader_address: str | None = None  # The leader's client address, once a response has included it.
 
     def send_join_request(self) -> None:
-        """Ask every reachable peer to have this node added to the cluster."""
+        """Send every reachable peer a request to add this node to the cluster.
+
+        The request includes the ID of this node's data directory (its incarnation), and whether the node may be added
+        without an operator.
+        """
         ident = self._identity.build_ident()
         assert ident.incarnation is not None
-        # A node that has moved its old files aside was a member before, so only an operator may add it again.
+        # If the data directory still holds the files of an earlier membership, only an operator may add this node
+        # again.
         is_automatic = self._config.cluster.join == "true" and not self._identity.has_set_aside_files
         message = JoinRequest(self._config.peer_entry, ident.incarnation, VERSION, is_automatic).encode()
         for peer in self._table.reachable:
             self._table.send(peer, CHANNEL_STATUS, message)
 
     def on_message(self, peer: str, channel: int, message: bytes) -> None:
-        """Handle the notices that concern a waiting node, and ignore all other messages. Raises ProtocolError."""
+        """Handle a peer's message while this node is waiting to join a cluster. Raises ProtocolError if it is
+        malformed.
+
+        Only two messages matter at this stage: the response to a join request, and a member's announcement of its
+        address. All others are ignored.
+        """
         if channel != CHANNEL_STATUS:
             return
         if notices.is_notice(Notice.JOIN_RESPONSE, message):
@@ -162,7 +172,11 @@ class JoinClient:
         self._connect([*configured.values(), *self._unlisted_peers.values()])
 
     def _on_join_response(self, response: JoinResponse) -> None:
-        """Join the cluster if the leader has added this node. Otherwise, store the cluster's ID and keep waiting."""
+        """Handle the leader's response to this node's request to join the cluster.
+
+        The response has a member list (``voters``) only once the leader has added this node, which then joins. Until
+        then, the node notes the cluster's ID and the leader's address, and keeps waiting.
+        """
         if response.voters is None:
             self.leader_address = response.leader
             self._identity.wait_for_cluster(response.cluster_id)

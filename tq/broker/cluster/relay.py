@@ -135,8 +135,9 @@ class Relay:
         if outgoing is None:
             outgoing = self._open(leader, requester)
         rid: int = message.rid  # type: ignore[attr-defined]  # Every request has a rid.
-        # The leader may have closed its end, and would then treat the next request as a new client without a key. An
-        # unrestricted client has no key anyway, so only its first request needs to identify it.
+        # A request normally carries the client's identity. The leader may have closed its end of the connection, and
+        # would then treat an unidentified request as one from a new client without an API key. An unrestricted client
+        # has no key anyway, so only its first request needs the identity.
         identity = (
             []
             if outgoing.is_identified and requester.principal is UNRESTRICTED
@@ -226,11 +227,11 @@ class Relay:
     def _identity_fields(self, leader: str, requester: Requester) -> list[object]:
         """Return the extra fields of a forwarded request that tell the leader the client's identity and address.
 
-        A client with an API key is identified in every request, because the leader may have closed its end and would
-        treat the next request as a new client.
+        A leader with an older tq version does not check permissions, and would shut down if it received these fields.
+        They are therefore sent only once the leader has confirmed that it supports them.
 
-        An older leader does no authorization, and would stop if it received these fields. The list is then empty for a
-        client that has full access anyway. For any other client, this raises BrokerUnavailable.
+        Without that confirmation, a client that has full access anyway is forwarded without the fields, and the list is
+        empty. For any other client, this raises BrokerUnavailable.
         """
         is_supported = self._supports_principals(leader)  # None until the leader has reported its version.
         if is_supported:
@@ -295,7 +296,13 @@ class Relay:
     def _on_request(
         self, peer: str, id: bytes, body: bytes, address: str, relayed_id: PrincipalId | None
     ) -> Connection:
-        """Buffer relayed request bytes in the leader's end of the connection, creating it if necessary."""
+        """On the leader, accept the request bytes (``body``) that the follower ``peer`` has forwarded for one of its
+        clients.
+
+        Each such client has its own connection on the leader, which ``id`` identifies. The first request creates it,
+        with the client's ``address`` and authenticated identity (``relayed_id``). Return that connection, in which the
+        bytes are now buffered for the caller to process.
+        """
         connection = self._incoming.get((peer, id))
         if connection is None:
             key = (peer, id)

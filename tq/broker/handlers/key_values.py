@@ -50,9 +50,11 @@ class KeyValueHandlers:
         self._watched_key_count = 0
 
     def change(self, requester: Requester, message: m.ChangeNotes) -> None:
-        """Validate the size of a batch of key-value writes, propose it, and reply with a result for each write.
+        """Validate the size of a batch of key-value writes, propose it to the Raft log, and reply with each write's
+        result.
 
-        The request lists the optional rank of each write separately, whereas the log command stores it in the item.
+        A write may have a rank, an integer that keeps it from overwriting a value with a higher rank. The request lists
+        the ranks separately, whereas the log command expects each rank at the end of its write.
         """
         items, rid = message.items, message.rid
         check_range("items", len(items), 1, limits.BATCH_TASKS_MAX)
@@ -69,8 +71,10 @@ class KeyValueHandlers:
         )
 
     def read(self, requester: Requester, message: m.ReadNotes) -> None:
-        """Send the values of the requested keys, once this node has applied ``min_index``. The read may wait for a
-        write.
+        """Handle a client's request for the values of some keys.
+
+        The request is served once this node has applied the log up to ``min_index``, so that the values are recent
+        enough. If it has a ``wait_ms``, it is a long poll that may also wait for a write to one of the keys.
         """
         check_range("keys", len(message.keys), 1, limits.BATCH_TASKS_MAX)
         self._replica.when_applied(
@@ -134,11 +138,11 @@ class KeyValueHandlers:
         return False
 
     def _check_remaining(self, waiter: KeyWaiter, unchecked: deque[str]) -> Iterator[None]:
-        """Respond to a waiting read if one of its ``unchecked`` keys already has a newer value. Yield between batches
-        of keys.
+        """Finish checking whether a waiting read can be answered already, because one of its keys has a newer value.
 
-        The read is already registered as waiting, so it misses no write in between. The check stops when the read is no
-        longer waiting.
+        The read had too many keys to check at once, and ``unchecked`` holds the rest. This generator yields after each
+        batch, so that other clients are served. A write during such a pause is not missed, because the read is already
+        registered for its keys. The check stops when the read is no longer waiting.
         """
         while unchecked and waiter in self._waiters_by_key.get(unchecked[0], ()):
             if self._find_newer(unchecked, waiter.message.after):
@@ -147,12 +151,16 @@ class KeyValueHandlers:
             yield
 
     def _wake(self, waiter: KeyWaiter) -> None:
-        """End a waiting read and send the current values of its keys."""
+        """End a read that was waiting for a write, and send the client the current values of its keys."""
         self._remove_waiter(waiter)
-        # The number of waiting reads has its own limit, so the limit on responses in progress does not apply.
+        # A new read is rejected if too many large responses are being sent. This read skips that check, because it was
+        # already accepted under the limit on waiting reads.
         self._reply(waiter.requester, waiter.message, skip_limit=True)
 
     def _remove_waiter(self, waiter: KeyWaiter) -> None:
+        """Unregister a read that was waiting for a write, including its timeout and its callback for a closed
+        connection.
+        """
         self._waiter_count -= 1
         self._watched_key_count -= len(waiter.message.keys)
         waiter.requester.on_close.pop(waiter.message.rid, None)

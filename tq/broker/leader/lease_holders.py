@@ -35,6 +35,7 @@ class LeaseHolders:
             requester.on_close[session] = lambda: self._on_connection_closed(session, requester)
 
     def on_session_ended(self, session: bytes) -> None:
+        """Forget the connection of a worker session that has ended, and cancel the callback for when it closes."""
         requester = self._connections.pop(session, None)
         if requester is not None:
             requester.on_close.pop(session, None)
@@ -48,9 +49,11 @@ class LeaseHolders:
                 requester.send(m.CancelRunning(session, [[id, fence, grace_ms]]))
 
     def release(self, session: bytes, held: list[tuple[bytes, int]]) -> None:
-        """Release the ``(id, fence)`` leases of tasks that never started, without counting an attempt or a crash.
+        """Return tasks that were leased to a worker, but never started, to their queues. No attempt or crash is
+        counted.
 
-        If the command cannot be proposed, the leases expire instead.
+        ``held`` lists each task's ID and fencing token. The release is a command in the Raft log. If this node cannot
+        propose it, because it is not the active leader or is overloaded, the leases expire instead.
         """
         if not held or not self._router.is_serving:
             return

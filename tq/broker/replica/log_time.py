@@ -22,9 +22,9 @@ class LogTime:
     """
 
     def __init__(self, clock: Clock, start_ms: int, offsets_ms: Callable[[], Iterable[int]] = lambda: ()) -> None:
-        """``start_ms`` is the last applied entry's time.
+        """Create the clock, starting at ``start_ms``, the timestamp of the last applied log entry.
 
-        ``offsets_ms`` returns each other voter's clock minus this node's.
+        ``offsets_ms`` returns how far each other voter's wall clock is ahead of this node's.
         """
         self._clock = clock
         self._offsets_ms = offsets_ms
@@ -32,13 +32,14 @@ class LogTime:
         self._last_monotonic_ms = clock.monotonic_ms()
 
     def now_ms(self) -> int:
-        """Return the current log time, which is at least that of every known entry.
+        """Return the current log time, which is at least the timestamp of every known entry.
 
-        Log time is the voters' median wall time. If that was set back, log time advances at half speed from the last
-        entry instead, until the wall time catches up.
+        Log time is normally the median of the voters' wall clocks. If that median was set back, log time instead
+        advances at half speed from the last entry, until the median catches up.
 
-        The result is not stored. A follower's clock may be wrong, and a stored value could never be taken back, so it
-        would distort the timestamps if this node became the leader.
+        Unlike ``next_ms``, this method does not record its result as the latest timestamp. It also runs on followers,
+        whose clocks may be wrong. Log time never runs backwards, so a recorded wrong value would distort the timestamps
+        if this node became the leader.
         """
         return int(max(self._median_wall_ms(), self._half_speed_ms()))
 

@@ -85,7 +85,11 @@ class PeerNetwork:
         self._transport.use_tls(server, client)
 
     async def run(self, *listeners: socket) -> None:
-        """Accept and maintain peer connections until cancelled."""
+        """Accept and maintain the connections to the other nodes until cancelled.
+
+        Two background tasks run alongside. One renews the token with which peers detect that this node's data directory
+        was reverted to an older copy. The other asks to join a cluster for as long as this node has none.
+        """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._rotate_rollback_tokens)
             nursery.start_soon(self._send_join_requests)
@@ -136,10 +140,12 @@ class PeerNetwork:
         return bool(self.table.get_bye_reasons(REMOVED))
 
     async def check_alone(self) -> None:
-        """Raise DataDamaged if the configured peers report that this single-voter data directory is outdated.
+        """On a node that is the only voter in its log, raise DataDamaged if a configured peer reports that log as
+        outdated.
 
-        A node that is the only voter in its log but has configured peers may be running on a copy from before the
-        cluster grew. It would then act as a second leader.
+        The node may have been started from a copy of its data directory that was made before the cluster grew. It would
+        then act as a second leader. A peer that notices this closes the connection with the code ``OUTDATED`` and a
+        reason.
         """
         await self.wait_for_first_attempts()
         for reason in self.table.get_bye_reasons(OUTDATED):
@@ -169,7 +175,11 @@ class PeerNetwork:
         self._transport.set_peers(_addresses(entries))
 
     def _connect_member(self, node: Node, entries: list[PeerEntry]) -> None:
-        """Connect to ``entries``, and also to configured peers that may turn out to belong to another cluster."""
+        """Connect to the nodes in ``entries``, and to any configured peers that must be checked for a rival cluster.
+
+        A node rejects clients if at least half of the nodes in ``cluster.peers`` belong to another cluster. If that
+        many configured peers are not members of this node's cluster, it connects to them in order to find out.
+        """
         unchecked = self._identity.find_peers_to_check(node.membership.members)
         self._connect([*(entry for entry in self._configured if entry.id in unchecked), *entries])
 
@@ -184,8 +194,9 @@ class PeerNetwork:
         return rejection
 
     def _on_identity_changed(self) -> None:
-        """Log the progress of cluster formation, announce the new identity to the peers, and wake
-        ``wait_until_formed``.
+        """Handle a change to which cluster this node belongs to, or has agreed to form with its peers.
+
+        The change is logged, and ``wait_until_formed`` is woken.
         """
         identity = self._identity
         waiting_event = (
@@ -196,13 +207,16 @@ class PeerNetwork:
             cluster=(identity.cluster_id or b"").hex(),
             waits_for=identity.awaited_peers,
         )
+        # Peers learn a node's identity during the handshake, so reconnect in order to announce the new one.
         self.table.reconnect_outbound()
         self._identity_event.set()
         self._identity_event = trio.Event()
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
-        """Pass a peer's message to the cluster member, or to the join client while this node is not serving as a
-        member.
+        """Pass a message from the peer ``ident`` to ``_member``, which routes it to this node's Raft node or broker.
+
+        ``_member`` is None until this node runs as a member of a cluster. Until then, the message goes to the component
+        that asks to join one.
         """
         if self._member is None:
             self._join_client.on_message(ident.node_id, channel, message)
@@ -210,7 +224,8 @@ class PeerNetwork:
             try:
                 self._member.on_message(ident, channel, message)
             except ProtocolError:
-                self._on_read()  # Process the valid messages that preceded it.
+                # The message is malformed. Process the valid messages from the same socket read before raising.
+                self._on_read()
                 raise
 
     def _on_read(self) -> None:

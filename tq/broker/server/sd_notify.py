@@ -36,7 +36,11 @@ class SystemdNotifier:
         self._sync_at_last_check: int | None = None  # Identifies the sync that was in progress at the last check.
 
     async def run(self) -> None:
-        """Send READY, and then keepalives until cancelled. Start this once the listeners are open."""
+        """Tell systemd that the broker is ready, and then send watchdog keepalives until cancelled.
+
+        A keepalive is sent only if the Raft node has made progress, so that systemd notices a hung broker.
+        ``_check_interval_s`` is 0 if the watchdog is not enabled. Start this once the listeners are open.
+        """
         if self._address:
             self._notify("READY=1")
         while self._check_interval_s:

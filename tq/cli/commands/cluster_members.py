@@ -359,7 +359,11 @@ def _describe_added(plan: Plan, status: ClusterStatus, names: Sequence[str]) -> 
 
 
 def _describe_tolerance(plan: Plan, status: ClusterStatus) -> str:
-    """Return a sentence about the cluster's fault tolerance, or nothing if the status came from a removed node."""
+    """Return a sentence, to append to a message, about how many node failures the cluster tolerates.
+
+    Return an empty string if ``status`` came from a node that has been removed, because such a node does not know which
+    members are reachable.
+    """
     if get_removed_responder(status):
         return ""
     return f". The cluster {describe_tolerance(_count_tolerated_failures(plan['voters'], _list_unreachable(status)))}"

@@ -92,7 +92,12 @@ def signal(
 
 
 def _build_task_to_start(client: Any, type: str, key: str, arguments: str, queue: str | None) -> tuple[Any, str]:
-    """Return the ``TaskSpec`` that the broker submits if no task has the unique key, and a notice about its queue."""
+    """Build the task for ``tq signal --start``, which the broker submits if no unfinished task has the unique key
+    ``key``.
+
+    Return the ``TaskSpec`` and a message to print if the task is started. The message may be empty. It tells the user
+    that another queue than the default was chosen, or that no worker will take the task.
+    """
     from tq.client.task_records import TaskSpec
 
     completion.check_name("--start", type)

@@ -19,7 +19,11 @@ def print_results(env: CliEnv, output: Format, results: Iterable[Any]) -> None:
 
 
 def print_result_rows(env: CliEnv, output: Format, rows: list[dict[str, Any]]) -> None:
-    """Print the rows as results, and the rejections as messages. Exits with code 1 if there are any rejections."""
+    """Print the outcome of a change to several tasks, and exit with code 1 if the broker rejected it for any of them.
+
+    Each row has a task's ``id``, its new ``state``, and an ``error`` that is None on success. Each error is printed as
+    a separate message. A table therefore omits the rejected tasks, whereas machine-readable formats list all rows.
+    """
     rejected = [row for row in rows if row["error"] is not None]
     printed = rows if output is not Format.TABLE else [row for row in rows if row["error"] is None]
     if printed or not env.is_terminal():

@@ -170,7 +170,11 @@ class StepOperations(BaseOperations):
         ).to_json()
 
     def _fetch_inputs(self, id: bytes, timeout: float | None) -> Operation[ListOf[Any] | None]:
-        """Return ``[parameters, rows]`` for the results that a task receives from others, or None if unavailable."""
+        """Fetch the results of other tasks that the task ``id`` receives as arguments.
+
+        Return ``[parameters, rows]``, where ``parameters`` describes which arguments are filled in and ``rows`` holds
+        the results. Return None if the broker cannot provide them.
+        """
         try:
             reply = yield from self.request(
                 lambda rid: m.GetTask(rid, id, PART_INPUTS, self.read_index()), m.GetReply, timeout
@@ -207,18 +211,18 @@ class StepOperations(BaseOperations):
         return Submitted(new_id, state=state_name(reply.state))
 
     def _inherited_row_numbers(self, id: bytes, step: str, timeout: float | None) -> Operation[ListOf[int]]:
-        """Return the numbers of the step history rows that a rerun of task ``id`` reuses: those finished before
-        ``step``.
+        """Return the numbers of the step history rows that a rerun of the task ``id`` reuses.
 
-        ``step`` is the hexadecimal key of the first step to run again. Raises ``InvalidRequest`` if the task has no
-        such step.
+        ``step`` is the hexadecimal key of the first step to run again. The rerun reuses the rows of the steps that had
+        finished before that step started. Raises ``InvalidRequest`` if the task has no such step.
         """
         try:
             key = bytes.fromhex(check_text("step", step))
         except ValueError:
             key = b""
         if key:
-            # Read every page, because an operator's resolution of a reused row can appear anywhere in the history.
+            # If the task was paused at a reused row, an operator's decision about that row must be reused too. The
+            # decision can appear anywhere later in the history, so read every page.
             steps = yield from self._fetch_all_rows(id, lambda _time_ms, row: _decode_without_result(row), timeout)
             row_numbers = rows_finished_before(steps, key)
             if row_numbers is not None:

@@ -13,7 +13,10 @@ class Batch:
     """Collects the messages that become tasks. Transient messages are sent immediately instead."""
 
     def __init__(self, channel: Any, put: Callable[[str, dict[str, Any]], None], size_max: int) -> None:
-        """``put`` publishes a single message to a queue. It is used for messages whose task ID is taken."""
+        """Create an empty batch, which is submitted automatically when it has ``size_max`` messages.
+
+        ``put`` publishes a single message to a queue. It is the fallback for a message whose task ID is already in use.
+        """
         self.channel = channel
         self._put = put
         self._size_max = size_max
@@ -23,6 +26,7 @@ class Batch:
         self.channel.basic_publish(message, batch=self, **kwargs)
 
     def add(self, queue: str, message: dict[str, Any]) -> None:
+        """Convert a Celery message to a tq task and add it to the batch. Submit the batch if it is now full."""
         self._tasks.append((self.channel.connection.build_task_spec(queue, message), queue, message))
         if len(self._tasks) >= self._size_max:
             self.flush()
@@ -30,8 +34,9 @@ class Batch:
     def flush(self) -> None:
         """Submit the collected tasks in one call.
 
-        A task whose ID is already in use is sent again individually, which resolves the conflict. If the broker rejects
-        tasks for any other reason, the remaining tasks are still submitted and ``BatchPublishError`` is raised.
+        If a task's ID is already in use (``Conflict``), its message is published again on its own. That path drops the
+        message if it is a duplicate, and otherwise gives it another ID. If the broker rejects tasks for any other
+        reason, the remaining tasks are still submitted and ``BatchPublishError`` is raised.
         """
         tasks, self._tasks = self._tasks, []
         results = self.channel.connection.tq.submit_many([task for task, _, _ in tasks])

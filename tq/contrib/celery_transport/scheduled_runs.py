@@ -98,30 +98,37 @@ def _is_instrumented() -> bool:
 
 
 def install() -> None:
-    """Report the start of scheduled runs in this process and its forks. Repeated calls have no effect."""
+    """Register the Celery signal receiver that reports the start of each scheduled run to Sentry and OpenTelemetry.
+
+    Forked processes inherit the receiver. Repeated calls have no effect.
+    """
     signal = signals.task_prerun
     signal.connect(_on_task_prerun, weak=False)
-    # OpenTelemetry's receiver reads the trace context from the request, so it must come after this one.
+    # Move this receiver to the front. It adds the trace context to the request, which OpenTelemetry's receiver then
+    # reads.
     with signal.lock:
         signal.receivers[:] = sorted(signal.receivers, key=lambda pair: pair[1] is not _on_task_prerun)
 
 
 def _on_task_prerun(task: Any, task_id: str, **_arguments: object) -> None:
-    """Record the trace span and Sentry check-in for a scheduled run, as ``celery beat`` would have done.
+    """Record the trace span and Sentry check-in for a scheduled run that is starting, as ``celery beat`` would have
+    done.
 
-    Other tasks lack the ``HEADER`` header and are ignored.
+    tq's beat scheduler stores the monitoring settings in the message header named ``HEADER``. A task without that
+    header is ignored.
     """
     request = task.request
-    reports = getattr(request, HEADER, None)
-    if reports is None:
+    monitoring = getattr(request, HEADER, None)
+    if monitoring is None:
         return
-    # A retry copies these headers. It belongs to the same run, so it must not report a start again.
+    # A retry copies the request's headers. It belongs to the same run and must not report a second start, so remove the
+    # header.
     request.headers = {name: value for name, value in (request.headers or {}).items() if name != HEADER}
-    submitted_ms = uuid.UUID(task_id).int >> 80  # the cluster gives each run a UUIDv7
-    if reports["is_traced"] and "opentelemetry.trace" in sys.modules:
+    submitted_ms = uuid.UUID(task_id).int >> 80  # The task ID is a UUIDv7, which starts with its creation time.
+    if monitoring["is_traced"] and "opentelemetry.trace" in sys.modules:
         request.update(_record_publish_span(task, task_id, submitted_ms))
-    if reports["monitor"] is not None and _get_sentry_integration() is not None:
-        monitor = {**reports["monitor"], CHECK_IN: uuid.UUID(task_id).hex}
+    if monitoring["monitor"] is not None and _get_sentry_integration() is not None:
+        monitor = {**monitoring["monitor"], CHECK_IN: uuid.UUID(task_id).hex}
         check_in(monitor, "in_progress")
         # Sentry's own receivers close the check-in when they find these headers.
         request.headers |= monitor | {"sentry-monitor-start-timestamp-s": str(submitted_ms / 1000)}
@@ -144,10 +151,10 @@ def _record_publish_span(task: Any, task_id: str, submitted_ms: int) -> dict[str
 
 
 def find_monitor(headers: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the Sentry cron check-in for a task's message, or None if the task is not monitored.
+    """Return the Sentry cron monitor and check-in ID from a task's message headers, or None if it is not monitored.
 
-    tq's scheduler stores the monitor under ``HEADER``, and the check-in ID is the task ID. With Celery's own scheduler,
-    Sentry writes its own headers.
+    If tq's beat scheduler created the message, the monitor is in tq's own header (``HEADER``), and the task ID serves
+    as the check-in ID. If Celery's own scheduler published it, Sentry has written the values to separate headers.
     """
     if monitor := headers.get(HEADER, {}).get("monitor"):
         return {**monitor, CHECK_IN: uuid.UUID(headers["id"]).hex}
@@ -155,7 +162,10 @@ def find_monitor(headers: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def check_in(monitor: Mapping[str, Any], status: str) -> None:
-    """Send a check-in if this process monitors beat tasks."""
+    """Report the ``status`` of a scheduled run, such as "in_progress", to its Sentry cron monitor.
+
+    Nothing is sent unless Sentry's Celery integration is active with ``monitor_beat_tasks=True``.
+    """
     if _get_sentry_integration() is not None:
         from sentry_sdk.crons import capture_checkin
 

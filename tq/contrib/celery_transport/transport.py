@@ -118,35 +118,45 @@ class Transport(virtual.Transport):
         exempt_continuations()  # A task's `retry` and `replace` must bypass any transactional outbox.
 
     def _get_process_state(self) -> tuple[int, Client, Publisher, Bindings]:
-        """Return this process's ID, client, publisher and bindings, creating them again after a fork.
+        """Return the process ID and the objects that cannot be shared across a fork, creating them again in a new
+        process.
 
-        A server may load an app, publish a message and then fork, and Celery keeps its connections across the fork.
+        Those objects are the tq client, the publisher of broadcast messages, and the table of exchange bindings. A
+        server may load an app, publish a message and then fork, and Celery keeps its connections across the fork.
         """
         pid = os.getpid()
         if self._process_state is None or self._process_state[0] != pid:
-            tq = get_client(self._url, self.client.transport_options, self.client.ssl, fail_fast=True)
+            tq_client = get_client(self._url, self.client.transport_options, self.client.ssl, fail_fast=True)
             self.subscribers.clear()
             self._process_state = (
                 pid,
-                tq,
-                Publisher(tq, partial(self._copy_to_durable_queues, tq, Bindings(tq))),
-                Bindings(tq),
+                tq_client,
+                Publisher(tq_client, partial(self._copy_to_durable_queues, tq_client, Bindings(tq_client))),
+                Bindings(tq_client),
             )
         return self._process_state
 
     def _copy_to_durable_queues(self, tq: Client, bindings: Bindings, message: TransientMessage) -> None:
-        """Submit a transient message to the durable queues that are bound to its exchange, such as an event archive."""
+        """Store a broadcast message, such as a Celery event, in each durable queue that is bound to its exchange.
+
+        Such a message is transient: it normally reaches only the consumers that are listening at that moment. A durable
+        queue, such as an event archive, receives it as a tq task instead.
+        """
         exchange, routing_key, data = message
         for queue in bindings.find_queues(exchange, routing_key) if exchange else ():
             tq.submit_spec(self.build_task_spec(queue, decode_message(data)))
 
     def submit(self, task: TaskSpec) -> None:
-        """Submit a task. If no broker is reachable, record the time so that reconnecting fails quickly."""
-        tq = self.tq
+        """Submit a task to the tq cluster.
+
+        If no broker is reachable, kombu reconnects next. The time of the failure is recorded so that
+        ``establish_connection`` then uses a short timeout.
+        """
+        tq_client = self.tq
         try:
-            tq.submit_spec(task)
+            tq_client.submit_spec(task)
         except BrokerUnavailable:
-            _LAST_OUTAGE_S[tq] = CLOCK.monotonic_s()
+            _LAST_OUTAGE_S[tq_client] = CLOCK.monotonic_s()
             raise
 
     def build_task_spec(self, queue: str, message: dict[str, Any], *, is_id_taken: bool = False) -> TaskSpec:
@@ -160,7 +170,11 @@ class Transport(virtual.Transport):
 
     @property
     def tq(self) -> Client:
-        """The tq client for the current thread. Inside a task it waits for the brokers, and elsewhere it fails fast."""
+        """The tq client to use on the current thread.
+
+        Inside a running task, this is a client that keeps retrying while no broker is reachable. Everywhere else, such
+        as in a web request, it is a client that fails quickly.
+        """
         _pid, fail_fast_client, _publisher, _bindings = self._get_process_state()
         return (
             get_client(self._url, self.client.transport_options, self.client.ssl) if is_in_task() else fail_fast_client
@@ -194,23 +208,25 @@ class Transport(virtual.Transport):
         return self._url if include_password else redact_url(self._url, mask)
 
     def establish_connection(self) -> Transport:
-        """Check that a broker responds. The check is skipped when writing to an outbox, which must work without a
-        broker.
+        """Check that a broker responds, or raise BrokerUnavailable. kombu calls this to open the connection.
+
+        The check is skipped inside a transactional outbox block. Tasks are then written to the application's database,
+        which must work without a broker.
 
         kombu makes several connection attempts. After a recent failure the timeout is shortened, so that only the first
         attempt waits for the full ``connect_timeout``. Inside a task, every attempt uses the client's default timeout.
         """
         if current_outbox() is not None:
             return self
-        tq = self.tq
+        tq_client = self.tq
         wait_s = None if is_in_task() else (self.client.connect_timeout or None)
-        has_failed_recently = CLOCK.monotonic_s() - _LAST_OUTAGE_S.get(tq, -OUTAGE_WINDOW_S) < OUTAGE_WINDOW_S
+        has_failed_recently = CLOCK.monotonic_s() - _LAST_OUTAGE_S.get(tq_client, -OUTAGE_WINDOW_S) < OUTAGE_WINDOW_S
         if wait_s is not None and has_failed_recently:
             wait_s = min(wait_s, OUTAGE_CONNECT_TIMEOUT_S)
         try:
-            tq.tell([], timeout=wait_s)  # Publishing no messages serves as a ping.
+            tq_client.tell([], timeout=wait_s)  # Publishing no messages serves as a ping.
         except BrokerUnavailable:
-            _LAST_OUTAGE_S[tq] = CLOCK.monotonic_s()
+            _LAST_OUTAGE_S[tq_client] = CLOCK.monotonic_s()
             raise
         return self
 
@@ -230,23 +246,29 @@ class Transport(virtual.Transport):
             self.inbox.close()
 
     def get_subscriber(self, name: str) -> Subscriber:
-        """Return the publish/subscribe subscriber of a transient queue, creating it if necessary.
+        """Return the subscriber that receives the messages of the transient queue ``name``, creating it if necessary.
 
-        A new subscriber listens on the default exchange (``""``) for the queue's own name.
+        A transient queue stores nothing, and exists only while its consumer listens. A new subscriber listens on the
+        default exchange (``""``), with the queue's name as the routing key.
         """
         if name not in self.subscribers:
             self.subscribers[name] = Subscriber(self.tq, name, uuid.uuid4(), {("", name): None})
         return self.subscribers[name]
 
     def unsubscribe(self, name: str) -> bool:
-        """Close a transient queue and remove its bindings. Returns False if there is no such transient queue."""
+        """Close a transient queue, which exists only while its consumer listens, and remove its bindings.
+
+        Return False if this connection has no transient queue with that name.
+        """
         subscriber = self.subscribers.pop(name, None)
         if subscriber is None:
             return False
         subscriber.close()
+        # Remember the name, because kombu may ask to delete the queue again.
         self.deleted_queues.append(name)
         DECLARED_QUEUES.pop(name, None)
         self.state.queue_bindings_delete(name)
+        # Each row of kombu's routing table is (routing key, pattern, queue name).
         for exchange in self.state.exchanges.values():
             exchange["table"][:] = [row for row in exchange["table"] if row[2] != name]
         return True
@@ -254,7 +276,11 @@ class Transport(virtual.Transport):
     # ---- receiving ---------------------------------------------------------------------------------
 
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
-        """Deliver the next item. Raises TimeoutError if there is none, or the error that stopped a consumer."""
+        """Wait for the next messages that a consumer has received, and deliver them to Celery through their channel.
+
+        Raises TimeoutError if nothing arrives within ``timeout`` seconds. If an error has stopped a consumer, that
+        error is raised instead.
+        """
         channel, item = self.inbox.take(timeout)
         if isinstance(item, TqError):
             raise item
@@ -270,7 +296,10 @@ class Transport(virtual.Transport):
             self._wakeup_timer.cancel()
 
     def on_readable(self, connection: Transport, loop: Any) -> None:
-        """Deliver one item. The event loop calls this again while more are waiting."""
+        """Deliver the next received message to its consumer, if there is one, without blocking.
+
+        Celery's event loop calls this repeatedly for as long as messages are waiting.
+        """
         try:
             self.drain_events(connection, timeout=0)
         except TimeoutError:

@@ -53,10 +53,11 @@ class DjangoApp(App):
 
     @property
     def handlers(self) -> Handlers:
-        """The handlers of all tasks that have been imported so far."""
+        """A tq handler for each Django task that has been imported so far, named by the dotted path of its function."""
         handlers = Handlers()
         for path, task in find_imported_tasks().items():
             options = self.get_task_options(task)
+            # This predicate decides which errors are never retried. Without either option, no error is ruled out.
             is_permanent = make_permanence_check(options.get("retry_on"), options.get("give_up_on")) or (
                 lambda _: False
             )

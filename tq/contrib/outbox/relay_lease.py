@@ -54,11 +54,14 @@ class Lease:
         return bool(self._run("SELECT 1 FROM tq_outbox_relay WHERE id = 1 AND holder = ?", self._name))
 
     def acquire(self) -> bool:
-        """Take or renew the lease that lets one relay send outbox rows. Return whether this relay holds it afterwards.
+        """Take or renew the lease, and return whether this relay holds it afterwards.
 
-        Row 1 of ``tq_outbox_relay`` is the lease. It can be taken if it has expired, or if its expiry is implausibly
-        far in the future. Row 2, if present, names a relay that has requested the lease. A holder that has had the
-        lease for ``HANDOVER_AFTER_MS`` hands it over to that relay.
+        A relay is a process that sends the rows of the outbox table to the brokers, and only the lease's holder may
+        send. Row 1 of ``tq_outbox_relay`` is the lease. It can be taken if it has expired, or if its expiry is
+        implausibly far in the future.
+
+        Row 2, if present, names a relay that has requested the lease. A holder that has had the lease for
+        ``HANDOVER_AFTER_MS`` hands it over to that relay.
         """
         now_ms, was_held = self._clock.wall_ms(), self.is_held
         self._run(
@@ -75,10 +78,11 @@ class Lease:
         if not was_held:
             self._acquired_ms = self._clock.monotonic_ms()
         self.is_requested = False
+        # This relay had requested the lease and now holds it, so delete its request.
         if holders.get(_REQUEST_ROW) == self._name:
             self._withdraw()
         elif _REQUEST_ROW in holders and self._clock.monotonic_ms() - self._acquired_ms >= HANDOVER_AFTER_MS:
-            # The lease is short, because the relay that requested it may have died.
+            # Hand the lease over with an early expiry, because the relay that requested it may have died since.
             self._run(
                 "UPDATE tq_outbox_relay SET holder = ?, until_ms = ? WHERE id = 1",
                 holders[_REQUEST_ROW],
@@ -107,7 +111,11 @@ class Lease:
         self._hold_until(self._clock.wall_ms() + IDLE_MS)
 
     def release(self) -> None:
-        """Let the lease expire immediately if this relay holds it, and withdraw this relay's request for it, if any."""
+        """Give up the right to send outbox rows, so that another relay process can take over immediately.
+
+        If this relay holds the lease, its expiry time is set to 0. If it has asked the holder for the lease, that
+        request is deleted.
+        """
         self._hold_until(0)
         if self.is_requested:
             self._withdraw()

@@ -51,7 +51,10 @@ class TableOutbox:
 
 
 def build_rows(submissions: list[OutboxEntry]) -> Rows:
-    """Return the values of ``COLUMNS`` for each request."""
+    """Return one row of the outbox table for each submission, with its values in the order of ``COLUMNS``.
+
+    The ``type`` column holds both the task type and the addresses of the brokers that should receive the task.
+    """
     now_ms = RealClock().wall_ms()
     return [
         (submission.id, join_type(submission.type, submission.destination), submission.queue, now_ms, submission.data)
@@ -127,15 +130,20 @@ def _build_connection_error(connection: object, reason: str) -> InvalidRequest:
 
 
 def _get_bind_options(session: Any) -> dict[str, Any]:
-    """Return the arguments of ``execute`` that choose the database for a session without a default one."""
+    """Return the extra arguments that a SQLAlchemy session's ``execute`` needs in order to insert outbox rows.
+
+    A session with a default database needs none. If it has no default but is bound to exactly one database, the
+    arguments select that one. Otherwise the choice is ambiguous, and InvalidRequest is raised.
+    """
     from sqlalchemy import text
     from sqlalchemy.exc import UnboundExecutionError
 
     blocking = getattr(session, "sync_session", session)
     try:
+        # Ask which database would run the outbox's INSERT statement. This raises if the session has no default.
         blocking.get_bind(mapper=None, clause=text(_NAMED))
     except UnboundExecutionError as error:
-        # The mapping is public since SQLAlchemy 2.1.
+        # `binds` lists the session's databases. The attribute is private before SQLAlchemy 2.1.
         binds = set((blocking.binds if hasattr(blocking, "binds") else blocking._Session__binds).values())
         if len(binds) != 1:
             raise _build_connection_error(

@@ -25,7 +25,11 @@ class EventListener(Actor):
         self.events = 0  # The number of events received.
 
     def act(self) -> None:
-        """Subscribe to events, resuming after the last one received. While subscribed, occasionally send a ping."""
+        """Take this simulated client's next action: subscribe to events if it is not subscribed, or else maybe send a
+        ping.
+
+        A new subscription covers all tasks, and resumes after the last event that was received.
+        """
         if not self._is_subscribed:
             self._is_subscribed = True
             self.request(

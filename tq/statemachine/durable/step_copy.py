@@ -32,15 +32,17 @@ _UNLIMITED: Final = 1 << 62
 
 
 def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numbers: list[int]) -> None:
-    """Start copying the chosen step records to the task that reruns ``task``. The caller saves that successor.
+    """Start copying the step records ``record_numbers`` from a finished task to ``successor``, the task that reruns it.
 
-    Their compensations (undos) are copied immediately. Only the first SLICE_BYTES of the records are copied now, and a
-    timer copies the rest in later log entries.
+    The steps' compensations (undos) are copied immediately. Only the first SLICE_BYTES of the records are copied now,
+    and a timer copies the rest in later log entries. The caller must save ``successor`` afterwards.
     """
     txn, header = ctx.txn, step_log.read_header(ctx.txn, task)
-    _copy_remaining(ctx, task.id)  # The task may itself be a recent successor.
+    # The task may itself be a rerun whose records are still being copied, so finish that copy first.
+    _copy_remaining(ctx, task.id)
     numbers = record_numbers
-    # Records of a durable history refer to each other by number, so fillers replace the omitted ones.
+    # The records of a durable task refer to each other by number, so they must keep their numbers. An empty filler
+    # record takes the place of each one that is not copied.
     if header.is_durable:
         chosen = set(record_numbers)
         numbers = [number if number in chosen else FILLER for number in range(record_numbers[-1] + 1)]
@@ -57,6 +59,7 @@ def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numb
         txn, successor.id, step_log.Header(len(numbers), undo_bytes, undo_count, is_durable=header.is_durable)
     )
     copy = PendingCopy(source=task.id, copied_count=0, due_ms=0, numbers=numbers)
+    # Log formats before DURABLE_FORMAT have no timer for continuing a copy, so they copy everything now.
     _copy_slice(ctx, successor.id, copy, SLICE_BYTES if ctx.state_format >= DURABLE_FORMAT else _UNLIMITED)
 
 
@@ -73,6 +76,7 @@ def release(ctx: ApplyContext, task: t.Task) -> None:
     An unfinished copy into this task is dropped. Each copy from this task into a rerun is completed now, while the
     records still exist.
     """
+    # No copy can be unfinished if the task has no step records, or if the log format is too old for copying in slices.
     if ctx.state_format < DURABLE_FORMAT or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         return
     _pop_pending_copy(ctx, task.id)

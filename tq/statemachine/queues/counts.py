@@ -50,7 +50,10 @@ class TaskCounts:
         return _queue_numbers(self._previous)
 
     def take_changed_queues(self) -> set[int]:
-        """Return the queues whose counters changed since the last call. The first call returns all with tasks."""
+        """Return the numbers of the queues whose counters have changed since the last call.
+
+        The first call returns every queue that has tasks.
+        """
         queues = _queue_numbers(self._changed_keys)
         self._changed_keys.clear()
         return queues

@@ -78,9 +78,10 @@ class QueueSettings:
         return self.dead_keep_ms if state is State.DEAD else self.finished_keep_ms
 
     def to_view(self) -> QueueSettingsView:
-        """Return the settings under the names by which they are set.
+        """Return the settings as a dictionary for a client, with the same names that clients use to change them.
 
-        The settings that log format 3 added are omitted unless they are set, so that older responses stay the same.
+        ``FORMAT_3_SETTINGS`` were added in a later version of the log format. They are omitted unless they are set, so
+        that the responses to older log entries stay the same.
         """
         pause, retry = self.pause, self.retry
         newer_settings = {name: value for name in FORMAT_3_SETTINGS if (value := getattr(self, name)) is not None}
@@ -110,13 +111,15 @@ def apply_changes(
     """Validate changes to a queue's settings, and return the new settings.
 
     Args:
-        changes: ``[name, value]`` pairs, named as in ``to_view``. None resets a setting. ``paused`` is a boolean, and
-            can come with a ``reason``.
-        format_: The format of the log entry. None allows all settings.
+        changes: ``[name, value]`` pairs. A value of None resets the setting. ``paused`` is a boolean, and can come with
+            a ``reason``.
+        by: Who made the change. It is recorded, together with ``now_ms``, if the queue is paused.
+        format_: The version of the log entry that holds the changes. An entry before version 3 rejects the settings
+            that were added later, as it did when it was written. None allows all settings.
 
     Raises:
         InvalidRequest: A value is invalid.
-        Unsupported: A setting does not exist in this format.
+        Unsupported: A setting is unknown, or does not exist in this version.
     """
     values = {}
     for name, value in changes:
@@ -208,6 +211,7 @@ def _encode(settings: QueueSettings) -> bytes:
 
 
 def _decode(raw: bytes) -> QueueSettings:
+    """Parse a queue's stored settings, a CBOR map in which the pause, the retry policy and the rates are lists."""
     values = cbor.loads(raw)
     pause, retry = values.pop("paused", None), values.pop("retry", None)
     values |= {name: Rate(*values[name]) for name in ("rate", "key_rate") if name in values}
@@ -261,7 +265,10 @@ class QueueSettingsIndex:
         return number in self._all
 
     def take_changed_queues(self) -> set[int]:
-        """Return the queues whose settings changed since the last call. The first call returns all with settings."""
+        """Return the numbers of the queues whose settings have changed since the last call.
+
+        The first call returns every queue that has settings other than the defaults.
+        """
         queues, self._changed_queues = self._changed_queues, set()
         return queues
 

@@ -97,6 +97,11 @@ def build_activity(query: Mapping[str, str], history: History | None) -> Activit
 
 
 def _choose_default_range(history: History | None) -> TimeRange:
-    """Return the last hour, or a shorter range that holds all the data of a cluster that has started recently."""
+    """Return the time range that the chart shows if the user has not chosen one.
+
+    That is normally the last hour. If the cluster has recorded less than an hour, it is the shortest range that holds
+    all the data.
+    """
+    # `submitted` has one count per interval of `step` seconds. The count is None for an interval without data.
     recorded_s = HOUR_S if history is None else history.step * sum(count is not None for count in history.submitted)
     return next(option for option in TIME_RANGES if option.length_s >= min(recorded_s, HOUR_S))

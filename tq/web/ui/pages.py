@@ -182,7 +182,11 @@ class Pages:
     # ---- shared by all pages -------------------------------------------------------------------------
 
     def _build_endpoint(self, handler: PageHandler) -> Callable[[Request], Awaitable[Response]]:
-        """Wrap a handler with the cross-site check and authentication, and render its errors as pages."""
+        """Wrap a page handler with the security checks and authentication, and render its errors as pages.
+
+        The checks reject cross-site requests, and URLs that contain the secret of an API key. A visitor who is not
+        signed in is redirected to the sign-in page.
+        """
 
         async def endpoint(request: Request) -> Response:
             try:
@@ -360,13 +364,10 @@ class Pages:
         )
 
     async def _show_queue(self, page: PageRequest) -> Response:
-        """Render one queue's page. A queue that does not exist yet is shown as empty.
-
-        A name that contains a slash is passed in the query, with ``~`` in its place in the path. ``list_problems``
-        receives a dummy status of a healthy cluster, so that it reports only this queue's problems.
-        """
+        """Render a queue's page, with its activity, settings and problems. An unknown queue is shown as empty."""
         request, client = page.request, page.context.client
         name = request.path_params["name"]
+        # A name that contains a slash cannot be part of the path. The path then has "~", and the query has the name.
         if name == "~":
             name = request.query_params.get("name", "")
         is_day = activity.needs_day_history(request.query_params)
@@ -377,6 +378,8 @@ class Pages:
             lambda: fetch_or_none(client.cluster_status(timeout=LEADER_TIMEOUT_S)),
         )
         queue = existing or QueueInfo(name)
+        # `_filter_marks` removes other queues' events from the chart. `list_problems` receives the dummy status of a
+        # healthy cluster, so that it reports only this queue's problems.
         return self._render(
             request,
             page,
@@ -488,6 +491,7 @@ class Pages:
         return self._render(page.request, page, "durable.html", filters=filters, **values)
 
     async def _show_group(self, page: PageRequest) -> Response:
+        """Render the page of a group of tasks. The ``cursor`` parameter selects which part of its members is listed."""
         request = page.request
         id = tasks.UUID.validate("id", request.path_params["id"])
         values = await group_page.load_page(
@@ -504,7 +508,11 @@ class Pages:
         return self._render(page.request, page, "jobs.html", jobs=recent_jobs)
 
     async def _show_job(self, page: PageRequest) -> Response:
-        """Render a bulk operation's progress. The ``of`` parameter is the number of tasks that its preview counted."""
+        """Render the progress page of a bulk operation (a job), which retries, purges or cancels many tasks.
+
+        The ``of`` parameter is the number of tasks that the confirmation page counted, or 0 if that is unknown. It is
+        the maximum of the progress bar, unless the job has already changed more tasks than that (``job.done``).
+        """
         request = page.request
         job = await jobs.get_job(page.context, tasks.UUID.validate("id", request.path_params["id"]))
         expected_count = _get_int_parameter(request, "of")
@@ -556,6 +564,10 @@ class Pages:
         )
 
     async def _show_cluster(self, page: PageRequest) -> Response:
+        """Render the cluster page, with the nodes, their problems, and the new nodes that are waiting to be added.
+
+        The template's ``source`` is the cluster name and the responding node, which the page header shows.
+        """
         status = cast(ClusterStatus, await page.context.client.cluster_status())
         problems = list_problems(status, (), ())
         return self._render(
@@ -777,10 +789,10 @@ class Pages:
         )
 
     async def _create_key(self, page: PageRequest) -> Response:
-        """Create an API key and show its secret.
+        """Create an API key from the submitted form, and show its secret.
 
-        The form already contains the secret. After a double click, the second response can therefore show the same
-        secret as the first.
+        The secret was generated when the form was rendered, and comes back in the field ``key``. If a double click
+        submits the form twice, both responses therefore show the same secret.
         """
         form = await read_form(page.request)
         key = form.pop("key", [None])[0]
@@ -872,7 +884,10 @@ def _may_run(page: PageRequest, operation: str) -> bool:
 
 
 def _get_selection_action(page: PageRequest) -> selection.SelectionAction:
-    """Return the action that the request's path names. Raises NotFound, or PermissionDenied if the visitor lacks it."""
+    """Return the action, such as retry or cancel, that the URL asks to apply to the tasks that the user has selected.
+
+    Raises NotFound if there is no such action, or PermissionDenied if the user's API key does not allow it.
+    """
     action = selection.ACTIONS.get(page.request.path_params["action"])
     if action is None:
         raise NotFound("the web UI has no action at this address")
@@ -1022,7 +1037,11 @@ def _sanitize_redirect(path: str) -> str:
 
 
 def _expand_repeated_parameters(request: Request, parameters: Mapping[str, str]) -> dict[str, list[str]]:
-    """Convert ``parameters`` to lists of values, restoring the values of any parameter that the query repeats."""
+    """Convert ``parameters``, which has one value per name, to a list of values per name.
+
+    A query can repeat a parameter, as in ``state=dead&state=pending``, so the list is read from the request. A
+    parameter that the caller added, and that is not in the query, keeps its single value.
+    """
     return {
         name: [text for text in request.query_params.getlist(name) if text] or [value]
         for name, value in parameters.items()
@@ -1030,12 +1049,18 @@ def _expand_repeated_parameters(request: Request, parameters: Mapping[str, str])
 
 
 def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any) -> str:
-    """Return the flash message that confirms a successful operation."""
+    """Return the message that the next page shows to confirm that the API operation named ``operation`` succeeded.
+
+    ``form`` holds the submitted fields, and ``result`` is the operation's return value.
+    """
+    # A `Job` is the status of a bulk operation. Its `verb` is "retry", "purge" or "cancel", `done` is the number of
+    # tasks changed so far, and `finished` is whether the operation has ended.
     if isinstance(result, Job):
         if operation == "stop_job":
             return "Bulk operation stopped." if result.end == "stopped" else "The bulk operation had already finished."
         summary = f"{PAST_TENSES[result.verb]} {pluralize(result.done, 'task')}"
         return f"{summary}." if result.finished else f"{summary}. More tasks match, so repeat the action."
+    # An operator has told paused durable tasks how to continue.
     if isinstance(result, Resolved):
         return _describe_resolution(form["action"][0], result)
     if operation == "run_task_again":
@@ -1049,7 +1074,11 @@ def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any
 
 
 def _describe_resolution(action: str, resolved: Resolved) -> str:
-    """Return the message to show after paused durable tasks were resolved. It is marked as an error if any failed."""
+    """Return the message to show after an operator has told paused durable tasks how to continue (resolved them).
+
+    A durable task pauses when its code no longer matches its step history. ``action`` is the operator's choice. If the
+    broker rejected it for some of the tasks, the message gets the prefix that displays it as an error.
+    """
     count = pluralize(len(resolved.ids), "task")
     summary = f"Trying {count} again now." if action == "retry" else f"Resolved {count}."
     if not resolved.rejected:

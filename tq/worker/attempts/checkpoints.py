@@ -38,6 +38,7 @@ class InterruptibleWait:
         self._error: TqError | None = None
 
     def resolve(self, error: TqError | None) -> None:
+        """End the wait, because the broker has responded. If ``error`` is not None, the waiting thread raises it."""
         self._error = error
         self.is_resolved = True
         self._event.set()
@@ -49,9 +50,10 @@ class InterruptibleWait:
     def wait(self) -> None:
         """Block until ``resolve`` is called, and raise the error that it was given, if any.
 
-        Being woken without a result means that the attempt was cancelled. The thread then polls for a while, because
-        the worker's ``Stopped`` exception cannot be delivered during a blocking wait. If no exception arrives, the
-        thread blocks again.
+        To stop a cancelled handler, the worker raises the exception ``Stopped`` in the handler's thread. Python cannot
+        deliver that exception while the thread is blocked, so the worker also wakes this wait without a result. The
+        thread then polls for a while, which gives the exception a chance to arrive. If none arrives, the thread blocks
+        again.
         """
         self._event.wait()
         if not self.is_resolved:
@@ -92,7 +94,10 @@ def save_checkpoint(context: Context, data: bytes | None) -> None:
 
 
 def fetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) -> Page:
-    """Fetch the next page of the task's dependency results or step history. Blocks interruptibly."""
+    """Fetch the page at ``cursor`` of the results of the task's dependencies, and block until it arrives.
+
+    With ``is_step_log``, the page comes from the task's step history instead.
+    """
     if current_loop_library():
         raise InvalidRequest(
             "cannot fetch the next page of dependency results, because that would block the event loop. Declare the "
@@ -107,6 +112,7 @@ def fetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) ->
             results.append(page)
         wait.resolve(page if isinstance(page, TqError) else None)
 
+    # Cancelling the attempt wakes every wait in this list, so that the worker can stop the thread.
     waits = context.side_state.blocked_waits
     waits.append(wait)
     try:

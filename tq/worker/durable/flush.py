@@ -28,6 +28,7 @@ def wait_until(step_log: StepLog, condition: Condition) -> None:
     """
     if condition():
         return
+    # Cancelling the attempt wakes every wait in this list, so that the worker can stop the thread.
     waits = step_log.context.side_state.blocked_waits
     waiter = InterruptibleWait()
     waits.append(waiter)
@@ -58,13 +59,20 @@ async def await_until(step_log: StepLog, condition: Condition) -> None:
 
 
 def load_history(step_log: StepLog) -> None:
-    """Load the task's complete step history. Called before the function starts."""
+    """Load the task's complete step history before its function starts, and block until that is done.
+
+    The first page of the history arrived together with the task. Any further pages are fetched from the broker.
+    """
     step_log.load_granted()
     while step_log.cursor is not None:
         step_log.load_page(*fetch_page(step_log.context, step_log.cursor, is_step_log=True))
 
 
 async def aload_history(step_log: StepLog) -> None:
+    """Load the task's complete step history before its function starts, without blocking the event loop.
+
+    The first page of the history arrived together with the task. Any further pages are fetched from the broker.
+    """
     step_log.load_granted()
     while step_log.cursor is not None:
         step_log.load_page(*await afetch_page(step_log.context, step_log.cursor, is_step_log=True))
@@ -78,6 +86,7 @@ def flush(step_log: StepLog) -> None:
 
 
 async def aflush(step_log: StepLog) -> None:
+    """Wait until the broker has stored all queued step records. If it cannot store them, raise that error."""
     await await_until(step_log, step_log.writer.is_flushed)
     if step_log.writer.failure is not None:
         raise step_log.writer.failure
@@ -108,7 +117,11 @@ async def afinish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutc
 
 
 def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
-    """Return PAUSE if the task's code no longer matches its step history, and otherwise WAIT for a suspended task."""
+    """Return the outcome to report for a durable task that tq has stopped before its function finished.
+
+    The outcome is PAUSE if the task's code no longer matches its step history. Otherwise the task was suspended, and
+    the outcome is WAIT, together with what the task is waiting for.
+    """
     if step_log.divergence is not None:
         return (PAUSE, step_log.divergence.to_body())
     return (WAIT, step_log.waits.suspension)
@@ -117,8 +130,9 @@ def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
 def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
     """Prevent further steps after the task function has ended.
 
-    If the function returned normally, a coroutine or thread that it left running and that still needs a step or wait is
-    reported with a warning.
+    The function may have returned while a coroutine or thread that it started (a branch) is still running. If such a
+    branch later tries to run a step or to wait, that work is lost, and a warning is logged. There is no warning if the
+    function failed, or if the task is being suspended or paused (``is_stopping``).
     """
     kind, _body = outcome
     has_returned = kind in (COMPLETE, FOLLOW)  # FOLLOW means that the function returned a workflow.
@@ -127,15 +141,17 @@ def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
 
 
 def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
-    """Append the final records of a run to the task's step history.
+    """Append the final records to the task's step history after the task function has ended.
 
-    These list the stored steps that the run did not replay and, if the attempt failed, the step errors that the
-    function did not handle. A worker also recommends ``@app.durable_task`` for an ordinary task that uses steps.
+    The history may hold steps from earlier attempts that the function did not call this time. One record lists them, so
+    that later attempts need not call them either. If the attempt failed, the step errors that the function did not
+    handle are recorded too.
     """
     kind, body = outcome
     context = step_log.context
     if context.codec is None:  # The codec is set just before the function is called, so it was never called.
         return
+    # This is an ordinary ``@app.task`` that uses steps, so advise the user to declare it with ``@app.durable_task``.
     if not step_log.requires_full_replay and is_worker():
         recommend_durable_task(context)
     step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
@@ -147,8 +163,8 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
 def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
     """Return the outcome to report to the broker after a task that uses steps has run.
 
-    If the step history could not be stored, that error replaces the function's ``outcome``. If the task was suspended,
-    or its code no longer matches its history, a WAIT or PAUSE outcome replaces it.
+    This is normally the function's own ``outcome``, with two exceptions. If the step history could not be stored, that
+    error is reported. If the task was suspended, or its code no longer matches its history, WAIT or PAUSE is reported.
     """
     if step_log.writer.failure is not None:
         outcome = (
@@ -161,7 +177,8 @@ def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome
     kind, body = outcome
     if kind in (FAIL, MISMATCHED) and len(body) == BASIC_FAILURE_FIELDS:  # Both kinds have the body of a failure.
         (error_type, _message, _traceback), is_permanent, _retry_after_ms = body
-        # If tq, rather than the application, ruled out a retry, corrected code could still continue the task. A fourth
+        # ``is_futile`` recognizes the permanent failures that tq itself causes, such as a result that is too large to
+        # store. The application did not choose to give up, so the task may continue once its code is fixed. A fourth
         # item of False tells the broker so.
         if is_permanent and is_futile(error_type):
             return (kind, [*body, False])

@@ -162,7 +162,10 @@ class HeartbeatThread(threading.Thread):
         return self._wakeup.wait(max(0, wait_ms) / 1000)
 
     def _slow_steps(self, snapshot: SessionSnapshot) -> list[tuple[int, str, int]]:
-        """Return the steps that have been running for at least ``STEP_CHECK_MS``, oldest first."""
+        """Return the steps of durable tasks that have been running for at least ``STEP_CHECK_MS``, oldest first.
+
+        Heartbeats report these steps to the broker. Each item is (the attempt's fencing token, step name, start time).
+        """
         before_ms = self._clock.monotonic_ms() - STEP_CHECK_MS
         steps = [(fence, name, started_ms) for fence, name, started_ms in snapshot.steps if started_ms <= before_ms]
         return sorted(steps, key=lambda step: step[-1])[: m.RUNNING_STEPS_MAX]
