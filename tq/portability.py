@@ -52,7 +52,11 @@ FULL_SYNC_UNSUPPORTED_ERRNOS: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EN
 
 
 def sync_data(descriptor: int) -> None:
-    """Make a file's content and size survive a power loss. Raises OSError, after which it must not be retried."""
+    """Make a file's content and size survive a power loss. Raises OSError.
+
+    Do not retry after an error. The kernel may have discarded the unwritten data, so a second call could succeed
+    although the data is lost.
+    """
     if sys.platform == "linux":
         os.fdatasync(descriptor)
     else:

@@ -146,7 +146,8 @@ class App(CopiedByReference):
         self._client_pid = 0  # The process that created `_client`.
         self._open_blocks = 0  # The number of open `with app:` blocks across all threads.
         self._client_overrides: list[Any] = []  # The clients installed with `use`. The last one is in effect.
-        self.stands_as = ""  # The app's name in its module, cached when it is first pickled.
+        # The name of the module-level variable that holds this app. It is looked up when the app is first pickled.
+        self.stands_as = ""
         self._async_clients = AsyncClients()
         self.teller = PartPublisher(self)  # Publishes the partial results that tasks stream.
         register_for_fork(self)

@@ -54,6 +54,8 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._app = app
         self._submitted = submitted
         self._decode = decode
+        # A running task that submits its own successor with the same unique key gets itself back as a duplicate. The
+        # successor then never runs, which deserves a warning.
         if submitted.outcome == "duplicate":
             warn_if_self_duplicate(submitted.raw_id)
 
@@ -342,17 +344,25 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     # ---- Internal ------------------------------------------------------------------------------------
 
     def result_here(self, timeout: float | None) -> T:
-        """Wait for the result without giving up the calling task's worker slot. The caller is never suspended."""
+        """Block the calling thread until the task has finished, and return its result.
+
+        When a durable task calls ``result``, it can be suspended, which frees its worker slot. This method never
+        suspends the caller, so a calling task keeps its slot while it waits.
+        """
         self._raise_if_rejected()
-        # Without a timeout, the ID is passed so that a task cannot wait forever for its own result.
+        # A task that waits for itself without a timeout would never finish. The ID is passed to detect that and raise.
         with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
             info = self._app.client.wait(self._submitted.raw_id, timeout)
         return self._extract_result(info)
 
     async def aresult_here(self, timeout: float | None) -> T:
-        """Await the result without giving up the calling task's worker slot. The caller is never suspended."""
+        """Wait in the calling coroutine until the task has finished, and return its result.
+
+        When a durable task calls ``aresult``, it can be suspended, which frees its worker slot. This method never
+        suspends the caller, so a calling task keeps its slot while it waits.
+        """
         self._raise_if_rejected()
-        # Without a timeout, the ID is passed so that a task cannot wait forever for its own result.
+        # A task that waits for itself without a timeout would never finish. The ID is passed to detect that and raise.
         with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
             info = await self._app.ask("wait", self._submitted.raw_id, timeout)
         return self._extract_result(info)
@@ -425,7 +435,11 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
 
 
 def _handle_of(owner: Any, submitted: Submitted) -> TaskHandle[Any]:
-    """Unpickle a handle. ``owner`` is a task or an app. Pickles refer to this function by name."""
+    """Recreate a handle during unpickling. Pickles refer to this function by name.
+
+    ``owner`` is the task or app that can create a handle from an ID. ``submitted`` has the ID and the outcome of the
+    original submission, such as "duplicate", which the new handle must report too.
+    """
     handle: TaskHandle[Any] = owner.handle(submitted.id)
     return handle.submitted_as(submitted)
 

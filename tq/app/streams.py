@@ -55,7 +55,10 @@ class PartPublisher:
         self._streaming_attempts: set[tuple[bytes, int]] = set()
 
     def publish(self, context: Context, part: Any) -> None:
-        """Serialize a part and queue it for sending. Raises ``InvalidRequest`` or ``PayloadTooLarge``."""
+        """Serialize a partial result of the running task, and queue it for sending.
+
+        Raises ``InvalidRequest`` or ``PayloadTooLarge``.
+        """
         content_type, encoded = context.codec.encode(part, Any)
         data = encode_part(Part(encoded, content_type))
         if len(data) > limits.PUBSUB_MESSAGE_BYTES_MAX:
@@ -65,8 +68,11 @@ class PartPublisher:
             )
         step_log, step = context.step_log, CURRENT_STEP.get()
         if step is None and step_log is not None and (step_log.is_dry_run or step_log.sequencer.is_verifying_code):
-            return  # The function is running only to verify its code against the history.
-        # Identify the attempt, try and step, so that readers can detect a restart. `step()` returns the step's ID.
+            # This call of the function only checks that the code still matches its step history, so it must have no
+            # effects.
+            return
+        # Readers must notice when a task or step starts over. Label the part with the attempt's fencing token, the
+        # number of failed tries of the running step, and that step's ID, which `step()` returns.
         source = Source(context.fence, CURRENT_TRY.get(), None if step is None else step())
         if (simulated := _simulated_client(self._app)) is not None:
             # The client of `tq.testing` stores the part directly.
@@ -76,7 +82,11 @@ class PartPublisher:
         self._enqueue((context.queue, context.id, data, source))
 
     def end(self, context: Context) -> None:
-        """Send the end marker after an attempt's function has returned or failed, if the attempt streamed anything."""
+        """Tell readers that an attempt will stream no more partial results, after its function has returned or failed.
+
+        The message ``END`` is sent only if the attempt has streamed something. An attempt is identified by its task's
+        ID and its fencing token.
+        """
         if self._streaming_attempts and (attempt := (context.id_bytes, context.fence)) in self._streaming_attempts:
             self._streaming_attempts.discard(attempt)
             self._enqueue((context.queue, context.id, END, None))
@@ -145,10 +155,11 @@ def _with_sources(messages: list[Message]) -> list[tuple[str, str, bytes]]:
 
 
 def _simulated_client(app: App) -> Any:
-    """Return the app's client if it belongs to ``tq.testing``, otherwise None.
+    """Return the app's client if it is a simulated one from ``tq.testing``, and otherwise None.
 
-    Such a client was installed with ``App.use`` (``has_stand_in``), and has a ``hand_out`` method that stores a partial
-    result directly. A background thread would make virtual time non-deterministic.
+    A background thread would make a simulation non-deterministic, so that client stores partial results directly with
+    its ``hand_out`` method. It is recognized by that method, and by having been installed with ``App.use``
+    (``has_stand_in``).
     """
     return app.client if app.has_stand_in and hasattr(app.client, "hand_out") else None
 
@@ -218,9 +229,14 @@ class _Subscriber:
     """The state of one iteration over a task's partial results."""
 
     def __init__(self, app: App, id: bytes, after: int | None) -> None:
+        """Prepare to read the partial results of task ``id`` after the offset ``after``, or only new ones if that is
+        None.
+        """
         self._app = app
         self._task_id = id
+        # The codec depends on the task's type, which the first fetch looks up.
         self._codec: Codec | None = None
+        # The latest page of results from the broker. The next fetch continues after it.
         self._page: StreamPage | None = None
         self._offset = after
         self.is_finished = False

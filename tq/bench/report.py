@@ -21,7 +21,11 @@ HEADER = ("scenario", "measurement", "result", "target", "verdict", "other CPU",
 
 
 def format_row(measurement: Measurement) -> tuple[str, ...]:
-    """Return a measurement's cells, in the order of ``HEADER``."""
+    """Return a measurement's table cells, in the order of ``HEADER``.
+
+    The cells show the measured value with its baseline, if any, the performance target (``budget``) and whether it was
+    met, and the CPU load from other processes during the measurement.
+    """
     verdict = {True: "met", False: "MISSED", None: ""}[measurement.meets_budget]
     sign = "≥" if measurement.better == "higher" else "≤"
     budget = (

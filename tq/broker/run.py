@@ -211,7 +211,12 @@ class BrokerProcess:
         self._log = structlog.get_logger("tq.broker").bind(node=config.node.id)
 
     def listener_status(self) -> ListenerStatus:
-        """Return the listeners' warnings and the related values for the status and the metrics."""
+        """Return the part of the node's status and metrics that describes its listening sockets, and its source
+        revision.
+
+        ``is_overheard`` means that other machines can connect without TLS. ``certificate_ends_s`` has each
+        certificate's expiry time, and ``page`` is the web UI's URL.
+        """
         warnings = self.certificates.warnings()
         if self.is_plaintext_exposed:
             warnings.append(addresses.PLAINTEXT_WARNING)
@@ -361,10 +366,13 @@ class BrokerProcess:
         return False
 
     async def _contact_peers(self, peers: PeerNetwork, node: Node) -> bool:
-        """Contact the peers before this node starts serving, and return True if it was removed from the cluster.
+        """Contact the peers before this node starts serving, and return True if they report that it was removed.
+
+        If this node is the only voter in its own log, it may be running on a copy of its data from before the cluster
+        grew. It would then act as a second leader, so the peers are asked about that too (``check_alone``).
 
         Raises:
-            DataDamaged: This node is the only voter in its own log, but its peers report that its data is outdated.
+            DataDamaged: The peers report that this single voter's data is outdated.
         """
         address_book = AddressBook(self.config, node)
         if await peers.was_removed(entry for entry in address_book.nodes if entry.id in address_book.peer_ids):
@@ -459,9 +467,10 @@ def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:
 
 
 async def _tick_loop(broker: Broker) -> None:
-    """Call ``broker.tick`` every ``TICK_MS`` while the broker is busy, and less often while it is idle.
+    """Run the broker's periodic work (``broker.tick``) every ``TICK_MS``, and less often while the broker is idle.
 
-    The broker ends a long idle wait by calling ``request_tick``. The tick then follows after one normal interval.
+    If work arrives during a long idle wait, the broker ends that wait by calling ``request_tick``. The next tick then
+    follows ``TICK_MS`` later.
     """
     while True:
         wait_ms = broker.tick_delay_ms()
@@ -476,7 +485,11 @@ async def _tick_loop(broker: Broker) -> None:
 
 
 async def _sleep_until_tick(broker: Broker) -> None:
-    """Sleep for ``TICK_MS``, waking in between only to advance rate limits that become due."""
+    """Sleep for ``TICK_MS``, the interval between two runs of the broker's periodic work.
+
+    A fast rate limit can allow another task to start sooner than that. The sleep is interrupted at each such time, to
+    unblock the waiting tasks.
+    """
     remaining_ms: float = periodic.TICK_MS
     while (wait_ms := broker.rate_limit_delay_ms()) < remaining_ms:
         await trio.sleep(wait_ms / 1000)

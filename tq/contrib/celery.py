@@ -193,7 +193,11 @@ class Celery(CeleryEmulation, CopiedByReference):
         self.tasks: dict[str, CeleryTask] = {}
 
     def __reduce__(self) -> str:
-        """Pickle the app as a reference to its module-level variable, whose name is cached in ``stands_as``."""
+        """Pickle the app as a reference to the module-level variable that holds it.
+
+        If this method returns a string, pickle stores it as the name of a global in ``self.__module__``. Finding the
+        variable searches all modules, so its name is cached in ``stands_as``.
+        """
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 

@@ -142,10 +142,10 @@ def encode_error(key: bytes, name: str, ms: int, error: list[str], raises: Any) 
 
 
 def encode_begun(key: bytes, name: str, undo_id: bytes, part_of: bytes = b"") -> bytes:
-    """Encode the record that a step with a compensation is about to start.
+    """Encode the record that is stored before a step with a compensation (``undo``) starts.
 
-    ``key`` identifies the record within its task, and ``undo_id`` is the ID that the compensation task will have. If
-    the compensation is for a submitted task instead of a step, ``part_of`` is the key of that submission's record.
+    ``key`` identifies the record within its task, and ``undo_id`` is the ID that the compensation task will have. A
+    submitted task can have a compensation too. ``part_of`` is then the key of the record of that submission.
     """
     fields = [int(Kind.BEGUN), key, name, _NO_DURATION, [undo_id]]
     return cbor.dumps([*fields, part_of] if part_of else fields)
@@ -168,14 +168,14 @@ def encode_tasks(
     has_failed: bool = False,
     is_open: bool = False,
 ) -> bytes:
-    """Encode the record that a task submitted, or waited for, the tasks, groups and promises in ``ids``.
+    """Encode a record which states that a durable task submitted or awaited the tasks, groups and promises in ``ids``.
 
     Args:
-        key: Identifies the record within its task.
-        for_ms: The wait's timeout, counted from the record's log time.
+        key: Identifies the record within the durable task's history.
+        for_ms: The wait's timeout, counted from the time at which the broker stores the record.
         until_ms: The wait's timeout as a Unix time, instead of ``for_ms``.
-        has_failed: The task failed because the tasks in ``ids`` did not complete.
-        is_open: The task is still waiting, and a later record will have the outcome.
+        has_failed: The durable task failed because the tasks in ``ids`` did not complete.
+        is_open: The durable task is still waiting, and a later record will have the outcome.
     """
     fields = [int(Kind.TASKS), key, name, _NO_DURATION, list(ids), for_ms, until_ms]
     return cbor.dumps([*fields, has_failed, is_open] if has_failed or is_open else fields)
@@ -192,10 +192,10 @@ def encode_passed(keys: Sequence[bytes]) -> bytes:
 
 
 def encode_failure_note(failure: StepRecord) -> bytes:
-    """Encode a display-only record of the step whose error failed a task that is not declared durable.
+    """Encode a record that only shows the user which step made an ordinary ``@app.task`` fail.
 
-    The record has the kind PASSED, which lists history records that a replay did not use. With an empty list it has no
-    effect, so a retry ignores it. The caller appends the error with ``with_extras``.
+    A retry must run that step again, so the record must not affect a replay. It therefore has the kind PASSED, which
+    lists skipped steps, with an empty list. The caller appends the error with ``with_extras``.
     """
     return cbor.dumps([int(Kind.PASSED), failure.key, failure.name, failure.ms, []])
 
@@ -203,8 +203,9 @@ def encode_failure_note(failure: StepRecord) -> bytes:
 def encode_try(key: bytes, name: str, ms: int) -> bytes:
     """Encode the record of one failed try, lasting ``ms``, of a step that has its own retry policy.
 
-    The record is stored as kind PASSED with an empty list of unused records, which version 0.3.0 ignores. The caller
-    must append the number of failed tries with ``with_extras``, by which newer versions recognize the record.
+    Version 0.3.0 has no kind of record for this. The record therefore uses the kind PASSED, which lists the steps that
+    a replay skipped, with an empty list so that it has no effect on 0.3.0. The caller must append the field ``tries``
+    with ``with_extras``, by which newer versions recognize the record.
     """
     return cbor.dumps([int(Kind.PASSED), key, name, ms, []])
 
@@ -225,10 +226,12 @@ START_ROW = cbor.dumps([int(Kind.START), b"", "", _NO_DURATION])
 def with_extras(row: bytes, **extras: Any) -> bytes:
     """Append a map of optional ``StepRecord`` attributes to an encoded record, without decoding the record.
 
-    The record must not have such a map yet. Its first byte is the CBOR array header, and its second is its kind.
+    The record is a short CBOR array. Its first byte encodes the number of fields, and its second byte is the record's
+    kind. It must not have such a map yet.
     """
     count = row[0] - _ARRAY_HEADER
-    # Optional fields are filled in first, because older versions would take the map for one of them.
+    # Some kinds of record omit trailing fields that have their default values. Write those fields out first, because
+    # older versions would mistake the map for the first omitted field.
     padding = _OPTIONAL_FIELDS.get((row[1], count), ())
     fields = cbor.dumps({_EXTRAS[name]: value for name, value in extras.items()})
     return b"".join((cbor.array_header(count + len(padding) + 1), row[1:], *map(cbor.dumps, padding), fields))
@@ -298,10 +301,11 @@ def decode(row: bytes) -> StepRecord:
 
 
 def repeated_steps(row: bytes) -> list[str]:
-    """Return the names of the steps that a step history row reports as repeated.
+    """Return the names of the steps that probably ran twice, according to one encoded row of a step history.
 
-    Only rows of kind PASSED have such names. The kind is the row's second byte, so other rows are skipped without
-    decoding. A malformed row gives an empty list. The number and length of the names are limited.
+    A replay writes those names into the row that lists the steps it skipped (kind PASSED). The kind is the row's second
+    byte, so other rows are recognized without decoding. They give an empty list, and so does a malformed row. The
+    number and length of the names are limited.
     """
     if row[1:2] != bytes([Kind.PASSED]):
         return []
@@ -319,9 +323,11 @@ _ERROR_OR_CANCELLATION = (Kind.ERROR, Kind.CUT)
 
 
 def rows_finished_before(steps: Sequence[StepRecord], key: bytes) -> list[int] | None:
-    """Return the numbers of the rows that had finished when the step with ``key`` started.
+    """Return the row numbers of the operations in a step history that finished before the step with ``key`` was
+    recorded.
 
-    A task that is rerun from that step starts with a copy of these rows. Returns None if no row has the key.
+    A task that is rerun from that step starts with a copy of these rows, so that it reuses their outcomes. Returns None
+    if no row has the key.
     """
     position = next((number for number, step in enumerate(steps) if step.key == key), None)
     if position is None:
@@ -335,7 +341,8 @@ def rows_finished_before(steps: Sequence[StepRecord], key: bytes) -> list[int] |
     ):
         position -= 1
     rows = [(number, step) for number, step in enumerate(steps[:position]) if step.kind is not Kind.RESOLUTION]
-    # A PASSED row with a key is only a note about that step, so it does not decide whether the step finished.
+    # An operation's latest row shows whether it has finished. A PASSED row with a key does not count, because it is
+    # only a note for display.
     latest_by_key = {step.key: step for _number, step in rows if not (step.key and step.kind is Kind.PASSED)}
     finished_keys = {key for key, step in latest_by_key.items() if not (step.is_open or step.kind in _UNFINISHED)}
     # A row that registers a submitted task's compensation belongs to that submission's key (`part_of`).

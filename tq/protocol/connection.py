@@ -259,7 +259,10 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
     _states = BROKER_STATES
 
     def skip_hello(self) -> None:
-        """Start in the OPEN state, because HELLO was handled elsewhere."""
+        """Open the connection without the HELLO handshake, and allow frames of the full size.
+
+        This is for a connection that another node relays. The client has already made its handshake with that node.
+        """
         self.state = State.OPEN
         self._reader.frame_bytes_max = limits.FRAME_BYTES_MAX
 
@@ -281,7 +284,7 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         """
         if type_ > REQUEST_TYPE_MAX:
             raise ProtocolError(f"message type {type_:#04x} is not a request")
-        # An ordinary request on an open connection does not change the state, so it skips the table.
+        # An ordinary request never changes the state of an open connection, so the state transition is skipped.
         if self.state is not State.OPEN or type_ == m.Hello.TYPE:
             self._transition_on_receive(
                 _get_trigger(type_),

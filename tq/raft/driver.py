@@ -73,8 +73,9 @@ class Wakeup:
     def set_timeout(self, timeout_s: float) -> None:
         """Make the current wait time out ``timeout_s`` from now.
 
-        The background alarm is moved only if it would fire too late, or at least ``_ALARM_SLACK_S`` too early. An alarm
-        that fires slightly early rearms itself.
+        A background task implements the timeout by sleeping until the deadline of ``_alarm_scope``. To avoid changing
+        that deadline on every call, it is left alone if it is less than ``_ALARM_SLACK_S`` too early. The background
+        task then wakes early, and sleeps again for the remaining time.
         """
         deadline_s = self._deadline_s = trio.current_time() + timeout_s
         if not 0 <= deadline_s - self._alarm_scope.deadline < _ALARM_SLACK_S:
@@ -183,7 +184,10 @@ async def run(
     on_role: Callable[[bool], None],
     on_reads: Callable[[list[ReadResult]], None],
 ) -> None:
-    """Drive ``node`` until cancelled. See ``PassRunner`` for the callbacks.
+    """Run the main loop of the Raft ``node`` until cancelled, sleeping whenever the node has nothing to do.
+
+    ``before_turn`` is called before each iteration and may propose entries. ``on_committed`` receives committed
+    entries, ``on_role`` whether this node is now the leader, and ``on_reads`` the results of linearizable reads.
 
     Any exception from the node or a callback ends this function, and the process must then stop.
     """
@@ -218,6 +222,7 @@ async def run(
                 await trio.lowlevel.checkpoint()
             else:
                 await wakeup.wait(wait_ms / 1000)
+        # `run_now` has raised in another task. Give that more informative exception time to end the process first.
         await trio.sleep(_FAILURE_GRACE_S)
         raise InternalError("the node is stopping because a Raft pass failed and its caller suppressed the exception")
     finally:

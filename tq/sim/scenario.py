@@ -147,8 +147,8 @@ class Scenario:
             self._finish_membership_changes(self.membership_changer)
         cluster.elect()
         end_ms = cluster.now_ms + DRAIN_MS
-        # End only in the first 100 ms of a simulated second, so the actors usually keep running briefly after the work
-        # is done.
+        # When the work is done, keep running until the first 100 ms of a simulated second. This usually gives the
+        # simulated clients and workers some extra time on an idle cluster.
         while self._count_unfinished() or cluster.now_ms % 1_000 > 100:
             if self.random.below(20) == 0:
                 self._check_missed_wakeups()
@@ -222,7 +222,11 @@ class Scenario:
             self.cluster.effects.compare(host.process_name, host.broker.applied_index, state_digest(host.broker.txn))
 
     def _read_final_states(self) -> None:
-        """Record each task's final state. It is read from a follower, because it must not depend on the node."""
+        """Fetch each task's final state, and add it to the history that is checked afterwards.
+
+        Every node must report the same states, so a follower is asked instead of the leader. Tasks that no longer exist
+        are skipped.
+        """
         cluster = self.cluster
         client = cluster.hosts[cluster.followers()[0]].connect()
         client.ask(m.Hello, 1, 1, "the end")

@@ -110,10 +110,11 @@ def is_promise_outcome(value: Any) -> bool:
 
 
 def is_wait(value: Any) -> bool:
-    """Check for the body of a WAIT outcome, which must name at least one item, signal or time.
+    """Return whether ``value`` is the body of a WAIT outcome, by which a worker suspends a durable task.
 
-    The layout is ``[[[id, is_child], ...], until_ms | None, has_progressed]``, optionally followed by a list of other
-    children's IDs and then by a list of signal names.
+    The layout is ``[[[id, is_child], ...], until_ms | None, has_progressed]``: the awaited tasks or groups, a wake-up
+    time, and whether the run made progress. It may be followed by the IDs of the task's other children, and then by the
+    names of awaited signals. Something must wake the task, so at least one awaited item, signal or time is required.
     """
     if value.__class__ is not list or len(value) not in (3, 4, 5):
         return False
@@ -130,7 +131,10 @@ def is_wait(value: Any) -> bool:
 
 
 def is_checkpoint(value: Any) -> bool:
-    """Check for ``[id, fence, number, data | None]``."""
+    """Return whether ``value`` is a running task's checkpoint write: ``[task ID, fencing token, number, data | None]``.
+
+    The first two items identify the lease of the attempt that saves the checkpoint.
+    """
     if value.__class__ is not list or len(value) != 4:
         return False
     data = value[3]
@@ -139,7 +143,11 @@ def is_checkpoint(value: Any) -> bool:
 
 
 def is_step_append(value: Any) -> bool:
-    """Check for ``[id, fence, number, record, undo | None, has_progressed]``."""
+    """Return whether ``value`` is a write to a durable task's step history.
+
+    The layout is ``[task ID, fencing token, row number, encoded record, undo | None, has_progressed]``. ``undo`` is an
+    encoded compensation task. ``has_progressed`` means that the run got further than all earlier runs.
+    """
     if value.__class__ is not list or len(value) != 6:
         return False
     _id, _fence, number, row, undo, has_progressed = value
@@ -154,7 +162,12 @@ def is_step_append(value: Any) -> bool:
 
 
 def is_group(value: Any) -> bool:
-    """Check for ``[id, name | None, open_ms | None, member IDs, step IDs]``."""
+    """Return whether ``value`` describes a group to submit: ``[id, name, open_ms, member IDs, step IDs]``.
+
+    ``name`` is None if the request extends an existing group. ``open_ms`` is how long an idle group stays open for more
+    members, or None. The *steps* are the intermediate tasks of chains, whose results are not part of the group's
+    result.
+    """
     if value.__class__ is not list or len(value) != 5:
         return False
     id, name, open_ms, members, steps = value

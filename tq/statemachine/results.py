@@ -72,7 +72,11 @@ class ApplyResult:
 
     @property
     def granted(self) -> list[tuple[bytes, int, bytes]]:
-        """The new leases as ``(id, fence, session)``."""
+        """The leases that this entry has granted, each as ``(task ID, fencing token, worker session)``.
+
+        ``grant_runs`` stores them compactly. The tasks of one claim have consecutive fencing tokens, so only the first
+        token is stored.
+        """
         return [
             (id, fence, session)
             for session, first_fence, ids in self.grant_runs

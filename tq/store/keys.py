@@ -141,7 +141,9 @@ def skip_cause(id: bytes) -> bytes:
 def child(parent: bytes, kind: int, position: bytes, id: bytes, on: int) -> bytes:
     """Return the key of the dependency edge from task ``parent`` to its dependent task ``id``.
 
-    The edges of one parent sort by ``kind`` and then by ``position``. ``on`` is the dependency's condition.
+    ``kind`` is the event of which the dependent must be notified: that the parent has finished, or that it is retried.
+    ``on`` is the outcome that the dependency requires, such as success. One parent's edges sort by ``kind`` and then by
+    ``position``.
     """
     return CHILD.pack(b"c", parent, kind, position, id, on)
 
@@ -206,11 +208,10 @@ def original_content(id: bytes) -> bytes:
 
 
 def freed(parent: bytes) -> bytes:
-    """Return the key that stores when the last task that needed the result of ``parent`` as an input stopped needing
-    it.
+    """Return the key that stores when the result of task ``parent`` stopped being needed as another task's input.
 
-    The retention of ``parent`` counts from that time. The key is also the prefix of the parent's ``input_consumer``
-    keys.
+    The retention period of ``parent`` counts from that time. The key is also the prefix of the ``input_consumer`` keys,
+    which list the tasks that still need the result.
     """
     return b"j\1" + parent
 
@@ -247,10 +248,10 @@ def key_limit(id: bytes) -> bytes:
 
 
 def limit_head(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"") -> bytes:
-    """Return the key that lists a task as next in line for the concurrency or rate limit ``limit``.
+    """Return the key that lists a task as next in line for the concurrency or rate limit with the ID ``limit``.
 
-    Tasks with the same limits wait in a subqueue, and only its first task (the head) is listed. ``position`` encodes
-    the task's priority and order. Omit the trailing arguments to get a prefix.
+    Pending tasks with the same limits wait in one line, and only the first task of each priority (the *head*) is
+    listed. ``position`` encodes the task's priority and submission order. Omit the trailing arguments to get a prefix.
     """
     return b"lh" + limit + queue_and_type + position
 
@@ -292,10 +293,10 @@ def late(queue: int) -> bytes:
 
 
 def subqueue(id: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
-    """Return the key or prefix for the pending tasks that wait in line behind the same per-key limits.
+    """Return the key that lists a task in a *subqueue*: the pending tasks with the same concurrency key and rate key.
 
-    ``id`` identifies that line. ``pair`` (queue and task type) and ``position`` (priority and submission order) are the
-    two halves of a READY key.
+    ``id`` identifies the subqueue. ``pair`` encodes the task's queue and type, and ``position`` its priority and
+    submission order. Omit the trailing arguments to get a prefix.
     """
     return b"lw" + id + pair + position
 
@@ -412,8 +413,10 @@ def pack_number(number: int, sweep: int) -> bytes:
 
 
 def unpack_number(value: bytes) -> tuple[int, int]:
-    """Decode a row into the number that stands for a name, and the last garbage collection that kept the name (or
-    0).
+    """Decode the row that assigns a number to a queue name or task type name, and return ``(number, sweep)``.
+
+    Other keys contain the number instead of the name. Garbage collections (*sweeps*) delete the names that are no
+    longer used. ``sweep`` is the last one that found this name in use, or 0.
     """
     return int.from_bytes(value[:4], "big"), int.from_bytes(value[4:], "big")
 

@@ -38,6 +38,10 @@ class SimulatedAsyncDriver(AsyncRunner):
         self.sync_driver = sync_driver
 
     async def run(self, operation: Operation[T]) -> T:
+        """Run a client operation, and then report any tasks that it submitted or retried to the simulation.
+
+        ``tq.testing.inline`` uses that report to run the tasks before the client's call returns.
+        """
         result = await super().run(operation)
         self.sync_driver.run_submitted_work()
         return result
@@ -52,6 +56,11 @@ class SimulatedAsyncDriver(AsyncRunner):
         return self.sync_driver.begin(make, deadline_ms)
 
     async def _await_reply(self, call: Call) -> Any:
+        """Advance the simulation until the request ``call`` has a reply or times out. Return the reply or raise its
+        error.
+
+        If the caller is cancelled, the request is abandoned, but it may still take effect.
+        """
         try:
             await self.sync_driver.wait_until(lambda: call.done, virtual_deadline_ms(call))
         except BaseException:
@@ -112,9 +121,10 @@ class SimulatedAsyncClient(AsyncClient):
         self._sync_driver.close()
 
     async def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> TaskInfo:
-        """Wait like ``tq.AsyncClient.wait``.
+        """Wait for a task to finish, like ``tq.AsyncClient.wait``, skipping virtual time in which nothing happens.
 
-        Without a timeout, raise ``WaitTimeout`` once the simulation is quiescent.
+        Without a timeout, raise ``WaitTimeout`` once nothing in the simulation can make progress, instead of waiting
+        forever.
         """
         effects = self._operations.wait(id, timeout, min_index=min_index)
         if self._chain is not None:  # Apply the client's middleware.

@@ -28,21 +28,26 @@ class PromiseCompleter:
         self.sessions: dict[bytes, int] = {}
 
     def pump(self) -> bool:
-        """Complete the open promises if the leader's state has changed, and return whether there were any."""
+        """Complete each open promise for which the test has configured a value, and return whether there were any.
+
+        The broker stores an open promise as a waiting task with the reason ``UNANSWERED``. The search is skipped if the
+        leader has applied no log entry since the previous call.
+        """
         leader = self._runtime.leader()
         if leader is None:
             return False
         broker = self._runtime.broker(leader)
-        position = (id(broker), broker.applied_index)
-        if position == self._checked_at:
+        state_version = (id(broker), broker.applied_index)
+        if state_version == self._checked_at:
             return False
-        self._checked_at = position
+        self._checked_at = state_version
         has_completed = False
         for name, value in self._values.items():
             waiting, _cursor = list_tasks(broker.txn, {"state": ["waiting"], "type": name}, limits.LIST_TASKS_MAX, None)
             for task in waiting:
                 if task["reason"] == UNANSWERED:
                     command = Settle(task["id"], [COMPLETE, [*value]], COMPLETED_BY)
+                    # The command changes one task, its size is about 1 KiB, and its result is not needed.
                     broker.leadership.propose(command, 1, limits.KIB, lambda _result, _index: None)
                     has_completed = True
         return has_completed

@@ -71,6 +71,10 @@ class Simulation:
         self._client: SimulatedClient | None = None
 
     def __enter__(self) -> Self:
+        """Start the simulated nodes, and hide their log lines below the error level until the ``with`` block ends.
+
+        If startup fails, logging is restored immediately.
+        """
         if self._client is not None:
             raise InvalidState("a simulation can be entered only once. Create a new one for each `with` block.")
         with ExitStack() as stack:
@@ -299,15 +303,20 @@ class Simulation:
         return self._runtime.leader() is not None
 
     def _is_idle(self) -> bool:
-        """Return whether the broker and all workers are idle, and no task is ready that a worker could take."""
+        """Return whether the simulation has nothing to do now.
+
+        That is so if there is an idle leader, no task function is running, and every worker is idle. In addition, no
+        worker may have a ready task that it could claim, or a task that the leader has assigned to it but that has not
+        arrived yet.
+        """
         runtime = self._runtime
         leader = runtime.leader()
         if leader is None or runtime.has_attempts or not all(worker.is_idle for worker in self._workers):
             return False
         broker = runtime.broker(leader)
-        machine, held = broker.replica.applier.machine, broker.leadership.leases.lease_counts()
+        machine, leases_by_session = broker.replica.applier.machine, broker.leadership.leases.lease_counts()
         return broker.is_idle and not any(
-            worker.could_take(machine) or worker.has_leases(held) for worker in self._workers
+            worker.could_take(machine) or worker.has_leases(leases_by_session) for worker in self._workers
         )
 
     def _is_done(self) -> bool:

@@ -129,6 +129,8 @@ class Worker:
         )  # fmt: skip
         self._heartbeat_due_ms: int | None = None  # When the next heartbeat is due, or None without a session.
         self._unanswered_heartbeat_session: bytes | None = None  # The session of the unanswered heartbeat.
+        # A real worker rejects steps that are called outside a task, for example in a thread that a task started. Do
+        # the same while tasks are running, but let the test's own thread call steps directly.
         test_thread_id = threading.get_ident()
         self._stack.enter_context(
             running_as_worker(lambda: bool(self.core.attempts.running) and threading.get_ident() != test_thread_id)
@@ -209,7 +211,11 @@ class Worker:
 
     @property
     def sessions(self) -> dict[bytes, int]:
-        """A mapping from this worker's session ID to its number of leases. Empty if the worker sends no heartbeats."""
+        """The session that this worker keeps alive, as ``{session ID: number of leases}``. Empty if it is frozen or
+        down.
+
+        The simulation compares this with the broker's sessions and leases, to find out whether any of them can expire.
+        """
         if not self.is_up or self._is_frozen or self.core.session is None:
             return {}
         return {self.core.session: len(self.core.attempts.leased)}
@@ -238,9 +244,11 @@ class Worker:
         wake_ms = self.core.wake_ms()
         due = [self._connection.due_ms(), self._heartbeat_connection.due_ms(), self._heartbeat_due_ms]
         if wake_ms is not None:
+            # The core's monotonic clock starts at `MONOTONIC_START_MS`, whereas virtual time starts at 0.
             due.append(wake_ms - MONOTONIC_START_MS)
         if self._runtime.is_single_node and self._is_waiting_for_work:
-            # A single node does not expire this worker's session (see ``SimRuntime``), so time may skip its keepalives.
+            # A simulated single node never expires an idle worker's session (see ``SimRuntime``). Ignore the timers
+            # that are at least a keepalive interval away, so that virtual time can jump past them.
             soon_ms = self._runtime.now_ms + KEEP_ALIVE_MS
             due = [at_ms for at_ms in due if at_ms is not None and at_ms < soon_ms]
         return min((at_ms for at_ms in due if at_ms is not None), default=None)
@@ -340,7 +348,10 @@ class Worker:
         return True
 
     def _on_heartbeat_connected(self) -> None:
-        """Send a heartbeat immediately on a new connection, because one that was sent earlier will get no response."""
+        """Make the next heartbeat due immediately, now that the heartbeat connection has been opened.
+
+        A heartbeat that was sent on the previous connection will never be answered, so the worker stops waiting for it.
+        """
         self._unanswered_heartbeat_session = None
         if self._heartbeat_due_ms is not None:
             self._heartbeat_due_ms = self._runtime.now_ms
@@ -373,7 +384,11 @@ class Worker:
     def _prepare_handlers(
         self, handlers: Handlers, middleware: list[Any], factories: dict[str, Callable[..., Any]]
     ) -> Handlers:
-        """Create the resources and apply the middleware, as a real worker does at startup."""
+        """Create the resources to inject into tasks, and wrap the handlers in the middleware, as a real worker does.
+
+        A simulation starts no child processes, so handlers with the ``process`` executor are treated as thread
+        handlers. Asynchronous resources are created on the event loop whose tasks use them.
+        """
         in_process = Handlers()
         for handler in handlers:
             in_process.add(attrs.evolve(handler, executor="thread") if handler.executor == "process" else handler)
@@ -389,6 +404,11 @@ class Worker:
         return prepare_handlers(in_process, middleware, resources, child=False)
 
     def _get_loop(self, executor: str) -> HandoffLoop:
+        """Return the simulation's trio or asyncio event loop for the handlers of ``executor``, creating it on first
+        use.
+
+        All workers share that loop. It runs in its own thread, but only while the simulation hands control to it.
+        """
         loop = self._runtime.loops.get(executor)
         if loop is None:
             loop = self._runtime.loops[executor] = LOOPS[executor](self._runtime)
@@ -405,8 +425,9 @@ class Worker:
                 self._stop_attempt(attempt)
         self.core.on_disconnected()
         side_channel = self.core.side_channel
-        # The dead worker's loop no longer collects requests from handlers' threads. Make each new request trigger the
-        # collection itself, so that it fails immediately.
+        # Task functions in other threads may still make requests, such as storing a step, but a dead worker has no loop
+        # that collects them. Make each new request trigger the collection itself. The lease is lost, so the request
+        # then fails immediately instead of waiting forever.
         side_channel.wake = side_channel.collect
         side_channel.collect()
         self._shut_down()

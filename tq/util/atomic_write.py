@@ -91,7 +91,10 @@ def _try_rename(draft: IO[bytes], draft_path: str, target: str) -> bool:
 
 
 def _overwrite(draft: IO[bytes], target: str) -> None:
-    """Copy the draft into the existing target, which is never empty in the meantime."""
+    """Copy the new content from the temporary file ``draft`` into the existing file ``target``, which is not atomic.
+
+    The target is truncated only after the copy, so that a concurrent reader never finds it empty.
+    """
     draft.seek(0)
     with open(target, "r+b") as out:
         shutil.copyfileobj(draft, out)

@@ -60,11 +60,16 @@ class WorkerDriver:
     def __init__(
         self, core: WorkerCore, access: ConnectionOptions, client_name: str, clock: Clock, random: Random
     ) -> None:
+        """Prepare to run ``core``, the worker's state machine, which makes all decisions but does no I/O.
+
+        Each time that this class lets the core process new events is a *tick*. ``access`` has the broker addresses and
+        credentials.
+        """
         self.executors: Mapping[str, Executor] = {}
         self.on_session: Callable[[], None] = lambda: None  # Called when a session has been opened.
         self._core = core
         self._access = access
-        # Chooses the next broker. The pin keeps the worker on the cluster that it reached first.
+        # Chooses the next broker. `access.pin` remembers the first cluster reached, so that the worker stays with it.
         self._addresses = AddressRotation(access.addresses, access.pin)
         self._rejections = 0  # Consecutive permanent rejections.
         self._client_name = client_name
@@ -84,10 +89,11 @@ class WorkerDriver:
     # ---- ticks ----------------------------------------------------------------------------------------
 
     def on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
-        """Pass a finished handler's outcome to the core. Called by the executors."""
+        """Pass the outcome of a finished task function to the worker's state machine. The executors call this."""
         self._core.on_finished(attempt, outcome)
         if self._core.attempts.to_start:
-            self._start_attempts()  # A prefetched attempt starts without waiting for a tick.
+            # A slot is free now. Start a task that was claimed in advance, without waiting for the main loop.
+            self._start_attempts()
         self.wake()
 
     def _start_attempts(self) -> None:
@@ -107,7 +113,7 @@ class WorkerDriver:
         self._is_starting = False
 
     def wake(self) -> None:
-        """Make ``run`` step the core again soon, and wake its task if it is sleeping."""
+        """Make the main loop in ``run`` process the worker's new events soon, and wake that loop if it is sleeping."""
         self._is_woken = True
         if self._sleeping_task is not None:
             task, self._sleeping_task = self._sleeping_task, None
@@ -130,16 +136,20 @@ class WorkerDriver:
         self.wake()
 
     def quit(self) -> None:
-        """Send the final messages without waiting for replies, and stop."""
+        """Stop the worker immediately. Send its remaining task outcomes and its deregistration without waiting for
+        replies.
+        """
         outgoing = self._core.final_messages()
         if outgoing and self._connection is not None:
             self._connection.send(outgoing)
         self.wake()
 
     async def run(self) -> None:
-        """Step the core whenever the driver is woken or a timer is due, until the core has stopped.
+        """Run the worker's main loop until the worker has stopped.
 
-        Between steps, this task sleeps until ``wake`` reschedules it or the cancel scope's deadline passes.
+        Each iteration (a *tick*) lets the worker's state machine, ``core``, process new events, and carries out its
+        decisions. This task then sleeps until ``wake`` reschedules it or the core's next timer is due. That timer is
+        the deadline of the cancel scope ``_sleep_scope``.
         """
         core = self._core
         task = trio.lowlevel.current_task()
@@ -167,12 +177,17 @@ class WorkerDriver:
                     await trio.lowlevel.wait_task_rescheduled(abort)
 
     def _tick(self) -> None:
-        """Step the core once, and carry out its messages, executor commands and log events."""
+        """Let the worker's state machine (``core``) process new events, and carry out its decisions.
+
+        The core does no I/O. This method sends its messages, starts, stops and kills task functions, writes its log
+        events, and closes the connection if it asks to reconnect.
+        """
         core = self._core
         outgoing = core.step()
         attempts = core.attempts
         if attempts.to_start:
-            # Before sending, because callers wait for these tasks and nobody waits for the next claim.
+            # Start the tasks before sending the messages. Callers are waiting for these tasks, whereas nobody is
+            # waiting for the request that claims further tasks.
             self._start_attempts()
         if outgoing and self._connection is not None:
             for message, error in self._connection.send(outgoing):
@@ -198,10 +213,10 @@ class WorkerDriver:
             self._connection_scope.cancel()
 
     def _tick_now(self) -> None:
-        """Run one step of the worker's core immediately, without waiting for the main loop in ``run``.
+        """Let the worker's state machine (``core``) process new events now, instead of waking the main loop in ``run``.
 
-        The connection's trio task calls this. If the step sets an earlier timer, the main loop's sleep is shortened to
-        match.
+        The trio task that reads the connection calls this. The main loop sleeps until the core's next timer, so that
+        sleep is shortened if the core now has an earlier timer.
         """
         core = self._core
         self._tick()
@@ -243,7 +258,8 @@ class WorkerDriver:
             if failures == 1 or failures % LOG_EVERY_FAILURES == 0:
                 brokers = str(self._addresses)
                 self._log.warning("not connected", reason=reason, brokers=brokers, failures=failures)
-            # Use the hint only once, or no other address would ever be tried.
+            # A broker may have reported the leader's address. Try that address next, but only once, because no other
+            # address would otherwise ever be tried.
             hint, core.leader_hint = core.leader_hint, None
             self._addresses.prefer(hint, self._clock.monotonic_ms())
             await trio.sleep(backoff_ms(failures, self._random.below(1 << 16)) / 1000)
@@ -251,6 +267,8 @@ class WorkerDriver:
     async def _connect_once(self) -> str:
         """Connect to the next address and serve the connection until it closes. Return the reason why it closed."""
         address = self._addresses.next_address()
+        # An address that a broker reported may be unreachable from here, for example behind NAT, so it gets a shorter
+        # timeout than a configured one.
         is_unverified = self._addresses.is_discovered(address)
         try:
             connection = await connect(
@@ -270,7 +288,13 @@ class WorkerDriver:
             connection.close()
 
     async def _serve_connection(self, connection: Connection) -> str:
-        """Perform the handshake, then pass messages to the core until the connection closes. Return the reason."""
+        """Perform the handshake, then pass the broker's messages to the worker's state machine until the connection
+        closes.
+
+        Return the reason why it closed. A broker that belongs to the wrong cluster is rejected after the handshake
+        (``admit``). If the broker sends the cluster's member list (``Nodes``), those addresses are kept for
+        reconnecting.
+        """
         core, address = self._core, parse_one(connection.address)
         try:
             hello = await connection.handshake(self._client_name)

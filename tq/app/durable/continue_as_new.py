@@ -42,9 +42,10 @@ def continue_as_new(definition: Definition, args: tuple[Any, ...], kwargs: dict[
 
 
 def find_continuation(error: ContinueAsNew | BaseExceptionGroup[BaseException]) -> Continuation:
-    """Return the continuation that ended the function, or raise the other errors in an exception group.
+    """Return the next run's arguments from the ``ContinueAsNew`` exception that ended the task function.
 
-    If another branch has failed, the attempt fails. Otherwise that failure would disappear with the step history.
+    The exception may be inside an exception group. If the group has other errors too, those are raised, so that the
+    attempt fails. Continuing would discard the step history, and with it every trace of those errors.
     """
     if isinstance(error, ContinueAsNew):
         return error.continuation
@@ -57,7 +58,11 @@ def find_continuation(error: ContinueAsNew | BaseExceptionGroup[BaseException]) 
 
 
 def warn_if_self_duplicate(id: bytes) -> None:
-    """Warn if a submission was dropped as a duplicate of the very task that made it, which ends a loop unnoticed."""
+    """Warn, once per attempt, if the running task's submission was dropped as a duplicate of that same task.
+
+    ``id`` is the existing task of which the submission was a duplicate. A task may try to repeat forever by submitting
+    its successor. If both have the same unique key, the successor is dropped, and the repetition would stop unnoticed.
+    """
     context = CURRENT.get(None)
     if context is not None and context.id_bytes == id and not context.side_state.has_duplicated_itself:
         from tq.worker.log import warn_self_duplicate  # Submit-only installations lack structlog.

@@ -26,9 +26,9 @@ def occurrence_key(key: bytes, count: int) -> bytes:
 
 
 def task_key(type: str, payload: bytes, after: str = "") -> bytes:
-    """Return the key of one task call, ignoring dict order in a JSON payload.
+    """Return the hash by which a replay recognizes the submission of one task. Key order in a JSON payload is ignored.
 
-    ``after`` describes the call's dependency within its workflow.
+    For a task in a workflow, ``after`` identifies the task that it waits for and the outcome that it requires.
     """
     try:
         payload = dump_canonical_json(json.loads(payload))
@@ -43,7 +43,11 @@ def group_key(name: str) -> bytes:
 
 
 def batch_key(type: str, payloads: Iterable[bytes]) -> bytes:
-    """Return the key of a ``submit_many`` call. The payloads are not normalized, because there can be very many."""
+    """Return the hash by which a replay finds a ``submit_many`` call in a durable task's step history.
+
+    For a single task, a JSON payload is first rewritten so that the order of dictionary keys does not matter. A batch
+    can have very many payloads, so they are hashed as they are.
+    """
     hasher = blake2b(b"many\0" + type.encode() + b"\0", digest_size=KEY_BYTES)
     for payload in payloads:
         hasher.update(len(payload).to_bytes(4))

@@ -84,21 +84,23 @@ class _Wait:
     """One call that is waiting for tasks, signals or a deadline."""
 
     def __init__(self, operation: DurableOperation, sources: Sequence[Source], until_ms: int | None) -> None:
+        """Describe a wait of the call ``operation`` for one of ``sources``, or until the broker's time ``until_ms``."""
         self.operation = operation
         self.sources = sources  # The awaited tasks and signals.
         self.pending = set(range(len(sources)))  # The indexes of the sources that are not known to be ready.
         self.winner: int | None = None  # The index of the source that ended the wait, or None for the deadline.
         self.alarm = Alarm()  # Wakes the wait when it may end or must poll.
         signals = frozenset(source.signal_name for source in sources if source.signal_name is not None)
-        # What the worker reports to the broker if it suspends the task.
+        # The worker needs this description to suspend the task: what must wake the task again, and whether the wait is
+        # inside an event loop timeout, such as `trio.move_on_after`.
         self.active = ActiveWait({}, until_ms, has_scope_deadline(), signals)
         self.update_awaited_ids()
 
     def update_awaited_ids(self) -> None:
-        """List the awaited tasks that must wake this task if it is suspended, each with whether it is cancelled with
-        it.
+        """Refresh ``active.ids``, the IDs of the awaited tasks. If the waiting task is suspended, these tasks wake it.
 
-        The IDs change if an awaited task is replaced through debouncing.
+        Each ID maps to whether the waiting task submitted that task itself, in which case both are cancelled together.
+        The IDs change if a newer submission replaces an awaited task (debouncing).
         """
         self.active.ids.clear()
         self.active.ids.update({task.id: task.is_own for task in self.sources if isinstance(task, TaskSource)})
@@ -111,6 +113,11 @@ class _Watcher:
     """
 
     def __init__(self, step_log: StepLog) -> None:
+        """Create a watcher without waits.
+
+        A wait's *sources* are the tasks and signals that it awaits. *Log time* is the broker's clock, by which the
+        waits are ordered.
+        """
         self._step_log = step_log
         self._waits: OrderedDict[_Wait, None] = OrderedDict()
         self._waits_with_pending_sources: dict[_Wait, None] = {}  # They await a task or signal that is not ready.
@@ -133,7 +140,11 @@ class _Watcher:
         return not self._waits
 
     def add(self, wait: _Wait) -> None:
-        """Register a wait and its deadline, and make sure that the wait that polls the broker for all notices it."""
+        """Register a wait and its deadline.
+
+        One wait polls the broker on behalf of all waits. If it is sleeping, it is woken, so that it includes the new
+        wait.
+        """
         self._waits[wait] = None
         self._order[wait] = next(self._numbers)
         if wait.sources:
@@ -151,7 +162,9 @@ class _Watcher:
     def remove(self, wait: _Wait) -> None:
         """Unregister a wait that has ended or was interrupted.
 
-        If no other wait is polling the broker or ending now, the newest one is woken to take over the polling.
+        One wait polls the broker for all (``_polling_wait``), and one may be delivering its result (``_ending_wait``).
+        The other waits sleep. If neither role is filled after this removal, the newest wait is woken to take over the
+        polling.
         """
         for waits in (self._waits, self._waits_with_pending_sources, self._unchecked_waits):
             waits.pop(wait, None)
@@ -164,12 +177,13 @@ class _Watcher:
             next(reversed(self._waits)).alarm.ring()
 
     def wait_until_next(self, wait: _Wait) -> Effects[None]:
-        """Return when this wait is the next to end. Raises ``Stopped`` if the task is suspended.
+        """Return when it is the turn of ``wait`` to end, because waits end one at a time.
 
-        One wait at a time polls the broker for all, while the others sleep. Retryable errors, such as an outage, only
-        pause the polling. A warning is logged if the wait outlives the task function.
+        One wait polls the broker for all, while the others sleep. A retryable error, such as an outage, only pauses the
+        polling. Raises ``Stopped`` if the task is suspended meanwhile.
         """
         while True:
+            # If the task function has already returned without awaiting this wait, log a warning and stop the caller.
             check_not_dropped(self._step_log.context, wait.operation.name)
             self._step_log.check_open()
             if self._ending_wait is wait:
@@ -189,13 +203,15 @@ class _Watcher:
     # ---- Polling --------------------------------------------------------------------------------------
 
     def _poll(self, poller: _Wait) -> Effects[None]:
-        """Do one round of polling on behalf of all waits, once the function has nothing else to run.
+        """Do one round of polling for all waits of a durable task, once its function has nothing else to run.
 
-        The earliest wait is ended if it is ready. Otherwise, the task may be suspended, provided that every awaited
-        task and signal has been checked once or the broker is unavailable.
+        A wait is *unchecked* until the broker has first reported on its awaited tasks and signals (its *sources*).
 
-        If the task keeps running, the next action depends on what is awaited. With only timers, the round sleeps. With
-        a single task or signal, it long-polls the broker. With several, it checks them in batches at a limited rate.
+        1. If the earliest wait is ready, it is ended.
+        2. Otherwise the task may be suspended, provided that no wait is unchecked or the broker is unavailable.
+        3. If the task keeps running and awaits only timers, the round sleeps. If it awaits a single source, the round
+           long-polls the broker. If it awaits several, the round queries them all (a *scan*), at a limited rate.
+           Between scans, only unchecked waits are queried.
         """
         yield from poller.operation.until_blocked()
         if self._step_log.is_closed or self._step_log.is_stopping:
@@ -240,12 +256,15 @@ class _Watcher:
     def _end_earliest_wait(self) -> Effects[bool]:
         """End the wait whose awaited task, signal or deadline became ready first.
 
-        A deadline ends its wait only after all awaited tasks and signals have been checked up to the deadline's time,
-        because one of them may have been ready earlier. A signal is checked again, because a concurrent call may have
-        received it.
+        ``_end_candidates`` is a heap of those events, ordered by the broker's clock. Two kinds of event need a further
+        check:
 
-        Return True if a wait ended or the candidates changed, so that the caller starts a new polling round. Return
-        False if no wait can end yet.
+        - A deadline counts only after the broker has reported on all awaited tasks and signals up to the deadline's
+          time, because one of them may have been ready earlier.
+        - A signal is fetched again, because a concurrent call may have consumed it.
+
+        Return True if a wait ended or the heap changed, so that the caller starts a new polling round. Return False if
+        no wait can end yet.
         """
         if self._earliest_ms() is None:
             return False
@@ -271,11 +290,13 @@ class _Watcher:
         return True
 
     def _scan_in_ms(self, *, is_urgent: bool) -> int:
-        """Return the milliseconds until the broker may be asked about all awaited tasks and signals again.
+        """Return the milliseconds until the next *scan*, which asks the broker about all awaited tasks and signals.
 
-        The pause between these scans grows with the number of waits, which bounds the cost per second. Unless
-        ``is_urgent`` indicates that a deadline is due, the pause is also at least a quarter of the time that the task
-        has been idle, up to ``POLL_MS_MAX``.
+        The result is 0 or less if a scan may start now. More waits make a scan more expensive, so they lengthen the
+        pause between scans.
+
+        A task that has been idle for long is also scanned less often: the pause is at least a quarter of its idle time,
+        up to ``POLL_MS_MAX``. That rule does not apply if a wait's deadline has passed (``is_urgent``).
         """
         pause_ms = SCAN_MS_MIN + len(self._waits_with_pending_sources) // SOURCES_PER_SCAN_MS
         if not is_urgent:
@@ -301,8 +322,9 @@ class _Watcher:
     def _scan(self, *, is_linearizable: bool) -> Effects[None]:
         """Ask the broker about every task and signal that is still awaited.
 
-        With ``is_linearizable``, each app's client first makes a linearizable read, so that the answers reflect
-        everything up to the current log time. That is required before a deadline may end a wait.
+        A wait may time out only if nothing that it awaits was ready before its deadline, and a lagging node could miss
+        such an event. With ``is_linearizable``, each app's client therefore first makes a linearizable read, after
+        which its reads are up to date. ``_checked_through_ms`` then records the time up to which no event was missed.
         """
         started_ms, waits = self._step_log.log_ms, list(self._waits_with_pending_sources)
         if is_linearizable:
@@ -328,11 +350,13 @@ class _Watcher:
         self._mark_checked(waits)
 
     def _store_ready_time(self, wait: _Wait, source_index: int, ready_ms: int | None) -> None:
-        """Store the result of checking one of a wait's awaited tasks or signals.
+        """Store the broker's answer about one task or signal that a wait is awaiting, ``wait.sources[source_index]``.
 
-        ``ready_ms`` is the log time at which the task finished or the signal arrived, which makes the wait a candidate
-        for ending. If it is None, the awaited IDs are refreshed, because the task may have been replaced through
-        debouncing.
+        ``ready_ms`` is the broker's time at which the task finished or the signal arrived. It is added to the heap from
+        which the earliest wait is ended.
+
+        ``ready_ms`` is None if the source is not ready. The wait's task IDs are then refreshed, because a newer
+        submission may have replaced the awaited task (debouncing).
         """
         if ready_ms is None:
             wait.update_awaited_ids()
@@ -345,9 +369,11 @@ class _Watcher:
             heapq.heappush(self._end_candidates, (ready_ms, is_deadline, self._order[wait], source_index, wait))
 
     def _mark_checked(self, waits: Iterable[_Wait]) -> None:
-        """Note that the broker has responded about these waits.
+        """Note that the broker has reported whether the tasks and signals that these waits await are ready.
 
-        The next polling round may then end a wait. Once every wait has been checked, the task may also be suspended.
+        The task may be suspended only after every wait has had such a report. Otherwise a task that has just been woken
+        could be suspended again without noticing what woke it. The report also lets the next polling round end a wait,
+        and shows that the broker is reachable.
         """
         for wait in waits:
             self._unchecked_waits.pop(wait, None)

@@ -51,10 +51,12 @@ class Authorizer:
         principal, rule = requester.principal, ACCESS_RULES[type(message)]
         required = rule.permissions
         if isinstance(message, m.GiveUp) and message.claim is not None:
-            required = Permission.WORK  # Abandoning a claim releases its tasks.
+            # Any client may abandon a request, but abandoning a claim releases tasks, which only a worker may do.
+            required = Permission.WORK
         uses_private_entries = _uses_only_private_entries(principal, message)
-        # Any one permission in ``required`` suffices. Each API key has a private prefix in the key-value store, for
-        # which OPERATE is enough too, and to which queue restrictions do not apply.
+        # Each API key has a private prefix in the key-value store. A request that stays within that prefix is also
+        # allowed with the OPERATE permission, and queue restrictions do not apply to it. Having any one of the
+        # permissions in ``required`` is enough.
         if uses_private_entries:
             required |= Permission.OPERATE
         if required and not principal.permissions & required:
@@ -80,11 +82,14 @@ class Authorizer:
             self._rate_limiter.consume(principal.key, principal.rate, count)
 
     def _check_session_owner(self, requester: Requester, key_id: str, message: Any) -> None:
-        """Raise SessionLost if the session was opened with another key or uses queues that are hidden from the caller.
+        """Raise SessionLost if a worker's request names a session that the API key ``key_id`` may not use.
 
-        Only the leader tracks sessions. ``queue_filter.find_hidden_leases`` makes the same check for individual tasks.
+        The key may not use a session that another key opened, or one that serves queues which the key cannot access.
+        Only the leader tracks sessions, so other nodes check nothing. ``queue_filter.find_hidden_leases`` makes the
+        same check for individual tasks.
         """
-        if isinstance(message, m.GiveUp) and message.claim:  # This request names the session in the abandoned claim.
+        # A request that abandons a claim identifies that claim as `[session, sequence number]`.
+        if isinstance(message, m.GiveUp) and message.claim:
             session, _seq = message.claim
         else:
             session = message.session

@@ -68,6 +68,10 @@ class Deadlines:
         return len(self._heap)
 
     def _drop_cancelled(self) -> None:
-        # Cancelled timers would otherwise accumulate: a claim is parked for 30 s, but often woken within milliseconds.
+        """Remove the cancelled timers, whose ``callback`` is None, from the heap.
+
+        They would otherwise accumulate until they are due. For example, a worker's request for tasks sets a 30 s timer,
+        but is often answered within milliseconds.
+        """
         self._heap = [item for item in self._heap if item[2].callback is not None]
         heapq.heapify(self._heap)

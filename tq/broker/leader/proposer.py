@@ -146,7 +146,12 @@ class Proposer:
         return has_rejected
 
     def _encode_entry(self, batch: list[Proposal]) -> tuple[list[tuple[Command, Done]], bytes]:
-        """Return the merged commands with their callbacks, and the encoded entry."""
+        """Encode a batch of commands as one log entry. Return the ``(command, callback)`` pairs in the entry, and its
+        bytes.
+
+        Adjacent small submissions are first merged into one command, which is cheaper to apply. There can therefore be
+        fewer pairs than items in ``batch``.
+        """
         merged = merge_submissions([(command, done) for command, _operations, _size, done in batch])
         commands = [command for command, _done in merged]
         return merged, encode_entry(self._log_time.next_ms(), commands, self._format_for(commands))
@@ -154,14 +159,16 @@ class Proposer:
     def _format_for(self, commands: list[Command]) -> int:
         """Return the log format version in which to encode an entry with these commands.
 
-        Commands have a required format, and some work better in a newer, preferred format. The preferred format is used
-        only if all voters can read it.
+        Each command needs a minimum format. Some commands also behave better under the rules of a newer, *preferred*
+        format. Applying an entry in that format upgrades the state to those rules, so it is used if all voters can read
+        it.
         """
         required = format_version.required_format(commands)
         if required < WORKFLOWS_FORMAT:  # Commands that fit an older format than this gain nothing from a newer one.
             return required
         if self._format_gate.allowed_format >= format_version.FORMATS[-1]:
-            return required  # The state has already reached the newest format, so its rules apply anyway.
+            # The state has already been upgraded to the newest rules, which then apply to entries of every format.
+            return required
         preferred = format_version.preferred_format(commands)
         return preferred if preferred > required and self._format_gate.format_error(preferred) is None else required
 

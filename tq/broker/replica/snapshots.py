@@ -85,6 +85,11 @@ class SnapshotManager:
         return None if self._creator.offered is None else "sends"
 
     def statistics(self) -> dict[str, int | bool | None]:
+        """Return the snapshot counters for the node's statistics.
+
+        ``made`` and ``given_up`` count successful and failed snapshot creations. The ``offered`` fields describe the
+        snapshot that is currently available for sending to followers.
+        """
         offered = self._creator.offered
         return {
             "made": self._creator.created_count,

@@ -101,7 +101,10 @@ def _print_workers(env: CliEnv, worker_infos: list[dict[str, Any]], lines_max: i
 
 
 def _build_row(worker: dict[str, Any]) -> dict[str, Any]:
-    """Merge the broker's record of a worker with the worker's own reports, and format the values."""
+    """Return a worker's table row, which combines the broker's record with the worker's own ``info`` and ``stats``.
+
+    ``stuck`` and ``draining`` become None if they are 0 or false, so that only unusual values show in the table.
+    """
     row = {**worker.get("info", {}), **worker.get("stats", {}), **worker}
     slots = row.get("slots")
     row["busy"] = f"{row['running']}/{slots}" if slots is not None else str(row["running"])

@@ -34,6 +34,9 @@ _Dumper.add_representer(str, _represent_string)
 
 
 def dump(value: Any, *, ascii: bool = False) -> str:
-    """Return one YAML document. With ``ascii``, non-ASCII characters are escaped."""
+    """Return one YAML document that is safe to print to a terminal. With ``ascii``, non-ASCII characters are escaped.
+
+    ``sanitize_json`` escapes any invisible characters that remain. JSON's escape sequences are valid in YAML too.
+    """
     text: str = yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=not ascii)
     return sanitize_json(text)

@@ -109,7 +109,11 @@ def use_outbox(outbox: Outbox | None) -> Iterator[None]:
 
 
 def current_outbox() -> Outbox | None:
-    """Return the outbox that receives this context's submissions, or None if they go to the brokers."""
+    """Return the outbox that receives this context's submissions, or None if they go to the brokers.
+
+    An enclosing ``use_outbox`` block decides. Outside such a block, the integrations in ``OUTBOX_PROVIDERS`` are asked.
+    For example, Django's integration returns the outbox of the current transaction.
+    """
     scope = _SCOPE.get()
     if scope is not None and scope.is_open:
         return scope.outbox
@@ -124,8 +128,9 @@ def can_await() -> bool:
 def write_to_outbox(operation: Operation[T], outbox: Outbox, operations: object) -> Operation[T]:
     """Run a client's submit operation, but store its requests in the transactional ``outbox`` instead of sending them.
 
-    The operation returns as if a broker had created every task. If ``operations`` (the client's methods) has configured
-    broker addresses, each outbox entry records them as its destination.
+    ``operation`` is the generator that a submit method returned, and it finishes as if a broker had created every task.
+    ``operations`` is the object that has that method. If it has configured broker addresses, each outbox entry records
+    them as its destination.
 
     Raises:
         InvalidRequest, PayloadTooLarge: no broker would accept the request.
@@ -139,7 +144,11 @@ def write_to_outbox(operation: Operation[T], outbox: Outbox, operations: object)
 
 
 async def call_and_await_writes(call: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Await ``call`` and then the outbox writes that it started."""
+    """Await ``call``, which submits tasks to an outbox, and then await the database writes that it started.
+
+    The code that writes to an outbox is synchronous, so it cannot await a write on an asynchronous database connection.
+    It adds each such write to the list in ``_PENDING_WRITES`` instead.
+    """
     pending_writes: list[Awaitable[None]] = []
     token = _PENDING_WRITES.set(pending_writes)
     try:
@@ -192,7 +201,9 @@ def _write(outbox: Outbox, entries: list[OutboxEntry]) -> None:
 def _capture_requests(operation: Operation[T], requests: list[m.SubmitTask]) -> T:
     """Run a submit method without a broker, append its requests to ``requests``, and return its result.
 
-    Each request gets a fake reply in which every task and group has the outcome 0, which means "created".
+    ``operation`` is a generator that yields instructions (*effects*) instead of doing I/O: send a request and wait for
+    the reply, start a request, or await a started request. Each request is answered with a fake reply in which every
+    task and group has the outcome 0, which means "created".
     """
     try:
         effect = next(operation)
@@ -251,7 +262,7 @@ def is_atomic_batch(data: bytes) -> bool:
 
 
 def unpack(data: bytes) -> tuple[list[bytes], list[Any]]:
-    """Return the encoded tasks and the groups of a stored request."""
+    """Return the encoded tasks and the groups in an outbox row's data, which is one task or one atomic batch."""
     specs, groups = loads_shaped(data) if is_atomic_batch(data) else ([data], [])
     return specs, groups
 

@@ -11,6 +11,9 @@ class TqConfig(AppConfig):  # type: ignore[misc]
     verbose_name = "tq"
 
     def ready(self) -> None:
+        """Enable the transactional outbox for tq's submissions and for Celery's ``delay_on_commit``, once Django has
+        started.
+        """
         from tq.contrib.django.celery_outbox import patch_celery
         from tq.contrib.django.outbox import install_outbox
 

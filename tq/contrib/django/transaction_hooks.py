@@ -71,10 +71,12 @@ def on_commit(task: BoundTask[P, Any], using: str | None = None, *, robust: bool
 
 
 def submit_after_commit(submit: Callable[[], Any], using: str | None = None, *, robust: bool = True) -> None:
-    """Call ``submit`` so that its task exists only if the transaction of ``using`` commits.
+    """Call ``submit`` in such a way that its task exists only if the current transaction of database ``using`` commits.
 
-    If the transaction has an outbox, ``submit`` runs now and writes a row. Without a transaction it also runs now, and
-    its errors are raised because no other commit hook depends on it.
+    - If the transaction has an outbox, ``submit`` runs now and writes the task to the outbox table.
+    - In any other transaction, ``submit`` runs after the commit. With ``robust``, Django logs its errors instead of
+      raising them, so that the other commit hooks still run.
+    - Without a transaction, ``submit`` runs now. There are no other hooks to protect, so its errors are raised.
     """
     outbox = find_outbox(using)
     if outbox is not None:

@@ -39,11 +39,10 @@ def _adapter(tp: Any) -> TypeAdapter[list[Any]]:
 
 
 def pack_response(payload: dict[str, Any]) -> list[Any]:
-    """Convert a serialized model response to the form that a step stores, which tq 0.3.0 defined as a list of one
-    message.
+    """Convert a serialized model response to the value that a step stores: a list with one message.
 
-    A streamed response arrives as ``{"response": ..., other fields}``. The other fields are stored inside the message,
-    under a key that 0.3.0 ignores.
+    tq 0.3.0 defined that form and must still be able to read it. A streamed response arrives wrapped, as ``{"response":
+    message, other fields}``. Its other fields are therefore stored inside the message, under a key that 0.3.0 ignores.
     """
     if "response" not in payload:
         return [payload]

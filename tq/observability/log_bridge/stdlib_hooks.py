@@ -93,8 +93,10 @@ _thread: Final = _Thread()
 
 
 def install() -> None:
-    """Patch the ``logging`` module, and stop its last-resort handler from duplicating the records that tq writes
-    itself.
+    """Install tq's hooks in the ``logging`` module, so that the application's log records reach the worker's log.
+
+    ``logging.lastResort`` prints the records that have no handler. The hooks write those records themselves, so a
+    filter keeps that handler from printing them a second time.
     """
     assert logging.lastResort is not None, "log_setup.configure must be called first"
     logging.lastResort.addFilter(_is_not_current_log_call)
@@ -185,10 +187,13 @@ def _iter_with_ancestors(logger: logging.Logger) -> Iterator[logging.Logger]:
 
 
 def _finish_log_call(log_call: _LogCall, record: logging.LogRecord, original: logging.LogRecord) -> Values | None:
-    """Complete a log call after the application's handlers have run, and return the values to keep for a task's error.
+    """Complete a log call after the application's handlers have run.
 
-    If the logger has no console handler, the record is written to the worker's log here. The result is None if the
-    record must not be kept. ``original`` is a copy of the record from before any handler could redact it.
+    If the logger has no handler for standard output or error (a *console handler*), the record is written to the
+    worker's log here. ``original`` is a copy of the record from before any handler could redact it.
+
+    Return the message and fields to attach to the task's error if the attempt fails. Return None if the application
+    suppressed the record or may have redacted it in a way that tq cannot see.
     """
     redacted = _find_redacted_version(log_call, original)
     if log_call.console is not None:
@@ -211,7 +216,12 @@ def _finish_log_call(log_call: _LogCall, record: logging.LogRecord, original: lo
 
 
 def _find_redacted_version(log_call: _LogCall, original: logging.LogRecord) -> Values | None:
-    """Return the values that the last redacting non-console handler wrote, or None if none changed ``original``."""
+    """Return the record's message and fields as the application redacted them, or None if it did not.
+
+    A handler's filters or formatter may hide secrets in a record. To detect that, what each file or other non-console
+    handler wrote is compared with ``original``, the record as it was logged. If several handlers changed the record,
+    the last one's version is returned.
+    """
     if not log_call.non_console or (logged := _try_values(original)) is None:
         return None
     versions = [_as_written(accepted) for accepted in log_call.non_console]
@@ -221,10 +231,16 @@ def _find_redacted_version(log_call: _LogCall, original: logging.LogRecord) -> V
 def _choose_console_values(
     console: _AcceptedRecord, original: logging.LogRecord, redacted: Values | None
 ) -> Values | None:
-    """Return the values to keep for a task's error, for a record that a console handler has written.
+    """Return the message and fields to attach to a failed task's error, for a record that went to a console handler.
 
-    They must not reveal anything that the application redacted, so the result is None if tq cannot see what the handler
-    finally wrote. ``original`` is the record as it was logged, and ``redacted`` is another handler's redacted version.
+    The result must not reveal anything that the application redacted, so it is None if tq cannot see what the handler
+    finally wrote.
+
+    Args:
+        console: What the handler wrote. It has ``tq_format_values`` if tq formatted the line, and ``text`` if the
+            handler's own formatter did.
+        original: The record as it was logged.
+        redacted: The version that another handler wrote after redacting the record, if any.
     """
     values = console.tq_format_values or _try_values(console.record)
     was_formatted = console.tq_format_values is not None or console.text is not None
@@ -237,9 +253,10 @@ def _choose_console_values(
 
 
 def _is_keepable(log_call: _LogCall) -> bool:
-    """Return whether a record that has no console handler may be attached to a task's error.
+    """Return whether a log record may be attached to a task's error, if its logger has no console handler.
 
-    If the logger has handlers, one of them must write the record, and none may forward it to be redacted later.
+    The error must not reveal more than the application's own logs do. If the logger has handlers, at least one must
+    therefore write the record. None may forward it to other handlers that could redact it without tq seeing that.
     """
     if any(_may_redact_later(accepted.handler) for accepted in log_call.non_console):
         return False
@@ -340,10 +357,14 @@ def _emit(handler: logging.Handler, emit: Callable[[logging.LogRecord], None], r
 
 
 def _format(handler: logging.Handler, format_: Callable[[logging.LogRecord], str], record: logging.LogRecord) -> str:
-    """Format a record for a handler, and note the resulting text. ``format_`` is the handler's original method.
+    """Replace a handler's ``format`` method, whose original is ``format_``, and return the text for the handler to
+    write.
 
-    Output for standard output or error is escaped, and tq's secrets in it are masked. It is rendered in tq's own format
-    if the handler has no format of its own, or if the log is JSON and the handler's output is not.
+    The original's text is saved in ``accepted``, so that tq can later tell whether the handler redacted the record.
+
+    Text for standard output or error is also made safe: control characters are escaped, and tq's secrets are masked.
+    tq's own format is used instead of the handler's if the handler has the default format, or if the worker logs JSON
+    and the handler does not.
     """
     accepted = None if _thread.log_call is None else _thread.log_call.emitting
     is_direct = accepted is not None and accepted.handler is handler

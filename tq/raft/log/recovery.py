@@ -34,9 +34,9 @@ RESTORED_TERM = 1
 
 
 def has_journal(disk: Disk) -> bool:
-    """Return whether the journal directory has any files.
+    """Return whether the node has a Raft log, meaning that the journal directory exists and contains files.
 
-    An empty directory may be the mount point of a missing disk.
+    An empty directory does not count, because it may be only the mount point of a disk that is not mounted.
     """
     return disk.exists(DIRECTORY) and bool(disk.list(DIRECTORY))
 
@@ -98,8 +98,10 @@ def _reset_to_snapshot(disk: Disk, random: Random, index: int, term: int) -> Non
 
 
 def create_restored_journal(disk: Disk, random: Random, index: int) -> None:
-    """Create an empty log that starts after entry ``index``, for a store that was restored from a backup. Raises
-    OSError.
+    """Create an empty Raft log for a store that was restored from a backup, which covers the entries up to ``index``.
+
+    The log starts after that entry. Both that entry's term and the node's current term are set to ``RESTORED_TERM``,
+    without a vote. Raises OSError.
     """
     disk.make_directory(DIRECTORY)
     disk.sync_directory()
@@ -111,12 +113,15 @@ def create_restored_journal(disk: Disk, random: Random, index: int) -> None:
 
 
 def is_log_past_snapshot(disk: Disk, paths: list[str], index: int, term: int) -> bool:
-    """Return whether the segments in ``paths`` contain the snapshot's last entry, or start after it.
+    """Return whether the log in the segment files ``paths`` continues from a snapshot that ends at ``index`` and
+    ``term``.
 
-    Such a log must be kept, because its later entries may have been acknowledged. Any other log is obsolete.
+    It does if it contains that entry, or starts after it. Such a log must be kept, because its later entries may have
+    been acknowledged. Any other log is obsolete.
     """
     earlier_paths = [path for path in paths if path <= segment_path(index)]
-    # Segment names sort by their starting index, so any segments that exist all start after the snapshot.
+    # Segment names sort by their starting index. If no segment starts at or before the snapshot's end, then the log
+    # either starts after the snapshot or has no segments at all.
     if not earlier_paths:
         return bool(paths)
     file = disk.open(earlier_paths[-1])

@@ -134,7 +134,8 @@ class IdentityRecord:
         The format number also records whether the directory was restored from a backup or joined an existing cluster.
         Only those two formats include ``admitted_index``, the log position at which the directory entered the cluster.
         """
-        # One field holds both flags: false, true, or a nonzero number that older releases read as true.
+        # One field stores both `is_formed` and `has_log`. Only a formed node has a log, so `has_log` is stored as a
+        # nonzero number, which older releases read as `is_formed` being true.
         formed = FORMED_WITH_LOG if self.has_log else self.is_formed
         fields = [self.node_id, self.incarnation, self.cluster_id, self.members, formed]
         format_ = FORMAT_RESTORED if self.is_restored else FORMAT_JOINED if self.is_joiner else FORMAT
@@ -257,8 +258,11 @@ class Identity:
         return record
 
     def _check_can_start(self, record: IdentityRecord, node_id: str, *, has_journal: bool) -> None:
-        """Raise if the stored identity contradicts the data directory or the configuration, or if a rebuild or restore
-        was interrupted. ``admitted_index`` stays 0 until a restore has finished.
+        """Raise DataDamaged or ConfigError if this node must not start with the stored identity ``record``.
+
+        The node must not start if its Raft log is missing, if the record contradicts the configuration, or if a rebuild
+        or restore was interrupted. An unfinished rebuild leaves ``is_joiner`` without a cluster id. An unfinished
+        restore leaves ``is_restored`` without the index at which the log starts (``admitted_index``).
         """
         if record.has_log and not has_journal:
             raise DataDamaged(describe_missing_log(JOURNAL_DIRECTORY))
@@ -311,14 +315,19 @@ class Identity:
         removal_marker.store(self._disk, self._record.incarnation, is_removed=is_removed)
 
     def mark_log_created(self) -> None:
-        """Durably record that the directory has a log. Call this before the node votes or acknowledges anything."""
+        """Record on disk that the data directory has a Raft log. Call this before the node votes or acknowledges
+        anything.
+
+        If the log later disappears, this flag keeps the node from starting, because it would have forgotten its votes
+        and acknowledgements.
+        """
         if not self._record.has_log:
             self._write(attrs.evolve(self._record, has_log=True))
 
     @property
     def initial_members(self) -> dict[str, bytes]:
-        """The id of each member's data directory, by node id, from when the cluster was formed or this node was
-        admitted.
+        """The members at the time when this node formed or joined the cluster, as a map from node id to data directory
+        id.
         """
         return dict(self._record.members or {})
 
@@ -379,24 +388,26 @@ class Identity:
         self._advance_bootstrap()
 
     def find_peers_to_check(self, members: Collection[str]) -> list[str]:
-        """Return the configured peers that might belong to a rival cluster that is large enough to matter.
+        """Return the nodes in ``cluster.peers`` that are not members of this node's cluster, and so may belong to
+        another.
 
-        This node rejects clients if at least half of the nodes in ``cluster.peers`` belong to another cluster. The
-        result lists the configured peers that are not members of this node's cluster. It is empty if they are fewer
-        than half.
+        This node stops serving clients only if at least half of the configured nodes belong to another cluster. If
+        fewer than half are non-members, that cannot be the case, so the result is empty.
 
-        ``members`` are the members according to the log. The cluster's initial members are never listed, even if they
-        have left. An outdated ``cluster.peers`` may still name them after their machines were reused.
+        ``members`` are the members according to the Raft log. The cluster's initial members are never returned, even if
+        they have left, because an outdated ``cluster.peers`` may still name them after their machines were reused.
         """
         own = {self._record.node_id, *members, *self.initial_members}
         outside = [id for id in self._configured_ids if id not in own]
         return outside if 2 * len(outside) >= len(self._configured_ids) else []
 
     def find_conflicting_peers(self, members: Collection[str]) -> list[str]:
-        """Return the nodes in ``cluster.peers`` that are known to belong to another cluster.
+        """Return the nodes in ``cluster.peers`` that belong to another cluster, if they are enough to stop this node
+        serving.
 
-        The result is empty if there are fewer of them than configured nodes of this cluster. ``members`` are this
-        cluster's members according to the log.
+        They are enough if they are at least as many as the configured nodes that belong to this node's own cluster.
+        Otherwise the result is empty, so that one stray node cannot stop a larger cluster. ``members`` are this
+        cluster's members according to the Raft log.
         """
         non_members = self.find_peers_to_check(members)
         foreign = [id for id in non_members if id in self._other_clusters.foreign_peers]
@@ -404,7 +415,11 @@ class Identity:
         return foreign if len(foreign) >= own_cluster_count else []
 
     def on_rejected_by(self, peer: str, reason: str) -> None:
-        """Record that ``peer`` rejected this node. A peer of another cluster does so before it introduces itself."""
+        """Handle a peer's rejection of this node: if ``reason`` shows that the peer is in another cluster, record that.
+
+        Such a peer rejects this node before sending its own identity, so the rejection is the only evidence of its
+        cluster.
+        """
         if damage_messages.is_other_cluster(self._record.node_id, peer, reason):
             self._record_peer(peer, is_foreign=True)
 
@@ -507,9 +522,11 @@ class Identity:
             self._cancel_forming_if_cluster_exists()
 
     def _record_peer(self, peer: str, *, is_foreign: bool) -> None:
-        """Durably record whether ``peer`` belongs to another cluster (``is_foreign``), and report any change.
+        """Record on disk whether ``peer`` belongs to another cluster (``is_foreign``), and report any change.
 
-        Only peers that are in ``cluster.peers`` but were not initial members of this cluster are tracked.
+        The broker stops serving clients if too many of the nodes in ``cluster.peers`` are foreign, so only those nodes
+        are tracked. This cluster's initial members are exempt, because they may have left and their machines been
+        reused.
         """
         is_candidate = self.is_formed and peer in self._configured_ids and peer not in self.initial_members
         if is_candidate and is_foreign != (peer in self._other_clusters.foreign_peers):
@@ -520,9 +537,12 @@ class Identity:
     def _cancel_forming_if_cluster_exists(self) -> None:
         """Stop forming a new cluster if this node has learned that a cluster already exists.
 
-        The evidence is a connection from a node that has a cluster id but is not in ``cluster.peers``. Such a node
-        cannot be one of those that are forming the new cluster. The stored cluster id and members are then erased,
-        which is safe because a node does not vote until its cluster is formed.
+        ``known_member`` is a peer that has connected and presented a cluster id. If that peer is not in the setting
+        ``cluster.peers``, it is not one of the nodes that are forming the new cluster, so its cluster must be another
+        one.
+
+        This node then erases the cluster id and members that it has stored. That is safe because a node does not vote
+        until its cluster is formed.
         """
         record, known_member = self._record, self._other_clusters.known_member
         is_forming = record.members is not None and not (record.is_formed or record.is_joiner or record.is_restored)
@@ -591,12 +611,14 @@ class Identity:
         )
 
     def _validate_restore(self, ident: Ident) -> Rejection | None:
-        """Return why a configured peer cannot form a cluster with this node after a restore from a backup, or None if
-        it can.
+        """Check a peer with which this node is forming a cluster, in case either of them was restored from a backup.
 
-        At most one node of a new cluster may be restored, and all other nodes must join that node. A restored peer is
-        recognized because it has no cluster id, but reports the position at which its log starts (``admitted_index``).
-        That position is recorded, and the nodes that join it report the same one.
+        At most one node of a new cluster may be restored, and all other nodes must join that node's log. Return a
+        rejection if the peer breaks this rule, or else None.
+
+        A restored peer has no cluster id yet, but reports the index at which its log starts (``admitted_index``). This
+        node records that index. A peer that has agreed to join a restored node reports a cluster id and that node's
+        index.
         """
         record = self._record
         if ident.cluster_id is None and ident.admitted_index:
@@ -680,7 +702,11 @@ class Identity:
             self._store(attrs.evolve(self._record, is_formed=True))
 
     def wait_for_cluster(self, cluster_id: bytes) -> None:
-        """Durably start waiting to be added to an existing cluster. Raises StorageFailed."""
+        """Record on disk that this node is waiting to be added to the existing cluster ``cluster_id``.
+
+        From then on, the node never forms a cluster of its own, even after a restart. A node that already has a cluster
+        id is unchanged. Raises StorageFailed.
+        """
         if self._record.cluster_id is None:
             self._store(attrs.evolve(self._record, cluster_id=cluster_id, is_joiner=True))
 
@@ -697,7 +723,8 @@ class Identity:
         if not can_join or members.get(identity.node_id) != identity.incarnation:
             return  # The message is stale, or the cluster added another data directory under this node's name.
         self._store_membership(membership)
-        # Connections that were opened before now have not been validated as members' connections.
+        # Existing connections were accepted without the checks for members. This flag later makes the broker close
+        # them, so that the peers reconnect and are checked.
         self.was_added = True
         identity = attrs.evolve(identity, cluster_id=cluster_id, members=members, is_joiner=True, admitted_index=index)
         self._store(attrs.evolve(identity, is_formed=True))

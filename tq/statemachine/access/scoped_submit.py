@@ -20,21 +20,25 @@ from tq.statemachine.views import queries
 
 
 def is_needed(specs: Sequence[bytes], *, has_groups: bool) -> bool:
-    """Return whether a restricted API key's submission must be sent as SUBMIT_SCOPED.
+    """Return whether a submission by an API key with queue restrictions needs the extra check of SUBMIT_SCOPED.
 
-    That is the case if a task has a unique key, and another task or group of the submission could refer to that task.
-    If the key is already held, the reference goes to the holder, which may be in a queue that the API key cannot
-    access.
+    If an existing task already holds a submitted task's deduplication key (``unique``), the existing task takes its
+    place. Dependencies and groups in the submission then refer to the existing task, which may be in a queue that the
+    API key must not access. The check is therefore needed if the submission has both a deduplication key and a
+    dependency or group.
     """
     tasks = list(_parse_valid(specs))
     return any(task.unique for task in tasks) and (has_groups or any(task.depends_on for task in tasks))
 
 
 def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:
-    """Submit the tasks and groups, unless a task outside the command's queues holds one of their unique keys.
+    """Submit tasks and groups for an API key that may access only ``command.queues``.
 
-    Such a holder was submitted after the leader's own check. The error is retryable, so the client sends the request
-    again, and the leader's check then gives the precise response.
+    Nothing is submitted if a task in another queue holds the deduplication key (``unique``) of a submitted task. The
+    leader checks that before it proposes this command, but another request may have taken the key since.
+
+    The error is then retryable. The client sends the request again, and this time the leader's own check finds the
+    holder and reports the actual problem.
     """
     scope = QueueScope(tuple(command.queues))
     for task in _parse_valid(command.specs):

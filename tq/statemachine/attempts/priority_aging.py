@@ -62,9 +62,12 @@ class FirstTaskCache:
                 first_tasks.update(_read_first_task(ctx, prefix, keys.prefix_end(prefix) or b""))
 
     def _read(self, ctx: ApplyContext, queue: int) -> Iterator[tuple[bytes, _FirstTask]]:
-        """Yield ``(key prefix, first task)`` for each task type and priority of the queue that the worker can run.
+        """Yield ``(key prefix, first ready task)`` for each task type and priority of the queue that the worker can
+        run.
 
-        The prefix identifies the type and the priority, so each read skips all other tasks with the same prefix.
+        A *lane* is a task type together with the worker features that it needs. A key in the READY table starts with
+        the queue, lane and priority. After each read, the scan jumps past that prefix, so it reads only one task for
+        each.
         """
         for lane in self._lanes.intersection(ctx.ready_index.lanes_by_queue.get(queue, ())):
             lane_key = keys.READY_PAIR.pack(queue, lane)
@@ -124,7 +127,12 @@ class AgingDecision:
                 self._grants_while_overdue[queue] = 0
 
     def record_grant(self, ctx: ApplyContext) -> None:
-        """Store, for each queue, how many grants were made while it was overdue. Call this after the grant."""
+        """Store each queue's updated aging counter, after a task has been granted to a worker.
+
+        The counter is the number of grants that were made while a task of the queue had been pending for longer than
+        ``wait_max``. When it reaches AGED_GRANT_INTERVAL, the oldest task goes next regardless of its priority. A
+        counter of 0 is not stored.
+        """
         for queue, count in self._grants_while_overdue.items():
             if count:
                 ctx.txn.put(Table.KEYS, keys.late(queue), keys.U32.pack(count))

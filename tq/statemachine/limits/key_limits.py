@@ -158,8 +158,9 @@ def limit_id(kind: bytes, queue: int, key: str) -> bytes:
 def limit_ids_for(queue: int, spec: Spec) -> KeyLimitIds:
     """Return the IDs of the limits for a new task's order key, concurrency key and rate key.
 
-    The last two options are ``(key, value)`` pairs. The task gets its position among the tasks with its order key only
-    when it first becomes pending.
+    ``spec.concurrency_key`` and ``spec.rate_key`` are ``(key, limit value)`` pairs, and only the key determines the ID.
+    The result also has a field for the task's place among the tasks with the same order key. That field stays
+    ``NO_POSITION`` until the task first becomes pending.
     """
     return KeyLimitIds(
         NO_LIMIT if spec.order_key is None else limit_id(ORDER, queue, spec.order_key),
@@ -219,15 +220,18 @@ def ready_key_parts(ctx: ApplyContext, task: Task) -> tuple[bytes, bytes]:
 
 
 def add_to_ready(ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes) -> None:
-    """Make a task claimable, and count it so that waiting workers are woken.
+    """Add a task to the READY table, from which workers claim tasks, and count it so that waiting workers are woken.
 
-    ``lane_key`` and ``position`` are the parts of its key in the READY table (see ``ready_key_parts``).
+    The task's key has two parts. ``lane_key`` identifies its queue, its type and the worker features that it needs.
+    ``position`` sorts it by priority and age.
     """
     ctx.txn.put(Table.READY, lane_key + position, id)
     queue_lane = keys.READY_PAIR.unpack(lane_key)
     ctx.ready_index.add(queue_lane, 1, position)
     ctx.newly_ready[queue_lane] = ctx.newly_ready.get(queue_lane, 0) + 1
-    if position < ctx.first_ready_change:  # A claim that is in progress may have to grant this task first.
+    # A worker's claim may be in progress, and may have selected tasks that sort after this one. Record the earliest
+    # changed position, so that the claim can notice that and select again.
+    if position < ctx.first_ready_change:
         ctx.first_ready_change = position
 
 
@@ -242,10 +246,11 @@ def remove_from_ready(ctx: ApplyContext, lane_key: bytes, position: bytes) -> No
 
 
 def enqueue(ctx: ApplyContext, task: Task) -> None:
-    """Queue a newly pending task behind its order key, concurrency key and rate key.
+    """Queue a newly pending task that has an order key, concurrency key or rate key.
 
-    ``task.state_value`` is set to whether the task is claimable or what blocks it. A task that already has an order
-    position was pending before, and keeps that position.
+    ``task.state_value`` is set to whether the task is claimable or what blocks it. A task that has an
+    ``order_position`` was pending before, for example before a retry. It already holds its order key, if it has one, so
+    it waits only for its concurrency key and rate key.
     """
     limit_ids = _task_limits(task)
     lane_key, position = ready_key_parts(ctx, task)
@@ -285,11 +290,12 @@ def _enqueue_first_time(
 
 
 def dequeue(ctx: ApplyContext, task: Task, *, is_granted: bool) -> None:
-    """Remove a task that is no longer pending from the READY table and from the queue of its concurrency and rate keys.
+    """Remove a task that is no longer pending from the places where it was waiting.
 
-    A pending task's ``state_value`` tells whether it is claimable or what blocks it. ``is_granted`` means that the task
-    is starting, so it is charged to its limits.
+    A claimable task is in the READY table. A task with a concurrency key or rate key is also in a *subqueue*, the line
+    of tasks with the same keys. ``is_granted`` means that the task is starting, so it uses up capacity of those limits.
     """
+    # While a task is pending, `state_value` records whether it is claimable or what blocks it.
     status, task.state_value = task.state_value, 0
     if status == ORDER_BLOCKED:  # The task was still waiting for its order key, so it is in neither place.
         return
@@ -312,10 +318,16 @@ def leave_subqueue(
     is_head: bool = True,
     is_granted: bool = True,
 ) -> None:
-    """Remove a task from its subqueue, which holds the pending tasks with the same concurrency key and rate key.
+    """Remove a task from its *subqueue*: the line of pending tasks with the same concurrency key and rate key.
 
-    If the task was first (``is_head``), the next task of the same priority takes its place. If it is also starting
-    (``is_granted``), it is charged to its limits. The first byte of ``position`` encodes the priority.
+    Only the first task of each priority in that line, the *head*, can be claimed. If a head leaves, the next task of
+    the same priority becomes the head.
+
+    Args:
+        lane_key: Identifies the task's queue, type and required worker features.
+        position: The task's place in the line. Its first byte encodes the priority.
+        is_head: Whether the task is a head.
+        is_granted: Whether the task leaves because it is starting. It then uses up capacity of its limits.
     """
     txn, task_limits = ctx.txn, _load_limits(ctx, limit_ids)
     subqueue = keys.subqueue(limit_ids.subqueue, lane_key)
@@ -345,7 +357,7 @@ def free_slot(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds) -> None:
 
 
 def refund_rate(ctx: ApplyContext, task: Task) -> None:
-    """Stop counting a task's start toward its key's rate limit, because the worker gave the task back."""
+    """Give one start back to the rate limit of a task's rate key, because the worker has returned the claimed task."""
     limit_ids = _task_limits(task)
     if limit_ids.rate != NO_LIMIT:
         _consume(ctx, _load_limit(ctx, limit_ids.rate), -1)
@@ -360,10 +372,10 @@ def on_task_end(ctx: ApplyContext, task: Task) -> None:
 
 
 def release_order_key(ctx: ApplyContext, limit_ids: KeyLimitIds) -> None:
-    """Remove a finished task from the tasks that share its order key, and unblock the next one.
+    """Release the order key of a finished task, and unblock the next task with that key.
 
-    Tasks with the same order key run one at a time. The next task may still have to wait for its concurrency or rate
-    key.
+    Tasks with the same order key run one at a time. The next task now joins the line for its concurrency key and rate
+    key, where it may have to wait again.
     """
     if limit_ids.order == NO_LIMIT:
         return
@@ -372,9 +384,9 @@ def release_order_key(ctx: ApplyContext, limit_ids: KeyLimitIds) -> None:
     if next_id is None:
         return
     raw = _read_header(ctx, next_id)
-    if (
-        raw[t.STATE_OFFSET] == State.PENDING and t.state_value_of(raw) == ORDER_BLOCKED
-    ):  # Otherwise the next task already held the key.
+    # A task can finish before its turn, for example if it is cancelled. The first task in line then already holds the
+    # key, and needs no unblocking.
+    if raw[t.STATE_OFFSET] == State.PENDING and t.state_value_of(raw) == ORDER_BLOCKED:
         next_task = t.unpack(next_id, raw)
         _set_status(
             ctx, next_id, _join_subqueue(ctx, next_id, _task_limits(next_task), *ready_key_parts(ctx, next_task)), raw
@@ -382,7 +394,10 @@ def release_order_key(ctx: ApplyContext, limit_ids: KeyLimitIds) -> None:
 
 
 def set_limits(ctx: ApplyContext, queue: int, spec: Spec) -> None:
-    """Apply the concurrency and rate that a submission specifies for its keys, also to earlier tasks."""
+    """Store the concurrency and rate that a submitted task specifies for its concurrency key and rate key.
+
+    A limit belongs to the key and not to one task, so the new values also apply to earlier tasks with the same key.
+    """
     if spec.concurrency_key is not None:
         key, concurrency = spec.concurrency_key
         if concurrency:
@@ -483,13 +498,14 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
 def _put_head(
     ctx: ApplyContext, id: bytes, task_limits: list[KeyLimit], lane_key: bytes, position: bytes
 ) -> KeyLimit | None:
-    """Make the first task of a subqueue (its head) claimable, or return the first limit that blocks it.
+    """Make a task claimable if its concurrency limit and rate limit allow that. Otherwise return the blocking limit.
 
-    A subqueue holds the pending tasks with the same concurrency key and rate key.
+    The task is a *head*: the first in the line of pending tasks with the same concurrency key and rate key.
 
-    - An unblocked head is added to the READY table under ``lane_key + position``. It is also registered at every limit,
-      so that it is found when one of them is reached. None is returned.
-    - A blocked head waits at the blocking limit. At its other limit it is only *parked*, which keeps that limit stored.
+    - A claimable task is added to the READY table under ``lane_key + position``, and None is returned. Both limits list
+      the task, so that either one can withdraw it when it runs out of capacity.
+    - A blocked task is listed as waiting only at the blocking limit. The other limit lists it as *parked*, which keeps
+      that limit from being deleted as unused.
     """
     blocker = next((limit for limit in task_limits if not _admits_head(ctx, limit, lane_key, position)), None)
     value = id + _IN_READY if blocker is None else id
@@ -510,11 +526,13 @@ def _head_status(blocker: KeyLimit | None) -> int:
 
 
 def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: bytes) -> bool:
-    """Return whether a concurrency or rate limit lets the task at ``position`` become claimable.
+    """Return whether a concurrency or rate limit lets a waiting task become claimable by workers.
 
-    The limit must have capacity. The task must also be among the first VISIBLE_HEADS_MAX that wait for the limit with
-    the same queue, type and worker features (``lane_key``). Because of that cap, only a few tasks must be made
-    unclaimable when the limit is reached.
+    The limit must have capacity. The task's ``position`` (priority and age) must also be among the first
+    VISIBLE_HEADS_MAX of the limit's waiting tasks with the same queue, type and worker features (``lane_key``).
+
+    When a limit runs out of capacity, each of its claimable tasks must be made unclaimable again. Admitting only the
+    first few tasks keeps that cheap.
     """
     if not limit.is_open(ctx.time_ms):
         return False
@@ -525,9 +543,11 @@ def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: 
 
 
 def _remove_head(ctx: ApplyContext, task_limits: list[KeyLimit], lane_key: bytes, position: bytes) -> None:
-    """Unregister a task from its concurrency and rate limits when it stops being the first to wait for those keys.
+    """Remove a task from the lists of its concurrency limit and rate limit, when it stops being first in line for them.
 
-    A limit has a "parked" row instead of a head row if the task is blocked by its other limit.
+    A limit lists such a task in one of two ways. The task is listed as a *head* if it is claimable or this limit blocks
+    it. It is listed as *parked* if its other limit blocks it. ``lane_key`` and ``position`` identify the task in both
+    lists.
     """
     for limit in task_limits:
         if ctx.txn.delete(Table.KEYS, keys.limit_head(limit.id, lane_key, position)):
@@ -541,10 +561,13 @@ def _remove_head(ctx: ApplyContext, task_limits: list[KeyLimit], lane_key: bytes
 def _reevaluate_head(
     ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes, *, was_in_ready: bool
 ) -> KeyLimit | None:
-    """Recheck whether a task is claimable, after one of its limits gained or ran out of capacity.
+    """Recheck whether workers may claim a task, after one of its limits gained or ran out of capacity.
 
-    The task is the first of those with the same concurrency key and rate key. ``lane_key`` and ``position`` form its
-    key in the READY table. Returns the limit that blocks the task, or None.
+    The task is a *head*: the first in the line of tasks with the same concurrency key and rate key. It is removed from
+    its limits and from the READY table of claimable tasks, and is then added again wherever it now belongs. ``lane_key
+    + position`` is its key in READY.
+
+    Returns the limit that blocks the task, or None if it is claimable.
     """
     raw = _read_header(ctx, id)
     task_limits = _load_limits(ctx, t.unpack_limits(raw))
@@ -554,7 +577,8 @@ def _reevaluate_head(
         ctx.first_ready_change = b""  # A claim that is in progress must select its tasks again.
     blocker = _put_head(ctx, id, task_limits, lane_key, position)
     _set_status(ctx, id, _head_status(blocker), raw)
-    # The task is now blocked, so a task that waits for its other limit can become claimable in its place.
+    # Each limit keeps only a few tasks claimable. This task is no longer one of them, so its other limit can admit
+    # another task in its place.
     if was_in_ready and blocker is not None:
         for limit in task_limits:
             if limit is not blocker:
@@ -579,18 +603,19 @@ def _load_limits(ctx: ApplyContext, limit_ids: KeyLimitIds) -> list[KeyLimit]:
 
 
 def _consume(ctx: ApplyContext, limit: KeyLimit, count: int) -> None:
-    """Count ``count`` task starts toward a key's concurrency limit or rate limit.
+    """Charge ``count`` task starts to a concurrency limit or rate limit. A negative count gives capacity back.
 
-    A negative count frees concurrency slots, or undoes starts for a rate limit. Waiting tasks are then blocked or
-    unblocked as needed.
+    A concurrency limit counts its running tasks. A rate limit instead moves the timestamp (``moment_ns``) from which it
+    computes how many more tasks may start. If the limit gains or runs out of capacity, its waiting tasks are unblocked
+    or blocked.
     """
-    was_open = limit.is_open(ctx.time_ms)
+    had_capacity = limit.is_open(ctx.time_ms)
     if not limit.is_rate:
         limit.running += count
         assert limit.running >= 0, f"the running count of key limit {limit.id.hex()} fell below zero"
     elif (rate := limit.effective_rate) is not None:
         limit.moment_ns = rate.consume(limit.moment_ns, ctx.time_ms, count)
-    _after_change(ctx, limit, was_open=was_open)
+    _after_change(ctx, limit, was_open=had_capacity)
 
 
 def _configure(ctx: ApplyContext, limit: KeyLimit, *, concurrency: int = 0, rate: str = "") -> None:
@@ -606,24 +631,32 @@ def _configure(ctx: ApplyContext, limit: KeyLimit, *, concurrency: int = 0, rate
 
 
 def _adjust_to_new_rate(ctx: ApplyContext, limit: KeyLimit) -> None:
-    """Adjust a rate limiter's state (``moment_ns``) after its rate has changed, so that old starts do not block too
-    long.
+    """Adapt a rate limit's state to a rate that has just changed.
+
+    The state is a timestamp (``moment_ns``) that each task start moves forward. A slow old rate can have moved it far
+    into the future, where it would keep blocking tasks under a faster new rate. The timestamp is therefore capped.
     """
     if limit.is_rate and (rate := limit.effective_rate) is not None:
         limit.moment_ns = rate.adopt(limit.moment_ns, ctx.time_ms)
 
 
 def _after_change(ctx: ApplyContext, limit: KeyLimit, *, was_open: bool) -> None:
-    """Mark a limit as used. If it has just gained or run out of capacity, unblock or block its waiting tasks."""
+    """Finish a change to a concurrency or rate limit. ``was_open`` is whether the limit had capacity before the change.
+
+    The time of use is recorded, because limits are deleted when they have been idle for long. If tasks wait for the
+    limit (``head_count``) and it has just gained or run out of capacity, those tasks are unblocked or blocked.
+    """
     limit.used_ms = ctx.time_ms
     if limit.head_count and limit.is_open(ctx.time_ms) != was_open:
         _reevaluate_heads(ctx, limit)
 
 
 def _reevaluate_heads(ctx: ApplyContext, limit: KeyLimit) -> None:
-    """Make the first tasks that wait for a limit claimable if it has capacity, or unclaimable if it has none.
+    """Make the first tasks that wait for a limit (its *heads*) claimable if it has capacity, or unclaimable if not.
 
-    If more tasks must move than one log entry may handle, a timer continues the work.
+    The heads are handled one *lane* at a time. A lane is a combination of queue, task type and required worker
+    features. One log entry may move only a limited number of tasks, so a timer continues the work if that budget runs
+    out.
     """
     if not limit.head_count:
         return
@@ -642,9 +675,10 @@ def _reevaluate_heads(ctx: ApplyContext, limit: KeyLimit) -> None:
 def _reevaluate_lane_heads(
     ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, move_budget: int, *, is_open: bool
 ) -> int:
-    """Add the first tasks that wait for a limit in one lane to READY if it has capacity (``is_open``), or remove them.
+    """Make the first tasks that wait for a limit claimable if it has capacity (``is_open``), or unclaimable if not.
 
-    ``move_budget`` is how many more tasks this log entry may move. The remaining budget is returned.
+    Only the tasks with the queue, type and worker features of ``lane_key`` are handled. ``move_budget`` is how many
+    more tasks this log entry may move into or out of the READY table of claimable tasks. Returns the remaining budget.
     """
     while move_budget > 0:
         tasks_to_move = [
@@ -655,15 +689,18 @@ def _reevaluate_lane_heads(
         ]
         move_budget -= len(tasks_to_move)
         if all(blocker is None or blocker is limit for blocker in blockers):
-            break  # If other limits blocked some of these tasks, the tasks after them would be next.
+            # A task that its other limit blocks stops waiting for this one, so a later task moves up and needs another
+            # round. If that happened to no task, the work is done.
+            break
     return move_budget
 
 
 def _refill_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> None:
-    """Make the next tasks that wait for a limit claimable, after an earlier one has left.
+    """Make the next tasks that wait for a limit claimable, after an earlier task has stopped waiting.
 
-    This is needed because only the first VISIBLE_HEADS_MAX waiting tasks of a limit are claimable at a time, for each
-    combination of queue, task type and worker features (``lane_key``).
+    A limit keeps only its first VISIBLE_HEADS_MAX waiting tasks (*heads*) claimable, for each combination of queue,
+    task type and worker features (``lane_key``). If fewer tasks than that are waiting, none was held back, so there is
+    nothing to do. The same is true if the limit has no capacity.
     """
     if (
         limit.head_count < VISIBLE_HEADS_MAX
@@ -688,11 +725,13 @@ def _read_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> list[tup
 
 
 def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:
-    """Return whether a limit's row must stay stored, and set the timer for its next check.
+    """Return whether a concurrency or rate limit must stay in the store, and set the timer for its next check.
 
-    The row stays while tasks run or wait under the limit. An idle limit stays for ``tombstone_keep_ms`` after its last
-    use if a submission specified its concurrency or rate, or if its rate limiter has state (``moment_ns``). An
-    exhausted rate limit gets a timer for its next allowed start.
+    A limit stays while tasks are running under it, waiting for it (``head_count``), or waiting for their other limit
+    (``parked_count``). If a rate limit is blocking tasks, its timer is set to the time of the next allowed start.
+
+    An idle limit is worth keeping only if it has a value that a submission specified, or a record of recent starts
+    (``moment_ns``). It then stays for ``tombstone_keep_ms`` after its last use.
     """
     if limit.head_count:
         if limit.is_rate and not limit.is_open(ctx.time_ms):

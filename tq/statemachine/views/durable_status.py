@@ -15,7 +15,11 @@ _AWAITED_CHECKED_MAX: Final = 20  # How many of the awaited tasks are checked fo
 
 
 def durable_status(txn: ReadTxn, task: t.Task) -> DurableStatus | None:
-    """Return the status of an unfinished task that has a step history, and None for any other task."""
+    """Return what an unfinished durable task is doing, or None if the task has finished or has no step history.
+
+    A suspended task is classified by what will wake it: APPROVAL for a promise that has no value yet (``UNANSWERED``),
+    WAITING for other tasks or signals, and SLEEPING for only a timer.
+    """
     if task.state in FINAL_STATES or not step_log.count_records(txn, task):
         return None
     if pause_record.read(txn, task.id) is not None:
@@ -26,7 +30,8 @@ def durable_status(txn: ReadTxn, task: t.Task) -> DurableStatus | None:
         return DurableStatus.QUEUED
     suspension = suspension_record.read(txn, task.id) if suspension_record.is_suspended(task) else None
     if suspension is None:
-        return DurableStatus.WAITING  # The task has delegated its result.
+        # The function has returned another task, and this task is waiting to take over that task's result.
+        return DurableStatus.WAITING
     headers = txn.get_many(Table.TASKS, suspension.ids[:_AWAITED_CHECKED_MAX])
     if any(t.reason_of(raw) == Reason.UNANSWERED for raw in headers.values()):
         return DurableStatus.APPROVAL

@@ -108,7 +108,11 @@ class Group:
     is_dirty: bool = False
 
     def pack(self) -> bytes:
-        """Encode the group as CBOR. The ID is the row's key, and the last two fields last only for one log entry."""
+        """Encode the group as a CBOR array for the store.
+
+        The ID is omitted because it is the row's key. ``is_retried_alone`` and ``is_dirty`` are omitted because they
+        last only for one log entry.
+        """
         fields = attrs.astuple(self, recurse=False)
         _id, name, created, state, reason, *rest, placeholder_rows, member, _is_retried_alone, _is_dirty = fields
         rest += [placeholder_rows] if placeholder_rows else []  # Omitted when zero, to match the rows of older formats.
@@ -153,7 +157,11 @@ def read(txn: ReadTxn, id: bytes) -> Group | None:
 
 
 def load(ctx: ApplyContext, id: bytes) -> Group | None:
-    """Load a group for modification. It is written at the end of the entry."""
+    """Return a group that the caller may modify, or None if it does not exist.
+
+    The group is cached until the end of the current log entry. ``has_workflow_work`` makes the state machine write the
+    cached groups back at that point.
+    """
     group = ctx.groups.get(id)
     if group is None:
         group = read(ctx.txn, id)
@@ -186,10 +194,11 @@ def emit(ctx: ApplyContext, kind: EventKind, group: Group, extra: object = None)
 
 
 def read_members(txn: ReadTxn, group: bytes, after: bytes, max_count: int) -> list[MemberRow]:
-    """Return the group's members after the position ``after``, in submission order.
+    """Return up to ``max_count`` of a group's member rows after the position ``after``, in submission order.
 
-    The list includes purged members, intermediate tasks of chains (STEP), and the extra positions of duplicates
-    (ALIAS).
+    Each row is the member's ID and a byte of flags. STEP marks an intermediate task of a chain, whose result is not
+    part of the group's result. ALIAS marks a further position of a task that was submitted to the group more than once.
+    Rows of purged members are included.
     """
     prefix = keys.members(group)
     rows = txn.scan(Table.KEYS, prefix + after + b"\x00", keys.prefix_end(prefix), max_count)
@@ -207,8 +216,9 @@ def member_at(txn: ReadTxn, group: bytes, position: bytes) -> bytes | None:
 def has_recent_duplicate(txn: ReadTxn, group: bytes, submitted_ids: Container[bytes]) -> bool:
     """Return whether one of these submitted IDs was recently added to the group as a duplicate of another task.
 
-    Such a member row stores the submitted ID after the member's ID and one byte of flags. Only as many of the newest
-    rows are checked as one request can add.
+    This detects a request that is sent again, whose duplicates must not be added twice. A duplicate's row stores the
+    submitted ID after the member's ID and one byte of flags. One request adds at most BATCH_TASKS_MAX rows, so only
+    that many of the newest rows are checked.
     """
     prefix = keys.members(group)
     rows = txn.scan_back(Table.KEYS, prefix, keys.prefix_end(prefix), BATCH_TASKS_MAX)
@@ -304,18 +314,20 @@ def update_counts(ctx: ApplyContext, item: Task | Group, member: Membership) -> 
 
 
 def mark_retried_alone(ctx: ApplyContext, member: Membership) -> None:
-    """Note that a member was retried without its dependents, so that its group's dependents are not retried either.
+    """Note that a member is being retried without the tasks that were skipped because it failed.
 
-    The mark lasts until the end of this log entry, which is when a finished group starts running again.
+    Retrying a member makes its finished group run again at the end of this log entry. That normally also restores the
+    tasks that were skipped because the group failed. This flag prevents that, and lasts only for this entry.
     """
     group = must_load(ctx, member.group)
     group.is_retried_alone = True
 
 
 def transfer_membership(ctx: ApplyContext, task: Task, member: Membership) -> Membership:
-    """Remove a debounced task from its group, and return a membership at the same position for its replacement.
+    """Remove a task from its group because a newer submission replaces it (debouncing).
 
-    The caller saves both tasks. Saving the replacement adds it to the group's counts.
+    Return a membership at the same position for the replacement. The caller must save both tasks. Saving the
+    replacement adds it to the group's counts.
     """
     group = must_load(ctx, member.group)
     group.counts[member.counted_as] -= 1
@@ -338,9 +350,10 @@ def remove_member(ctx: ApplyContext, member: Membership) -> None:
 
 
 def delete_placeholder(ctx: ApplyContext, group: Group, position: bytes) -> None:
-    """Delete a member row that has no member of its own, from a group that is being purged.
+    """Delete a placeholder row from a group that is being purged.
 
-    Such a row keeps the place of a duplicate or a purged member in the group's results.
+    A placeholder only keeps a position in the group's results. It stands for a member that was already purged, or for a
+    second submission of the same member.
     """
     ctx.txn.delete(Table.KEYS, keys.members(group.id) + position)
     group.placeholder_rows -= 1
@@ -404,6 +417,11 @@ def _queue_member_work(ctx: ApplyContext, group: Group, action: int, argument: i
 
 
 def queue_work(ctx: ApplyContext, work: list[Any]) -> None:
-    """Queue background work on a group or task, as ``[action, ID, resume position, last position, argument]``."""
+    """Append an action on a group or task, such as a cancellation, to the stored queue of work that is done in slices.
+
+    ``work`` is ``[action, ID, resume position, last position, argument]``. The two positions delimit the group members
+    that remain to be processed. ``has_workflow_work`` makes the state machine process the queue at the end of this log
+    entry.
+    """
     ctx.has_workflow_work = True
     ctx.txn.put(Table.KEYS, keys.group_work(keys.POSITION.pack(*ctx.next_position())), cbor.dumps(work))

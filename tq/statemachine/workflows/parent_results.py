@@ -68,9 +68,12 @@ def attach_inputs(txn: ReadTxn, grants: list[Any]) -> list[Any]:
 
 
 def _parameter_names(txn: ReadTxn, spec: bytes, task_inputs: Inputs) -> list[str]:
-    """Return the handler parameter that receives each parent's result.
+    """Return the name of the function parameter that receives each parent's result. ``spec`` is the encoded dependent
+    task.
 
-    For a parent that is a group, the name gets a prefix that tells the worker whether to include failed members.
+    A parent group's result is a list, so the worker must know what to do with failed members. The name gets the prefix
+    OMIT_FAILED if the task requires the group to succeed, and INCLUDE_FAILED otherwise. A name that is empty or already
+    has a prefix is unchanged.
     """
     conditions: dict[bytes, int] | None = None
     names = []

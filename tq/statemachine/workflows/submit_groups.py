@@ -132,7 +132,9 @@ class GroupSubmission:
         return any(item[SUBMIT_ITEM_ERROR] is not None for item in self.items)
 
     def is_new(self, id: bytes) -> bool:
-        """Return whether this submission creates the group, which must have been validated."""
+        """Return whether ``id`` is a group that this submission creates. The result is False until the group is
+        validated.
+        """
         plan = self._plans.get(id)
         return plan is not None and plan.group is None
 
@@ -141,7 +143,12 @@ class GroupSubmission:
         self._resolver.reject(id, error.message)
 
     def validate(self, id: bytes) -> None:
-        """Validate a group. All of its members must have been validated already."""
+        """Validate the requested group ``id``, and store its response in ``items``. Its members must be validated
+        first.
+
+        A group is rejected if one of its members was. The outcome is also recorded in ``_resolver``, so that later
+        items that refer to this group find its actual ID or are rejected too.
+        """
         rejection = self._resolver.find_rejection(self.requests[id].all_ids)
         if rejection is not None:
             self._resolver.reject_because_of(id, rejection)
@@ -161,9 +168,12 @@ class GroupSubmission:
     def _plan(self, request: GroupRequest) -> tuple[SubmitOutcome, State, bytes]:
         """Validate a request to create or extend a group, and save the planned changes for ``create``.
 
-        A *call* is a member as it was submitted. Deduplication can resolve its ID to that of an existing task. Each
-        resolved member is new to the group, is in it already, or belongs to another group. In the last case, the
-        request can only be a repeat of that other group.
+        Deduplication can resolve a submitted member (a *call*) to an existing task. There are three cases for each
+        member:
+
+        - It has no group yet, so it joins this one.
+        - It is already in this group. Unless the request is a repeat, its result gets an extra position (an *alias*).
+        - It belongs to another group. The request is then valid only as a repeat of the one that created that group.
 
         Returns ``(outcome, group state, group ID)``, and raises TqError if the request is invalid.
         """
@@ -221,20 +231,23 @@ class GroupSubmission:
         )
 
     def _has_new_aliases(self, existing: Group, request: GroupRequest, new: Mapping[bytes, bool]) -> bool:
-        """Return whether submitted duplicates of existing members must get their own places in the group's results.
+        """Return whether submitted duplicates of a group's existing members get extra positions (*aliases*) in its
+        results.
 
-        They must if the request adds to an existing group (it has no name) and is not a repeat of an earlier request.
-        It is not a repeat if it has ``new`` members, or if none of its IDs was recently added as a duplicate.
+        They do if the request adds to the existing group, which such a request shows by having no name. They do not if
+        the same request is merely sent again. A request counts as sent again if it has no ``new`` members, and one of
+        its IDs was recently added as a duplicate.
         """
         return request.name is None and (
             bool(new) or not group.has_recent_duplicate(self._ctx.txn, existing.id, set(request.all_ids))
         )
 
     def _resolve_member(self, submitted_id: bytes) -> bytes:
-        """Return the task or group that a submitted member ID refers to after deduplication and debouncing.
+        """Return the ID of the task or group that actually joins the group for a submitted member.
 
-        A duplicate resolves to its original. If debouncing has replaced that task, the result is the replacement,
-        unless the original already belongs to a group.
+        A duplicate submission resolves to the original task. If a newer submission has replaced that task (debouncing),
+        the result is the replacement. The exception is an original that already belongs to a group: it is returned
+        itself, so that the caller finds that membership.
         """
         resolved = self._resolver.get(submitted_id)
         if resolved is None:
@@ -247,11 +260,13 @@ class GroupSubmission:
     def _check_tombstone(
         self, request: GroupRequest, resolved: dict[bytes, bytes], content: bytes, state: int
     ) -> tuple[SubmitOutcome, State, bytes]:
-        """Handle a request whose group ID belongs to a purged item, and return ``(DUPLICATE, state, ID)`` for a repeat.
+        """Handle a request whose group ID belongs to a task or group that was purged.
 
-        ``resolved`` maps the submitted member IDs to their actual IDs. ``content`` and ``state`` are the hash and final
-        state that were kept for the purged item. Raises Conflict if that item was a task or a group with another name,
-        or if the request has new members.
+        The broker keeps a *tombstone* for a purged item: a hash that identifies it (``content``), and its final
+        ``state``. If the request only repeats the purged group, return ``(DUPLICATE, state, ID)``. Raise Conflict if
+        the item was a task or a group with another name, or if the request has new members.
+
+        ``resolved`` maps the submitted member IDs to their actual IDs after deduplication.
         """
         if request.name is None:  # The request extends a group, so any purged group matches.
             is_different_item = not group.is_group_hash(content)
@@ -266,11 +281,12 @@ class GroupSubmission:
     def _check_membership(self, id: bytes, submitted_id: bytes, existing: Group | None) -> bytes | None:
         """Return the ID of the group to which the member ``id`` belongs, or None if the member is free to join one.
 
-        ``submitted_id`` differs from ``id`` for a duplicate. ``existing`` is the group being extended, or None for a
-        new group.
+        ``submitted_id`` differs from ``id`` if the submission was a duplicate of an existing task. ``existing`` is the
+        group being extended, or None for a new group.
 
         An existing task without a group may join only if it is in the queue that the request names. To join an existing
-        group, it must also be unable to wait for that group. Raises Conflict otherwise.
+        group, it must also be completed or have no dependencies. Otherwise it might be waiting for that group, which
+        would then wait for it in turn. Raises Conflict if the member cannot join.
         """
         if id in self._planned_groups:
             return self._planned_groups[id]
@@ -410,8 +426,9 @@ class GroupSubmission:
     def _may_wait_for_group(self, group_id: bytes, dependency: bytes) -> bool:
         """Return whether the existing task or group ``dependency`` could be waiting for the group ``group_id``.
 
-        The check is conservative. It rules out only completed items, tasks without dependencies and the group's own
-        tasks.
+        A new member must not depend on such an item, because that could deadlock. The result is True unless waiting is
+        clearly impossible: the item has completed or no longer exists, or it is a task that has no dependencies or is
+        itself a member of the group.
         """
         task = load(self._ctx, dependency)
         if task is None:
@@ -452,10 +469,13 @@ class GroupSubmission:
     # ---- Writing ----
 
     def create(self) -> dict[bytes, Membership]:
-        """Create or extend the validated groups, and give each submitted member a position in its group.
+        """Create or extend the validated groups, and give each submitted member a position in its group's results.
 
-        Existing tasks join immediately. Returns the memberships by task ID, so that the caller can apply them to the
-        new tasks that it creates next.
+        ``plan.calls`` maps each submitted ID to the actual member, which differs if the submission was a duplicate. If
+        that member already has a position, it gets an extra one (an *alias*).
+
+        Tasks that already exist join immediately. Returns the memberships by task ID, so that the caller can apply them
+        to the new tasks that it creates next.
         """
         ctx = self._ctx
         members: dict[bytes, Membership] = {}
@@ -497,6 +517,7 @@ class GroupSubmission:
         assert request.name is not None
         ctx = self._ctx
         created = ctx.groups[request.id] = Group(request.id, request.name, ctx.time_ms, open_ms=request.open_ms or 0)
+        # The state machine must finish and write the groups in `ctx.groups` at the end of this log entry.
         ctx.has_workflow_work = True
         ctx.counts.add(keys.COUNT_GROUPS, 1)
         group.emit(ctx, EventKind.GROUP_CREATED, created, request.name)
@@ -508,12 +529,13 @@ class GroupSubmission:
 
 
 def inherit_membership(ctx: ApplyContext, previous: bytes, spec: Spec) -> Membership | None:
-    """Move the debounced task ``previous`` out of its group, and return the membership for the task that replaces it.
+    """Hand the group membership of task ``previous`` to the newer task ``spec`` that replaces it (debouncing).
 
-    Returns None without a change if ``previous`` is not in a group or the group was cancelled.
+    Returns the membership for the new task. Returns None, and changes nothing, in three cases:
 
-    It also returns None if joining would deadlock. That happens if the new task (``spec``) has an order key, and the
-    task that holds the key is waiting for the group.
+    - ``previous`` is not in a group.
+    - The group was cancelled.
+    - The new task needs an order key whose current holder is waiting for the group. Joining would then deadlock.
     """
     task = must_load(ctx, previous)
     if task.member is None:

@@ -53,6 +53,11 @@ class Inputs:
     __slots__ = ("cursor", "parameters", "rows")
 
     def __init__(self, fields: list[Any]) -> None:
+        """Store the dependency results that the broker sent along with the task.
+
+        ``fields`` has the name of the function parameter that receives each dependency's result, the first page of
+        result rows, and the cursor for the next page.
+        """
         self.parameters: list[str]
         self.rows: Rows
         self.cursor: bytes | None  # The position of the next page, or None if there are no more.
@@ -115,9 +120,10 @@ class GroupAssembler:
                 self._open_groups.append(item)
 
     def finish(self) -> list[Any]:
-        """Complete the top-level member that is being filled, if that member is a nested group.
+        """Close the nested group that is being filled, after its last row has been added.
 
-        Return ``[its results]``, or ``[]`` if no group was open, so that the caller can yield from the list.
+        ``_open_groups`` is the stack of unfinished result lists, outermost first. Return a list that contains only the
+        outermost one, or an empty list if no group is open, so that the caller can use ``yield from``.
         """
         completed, self._open_groups = self._open_groups[:1], []
         return completed
@@ -150,7 +156,10 @@ async def aiter_pages(context: Context) -> AsyncIterator[Rows]:
 
 
 def _require_rows(page: Page, context: Context) -> tuple[Rows, bytes | None]:
-    """Return the page's rows and cursor. Raises ``StaleFence`` if the attempt has ended."""
+    """Return the rows and the cursor of a fetched page of dependency results.
+
+    The broker sends None instead of rows if the attempt that asked for them has ended. ``StaleFence`` is then raised.
+    """
     rows, cursor = page
     if rows is None:
         raise StaleFence(
@@ -168,6 +177,7 @@ def fetch_all_inputs(context: Context) -> None:
 
 
 async def afetch_all_inputs(context: Context) -> None:
+    """Fetch the dependency results that did not arrive with the task, without blocking the event loop."""
     inputs = context.inputs
     if inputs is not None and inputs.cursor is not None:
         inputs.set_all_rows([row async for rows in aiter_pages(context) for row in rows])

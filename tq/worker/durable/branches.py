@@ -100,7 +100,11 @@ _BRANCH: Final[ContextVar[Branch | None]] = ContextVar("tq_branch", default=None
 
 
 def current_branch(parent: Branch | None = None) -> Branch:
-    """Return the calling code's branch, creating it if necessary. ``parent`` is used if no branch was inherited."""
+    """Return the ``Branch`` object that represents the calling trio task, asyncio task or thread.
+
+    A new trio or asyncio task inherits its creator's ``Branch`` through a context variable. On its first call, it gets
+    its own ``Branch``, with the inherited one as the parent. ``parent`` is used if nothing was inherited.
+    """
     task = current_loop_task()
     branch = _BRANCH.get()
     if branch is None or branch.task is not task:
@@ -110,9 +114,10 @@ def current_branch(parent: Branch | None = None) -> Branch:
 
 
 def run_in_new_branch(function: Callable[[], T]) -> T:
-    """Call a task function with fresh branch state.
+    """Call a task function in a copy of the current context, in which no step is running or has run yet.
 
-    ``tq.testing`` needs this because it nests handlers on one stack.
+    ``tq.testing`` can run one task's function inside another's, on the same stack. The inner function would otherwise
+    inherit the context variables that track the outer function's steps.
     """
 
     def run() -> T:
@@ -123,7 +128,10 @@ def run_in_new_branch(function: Callable[[], T]) -> T:
 
 
 def enter_function() -> None:
-    """Reset the branch state for a task function that is about to start."""
+    """Clear the context variables that track the current branch, its previous step and its running step.
+
+    Call this before a task function starts, so that the function does not inherit the values of other code.
+    """
     _BRANCH.set(None)
     PREVIOUS_STEP_KEY.set(b"")
     CURRENT_STEP.set(None)
@@ -173,9 +181,10 @@ def current_frames() -> Iterator[FrameType]:
 
 
 def errors_seen_by(branch: Branch, pending: list[PendingError]) -> list[PendingError]:
-    """Return the step errors that this branch has observed, and therefore handles by continuing.
+    """Return the step errors in ``pending`` that have reached the coroutine or thread ``branch``.
 
-    If it has observed a cancellation, all pending errors are returned, because any of them may have caused it.
+    The branch is about to call another step, so it must have caught these errors. If one of them is a cancellation, all
+    pending errors are returned, because any of them may have caused that cancellation.
     """
     seen = [error for error in pending if _has_seen(branch, error)]
     return list(pending) if any(error.is_cancelled for error in seen) else seen
@@ -186,8 +195,11 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
 
     The error's *holder* is the branch in which it was raised, or the ancestor to which it has since propagated. The
     holder has seen the error, and so have the branches that the holder started afterwards. Trio's task tree shows the
-    holder directly. For asyncio tasks and threads, it is inferred from which tasks have finished and from the frames in
-    the error's traceback. Each case needs a matching clue in ``pending_errors.py``.
+    holder directly. For asyncio tasks and threads, the holder is inferred from which tasks have finished and from the
+    frames in the error's traceback.
+
+    ``pending_errors.py`` has an index that preselects the errors to check here. If you add a case that returns True,
+    that index must cover it too.
     """
     origin = pending.branch
     if origin is branch:
@@ -243,7 +255,12 @@ def waiting_asyncio_tasks() -> tuple[Any, ...]:
 
 
 def is_concurrent(branch: Branch, other: Branch) -> bool:
-    """Return whether ``branch`` is known to be running alongside ``other``, and neither is an ancestor of the other."""
+    """Return whether ``branch`` is an unfinished trio or asyncio task that neither started ``other`` nor was started by
+    it.
+
+    Indirect ancestors count as having started a branch. The result is False for a thread, which has no ``task`` whose
+    state could be checked.
+    """
     return (
         branch.task is not None
         and branch not in ancestry(other)
@@ -271,9 +288,11 @@ def ancestry(branch: Branch | None) -> Iterator[Branch]:
 
 
 def _find_trio_holder(task: Any) -> Any:
-    """Return the trio task to which this task's error has propagated, which is the task itself while it is running.
+    """Return the trio task that an error raised in ``task`` has reached so far.
 
-    Return None while the error is held back by a nursery that is still waiting for its other tasks.
+    While ``task`` is running, the error is still in that task. After it has finished, its nursery raises the error in
+    the parent task, and so on upwards. Return None while the error is held back by a nursery that is still waiting for
+    its other tasks.
     """
     while _has_finished(task):
         nursery = task.parent_nursery

@@ -61,7 +61,10 @@ def find_busy_branch(context: Context, waiting: Container[object], ignored_modul
 
 
 def is_handler_thread() -> bool:
-    """Return whether the caller is a ``def`` task function itself, and not a thread that such a function started."""
+    """Return whether the caller runs in the thread of a ``def`` task function, and not in a thread that it started.
+
+    Only the function's own thread has the worker's code that invoked the function (``_INVOKING_MODULE``) on its stack.
+    """
     frame: FrameType | None = sys._getframe()
     while frame is not None and _module(frame) != _INVOKING_MODULE:
         frame = frame.f_back

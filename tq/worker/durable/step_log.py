@@ -57,10 +57,14 @@ class StepLog:
     """
 
     def __init__(self, context: Context, fields: list[Any] | None) -> None:
-        """Create the step log from the history that the broker sent with the task.
+        """Prepare one run of a durable task from the step history that the broker sent along with the task.
 
-        ``fields`` is ``[cluster time, first page of rows, cursor of the next page]``, or None if the task has no
-        history yet. If the task has been paused, a fourth item counts how often it has been tried again automatically.
+        The history is a list of records (rows), one for each step, sleep or wait of earlier runs. This run *replays*
+        them: it calls the function again, and returns the recorded outcomes instead of repeating the work.
+
+        ``fields`` is ``[cluster time, first page of rows, cursor of the next page]``, or None if there is no history
+        yet. A task is paused if its code stops matching its history. A fourth item then counts its automatic tries
+        since the pause.
         """
         self.context = context
         self.grant_fields = fields  # The history that arrived with the task, until `load_granted` consumes it.
@@ -78,7 +82,7 @@ class StepLog:
         self.held_calls: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = []
         # The key, name and monotonic start time of each step that is running now.
         self.running: dict[Call, tuple[bytes, str, int]] = {}
-        # Whether the function has finished. Branches that it left running must not start more steps.
+        # Whether the function has finished. Coroutines and threads that it left running must not start more steps.
         self.is_closed = False
         self.has_progressed = False  # Whether this run got further than all earlier runs.
         self.stored_ms = 0  # The cluster time at which the latest records were stored.
@@ -101,14 +105,21 @@ class StepLog:
     # ---- loading --------------------------------------------------------------------------------------
 
     def load_granted(self) -> None:
-        """Load the first page of history. Called in the process that will run the function."""
+        """Decode the first page of the step history, which the broker sent along with the task (``grant_fields``).
+
+        This is separate from ``__init__``, so that it happens in the process that will run the function.
+        """
         if self.grant_fields is not None:
             _cluster_ms, first_page, *_rest = self.grant_fields
             self._load_rows(first_page)
             self.grant_fields = None
 
     def _load_rows(self, rows: list[list[Any]]) -> None:
-        """Index the records of earlier runs, oldest first. Raises ``NeedsUpgrade`` if this version cannot read one."""
+        """Decode one page of ``[time, encoded record]`` rows from earlier runs, and add the records to the history.
+
+        ``writer.next_number`` advances with each row, so that this run's new records are numbered after the stored
+        ones. Raises ``NeedsUpgrade`` if this version of tq cannot read a record.
+        """
         for time_ms, row in rows:
             try:
                 step = step_record.decode(row)
@@ -132,9 +143,15 @@ class StepLog:
     # ---- replay ---------------------------------------------------------------------------------------
 
     def enter_function(self, *, is_durable: bool) -> None:
-        """Note which thread or coroutine calls the task function, and whether the task is an ``@app.durable_task``."""
+        """Note which thread or coroutine is calling the task function, and whether the task is an
+        ``@app.durable_task``.
+
+        Such a task must replay its whole history on every run, whereas an ordinary ``@app.task`` may skip recorded
+        steps. A task keeps the rule with which its history began, even if its decorator changes.
+        """
         self._main_branch = (threading.get_ident(), current_loop_task())
-        # Only a task without stored records can adopt the durable rules. Its first write then marks the history.
+        # The history is still empty, so it can begin with the stricter rule. The first write stores a START row to
+        # record that.
         if is_durable and not self.writer.next_number and not self.is_durable:
             self.history.is_durable = self._is_start_due = True
 
@@ -155,8 +172,9 @@ class StepLog:
     def begin_replay(self, failed_attempt: AttemptHistory | None = None) -> Sequencer:
         """Reset the replay state for a new call of the task function, and return the sequencer that orders its steps.
 
-        Steps are matched against the current attempt's history. With ``failed_attempt``, they are matched against that
-        attempt instead, only to verify that the code still makes the same calls.
+        The function's calls are normally matched against the records of the current attempt. Before a retry, the
+        function is first called with ``failed_attempt``. Its calls are then matched against the records of that
+        attempt, only to verify that the code has not changed.
         """
         attempt_history = failed_attempt or self.history.attempts[-1]
         self.sequencer = Sequencer(
@@ -199,15 +217,16 @@ class StepLog:
             was_called = context.codec is not None  # Invalid arguments prevent the call and leave no codec.
             if self.requires_full_replay and unmatched and was_called and not is_interrupted:
                 self.diverge(cause, next(iter(unmatched.values())), detail)
-            # Coroutines that the verification left behind must not run during the retry.
+            # This call of the function only replayed a failed attempt, to verify the code. The real retry follows in
+            # this run, so stop any coroutines that this call left running.
             if sequencer.is_verifying_code:
                 sequencer.stop()
 
     def diverge(self, cause: Cause, entry: Entry, detail: str = "") -> None:
-        """Stop the run because its code no longer matches this history entry, so that the task pauses there.
+        """Stop the run and have the task paused, because its code did not make the call that ``entry`` records.
 
-        The report names the entry, and the calls that the code made instead and that are waiting to start. The caller
-        must hold the lock.
+        ``self.divergence`` is set to a report for the operator. The report names the missing call and the *held calls*:
+        new calls that the code made instead, and that were not allowed to start. The caller must hold the lock.
         """
         calls, matcher = self.sequencer.held_calls, self.sequencer.matcher
         self.held_calls = [(call.name, *call.arguments) for call in calls]
@@ -226,10 +245,13 @@ class StepLog:
             self.context.channel.suspend(self.context)
 
     def count_call(self, key: bytes, owner: object) -> int:
-        """Count a step call, and return the number of equal calls before it in this run.
+        """Count a step call, and return how many earlier calls in this run had the same ``key`` (a hash of name and
+        arguments).
 
-        ``owner`` identifies the function or bound object. Raises ``InvalidRequest`` if a different owner has used the
-        same key.
+        The caller combines the count with the key, so that repeated equal calls each get their own record.
+
+        ``owner`` is the function or bound object that is called, or None. Raises ``InvalidRequest`` if another owner
+        has used the same key, because a replay could not tell the two calls apart.
         """
         with self._lock:
             if owner is not None and self.has_other_owner(key, owner):
@@ -243,10 +265,13 @@ class StepLog:
         return self._owners.setdefault(key, owner) is not owner
 
     def match(self, call: Call) -> None:
-        """Number a step, sleep or wait, and set ``call.entry`` to its history entry if it has one.
+        """Number a call of a step, sleep or wait, and set ``call.entry`` to its record in the history, if it has one.
 
-        An ordinary ``@app.task`` never waits for a better match. A call from its function's own thread or coroutine may
-        therefore immediately match an entry that was recorded at the same place in the code with other arguments.
+        A call normally needs a record with the same key. Some calls may instead use a record from the same place in the
+        code with other arguments (``same_place``), such as a sleep whose duration has changed.
+
+        An ``@app.durable_task`` postpones that fallback, because another call may still match the record exactly. An
+        ordinary ``@app.task`` uses it immediately, but only for calls from the function's own thread or coroutine.
         """
         with self._lock:
             call.ordinal = self._call_total
@@ -261,7 +286,8 @@ class StepLog:
     def look_up(self, key: bytes) -> Entry | None:
         """Mark the history entry with this key as replayed and return it, or return None if there is no such entry.
 
-        This is for records that ``match`` never sees, such as that of a ``patched()`` call.
+        Steps, sleeps and waits find their entries through ``match``. This method is for other records, such as the one
+        that a ``patched()`` call stores to record which version of the code the task uses.
         """
         with self._lock:
             entry = self.sequencer.matcher.take(key)
@@ -270,10 +296,11 @@ class StepLog:
             return entry
 
     def ended_s(self, key: bytes) -> float:
-        """Return the cluster time, in seconds, at which the recorded operation with this key ended.
+        """Return the cluster time, in seconds, at which the recorded step, sleep or wait with this key ended.
 
-        A sleep ends at its wake-up time. If the key is not in the history, return the time at which the task's first
-        operation started. If the history is empty, return 0.
+        A replay uses this time to work out which asyncio timeout expired in the original run. A sleep ends at its
+        wake-up time. If the key is not in the history, return the time at which the first recorded operation started.
+        If the history is empty, return 0.
         """
         entries = self.history.attempts[-1].required
         entry = entries.get(key)
@@ -315,11 +342,16 @@ class StepLog:
     # ---- new records ----------------------------------------------------------------------------------
 
     def append(self, record: bytes, undo: bytes | None = None, *, continues: bool = True, **extras: Any) -> None:
-        """Queue a step record, and optionally its compensation task, without waiting for it to be stored.
+        """Queue a step record for sending to the broker, without waiting for it to be stored.
 
-        ``extras`` are added to the record, and so is the list of operations that have ended without a record of their
-        own. The first record after a complete replay is flagged as progress, which resets the task's attempt count.
-        Pass ``continues=False`` for a record that must not count as progress, such as one written as the run fails.
+        The first new record after the whole history has been replayed shows that the task has made progress. It is
+        flagged, so that the broker resets the task's attempt count.
+
+        Args:
+            undo: The encoded compensation task to register with the record, if any.
+            continues: False for a record that must not count as progress, such as one that is written as the run fails.
+            extras: Optional fields to add to the record. The field ``ended`` is added automatically. It lists the
+                operations, such as sleeps, that have ended without a record of their own.
         """
         with self._lock:
             if self.is_dry_run:
@@ -332,8 +364,9 @@ class StepLog:
                 extras["ended"], self._ended = self._ended, []
             if extras:
                 record = step_record.with_extras(record, **extras)
-            # While the code is verified against a failed attempt, only a call that an operator has allowed can run. The
-            # retry that follows in this run must find that call's record.
+            # Before a retry, the function is replayed against the failed attempt, to verify that its code has not
+            # changed. A new call can run during that replay only if an operator has allowed it. Add its record to the
+            # history, so that the retry, which follows in this run, finds it.
             if self.sequencer.is_verifying_code:
                 self.history.add(self.writer.next_unsent_number, self.log_ms, step_record.decode(record))
             is_first_progress = continues and not self._is_attempt_count_settled and not self.is_rerun
@@ -353,14 +386,18 @@ class StepLog:
     # ---- steps that run ------------------------------------------------------------------------------
 
     def begin_step(self, call: Call) -> None:
-        """Count a step as running. Raises like ``check_open``, because the function may have finished meanwhile."""
+        """Count a step as running, unless the run no longer allows new steps.
+
+        The task function may have finished or been cancelled since the step was called. ``check_open`` then raises an
+        exception that stops the caller.
+        """
         with self._lock:
             self.check_open()
             self.running[call] = (call.key, call.name, self.now_ms)
             self._started_names.add(call.name)
 
     def end_step(self, call: Call) -> None:
-        """Count a step as finished, and wake callers that wait for the log to be idle."""
+        """Count a step as finished, and wake the callers that are waiting until no step is running."""
         with self._lock:
             del self.running[call]
             self.waits.last_active_ms = self.now_ms
@@ -386,20 +423,31 @@ class StepLog:
         return self.waits.suspension is not None or self.divergence is not None
 
     def check_open(self) -> None:
-        """Raise ``Stopped``, or asyncio's ``CancelledError``, if the run is finished, cancelled or stopping."""
+        """Raise an exception that stops the caller, if the task function has finished or the run is cancelled or
+        stopping.
+
+        The exception is normally ``Stopped``. An asyncio coroutine that has outlived its call of the function gets
+        ``CancelledError`` instead, because asyncio would log any other exception.
+        """
         if self.is_closed:
             raise create_stop_error()
         if self.context.cancelled or self.is_stopping:
             raise Stopped
         if self.sequencer.is_stopped:
-            # After a verification, the attempt goes on, so only the leftover coroutine is cancelled.
+            # Before a retry, the function is first replayed against the failed attempt to verify its code. The run
+            # continues after that replay, so only the coroutine that the replay left behind must stop.
             raise create_stop_error() if self.sequencer.is_verifying_code else Stopped
 
     def has_seen_errors(self, branch: Branch) -> bool:
-        """Return whether the coroutine or thread ``branch``, which is starting a step or wait, has caught step errors.
+        """Return whether the coroutine or thread ``branch`` has caught step errors that are not yet recorded as
+        handled.
 
-        If so, the caller must call ``record_seen_errors``, which also sets ``branch.has_called_step``. Otherwise that
-        flag is set here. Errors that are already marked as handled do not count.
+        This is called when the branch starts a step or wait. If the result is True, the caller must next call
+        ``record_seen_errors``.
+
+        Finding the errors that a branch has caught depends on whether this is its first step (``has_called_step``).
+        That flag is therefore set only after the last such search: here if there are no errors, and otherwise in
+        ``record_seen_errors``.
         """
         with self._lock:
             has_seen = bool(self.errors.pending and self.errors.pending.seen_by(branch))
@@ -407,25 +455,25 @@ class StepLog:
         return has_seen
 
     def record_seen_errors(self, branch: Branch) -> None:
-        """Make the step errors that the coroutine or thread ``branch`` has caught final, because it is continuing.
+        """Record the step errors that the coroutine or thread ``branch`` has caught, before it continues to its next
+        step.
 
-        Its next steps may depend on those errors, so replays and retries must raise them instead of rerunning the
-        failed steps.
+        The code may have taken a different path because of those errors. Replays and retries must take the same path,
+        so they must raise the same errors instead of running the failed steps again.
         """
         with self._lock:
             seen = self.errors.take_seen(branch)
         for error in seen:
-            # An `@app.task` stores an error only now. The record is empty if nothing remains to be stored.
+            # An ordinary `@app.task` has not stored the error yet. If nothing remains to be stored, `record` is empty.
             if error.record:
                 self.append(error.record, **error.extras)
         branch.has_called_step = True
 
     def prepare_to_stop(self) -> bool:
-        """Prepare to interrupt a suspended task whose function keeps running, and return whether that would lose
-        nothing.
+        """Prepare to interrupt a function that is still running although its task has been suspended.
 
-        An interrupted run cannot write its final records, so the list of stored steps that it did not replay is queued
-        now.
+        An interrupted function cannot record which stored steps it skipped, so that record is queued now. Return
+        whether the function can be interrupted without losing work: no step is running, and all records are stored.
         """
         self.record_skipped_steps()
         return not self.running and self.writer.is_flushed()
@@ -439,11 +487,12 @@ class StepLog:
             self.sequencer.stop()
 
     def record_skipped_steps(self, *, is_complete: bool = False) -> None:
-        """Record which stored steps this run did not replay, so that later runs need not match them.
+        """Record which stored steps this run did not replay, so that later runs are not expected to replay them.
 
-        This applies only to an ordinary ``@app.task``, because an ``@app.durable_task`` pauses instead. A step is also
-        listed as repeated if its stored result went unused while a step of the same name ran again. If the run has
-        completed the task (``is_complete``), only the repeats are recorded.
+        Only an ordinary ``@app.task`` may skip steps. An ``@app.durable_task`` pauses instead.
+
+        The record also names the steps that probably ran twice, so that ``tq explain`` can report them. If the run has
+        completed the task (``is_complete``), no later run follows, so only those names are recorded.
         """
         with self._lock:
             unmatched = self.sequencer.matcher.unmatched
@@ -465,9 +514,12 @@ class StepLog:
     def record_failed_attempt(self, *, is_last: bool) -> None:
         """Record the step errors that the function did not handle. ``is_last`` means that no attempt follows.
 
-        An ``@app.durable_task`` has already stored the errors, and records their keys so that the next attempt retries
-        those steps. An ordinary ``@app.task`` has not stored them. After its last attempt, it writes a note about each,
-        for display only. Neither kind of record counts as progress (``continues=False``).
+        - An ``@app.durable_task`` stores each step error when it occurs. A record now lists the failed steps, so that
+          the next attempt runs them again instead of replaying their errors.
+        - An ordinary ``@app.task`` does not store unhandled errors, so its next attempt needs no record. After its last
+          attempt, a note about each error is written for display.
+
+        Neither record counts as progress (``continues=False``), so neither resets the task's attempt count.
         """
         with self._lock:
             keys, pending = list(self.errors.unhandled_keys), list(self.errors.pending)
@@ -482,11 +534,13 @@ class StepLog:
 
 
 def stall_timeout_doublings(tries: int) -> int:
-    """Return how many times to double a replay's stall timeout, for a paused task that is tried for the n-th time.
+    """Return how many times to double the time that a replay waits for the function to make its next recorded call.
 
-    The task paused because its code did not make the next recorded call in time. It may only have been slow, so each
-    try waits longer. Once the longest wait has not helped, the code has almost certainly changed. Only some of the
-    later tries wait that long, so that many paused tasks do not occupy all slots.
+    If that time runs out, the task pauses, and is later tried again automatically. ``tries`` counts those tries. The
+    code may only have been slow, so each of the first tries waits twice as long as the previous one.
+
+    Once the longest wait has not helped, the code has almost certainly changed. A waiting try occupies a worker slot,
+    so most later tries use the shortest wait.
     """
     if tries <= PATIENCE_DOUBLINGS_MAX:
         return tries

@@ -42,7 +42,8 @@ class ForkedProcess:
                 data = self._exit_socket.recv(EXIT_CODE.size)
             except (BlockingIOError, TimeoutError):
                 return None
-            # Without data, it was killed together with its parent.
+            # The fork server sends the exit code. If the socket closed without one, the fork server has died, and this
+            # process was killed with it.
             self.returncode = EXIT_CODE.unpack(data)[0] if data else -signal.SIGKILL
             self._exit_socket.close()
         code: int | None = self.returncode

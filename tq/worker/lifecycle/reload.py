@@ -112,7 +112,11 @@ class ChangeDetector:
         return self._changed_path
 
     def _scan(self) -> Iterator[tuple[str, Fingerprint]]:
-        """Yield each watched file and directory with its fingerprint, including files that are no longer listed."""
+        """Yield each watched path with a fingerprint that changes when the path does.
+
+        A file's fingerprint is its modification time and size. A directory's fingerprint is the set of its Python
+        files. A file that was seen once stays watched, even if ``_files`` no longer returns it.
+        """
         for path in self._files() | self._fingerprints.keys() - set(self._directories):
             yield path, _file_fingerprint(path)
         for directory in self._directories:

@@ -73,7 +73,11 @@ class IncrementalService:
 
 
 def next_job_step(txn: ReadTxn) -> JobStep | None:
-    """Return the next slice of the oldest unfinished bulk operation. Interleaving several would only slow each down."""
+    """Return a command that processes the next batch of tasks of a bulk operation (*job*), or None if none is
+    unfinished.
+
+    The oldest job always goes first, because interleaving several jobs would only slow each one down.
+    """
     unfinished = queries.list_unfinished_jobs(txn)
     return JobStep(unfinished[0], slice_limit(txn, unfinished[0])) if unfinished else None
 
@@ -95,9 +99,10 @@ def next_format_upgrade(
     """Return a command that upgrades the Raft log's format version, or None if no upgrade should happen now.
 
     A newer format prevents a downgrade of tq, so a cluster normally keeps its format until a feature needs a newer one.
-    There are two exceptions, which apply once all voters support the format. A cluster that has never had a task has
-    nothing to preserve, and gets the newest format. A cluster that uses workflows gets the format with the improved
-    workflow rules.
+    There are two exceptions, which apply once all voters support the format:
+
+    - A cluster that has never had a task has nothing to preserve, so it gets the newest format.
+    - A cluster that uses workflows gets WORKFLOW_RULES_FORMAT, in which workflows are retained as a whole.
 
     Args:
         format_error: Returns the error that prevents writing a format now, or None (``FormatGate.format_error``).
@@ -106,6 +111,7 @@ def next_format_upgrade(
     if is_unused and machine.format < FORMAT and format_error(FORMAT) is None:
         return FormatRaise()
     if machine.format < WORKFLOW_RULES_FORMAT and (is_unused or queries.has_workflows(txn)):
-        # This command needs the workflow format, so applying it raises the log's format as a side effect.
+        # `DependentsStep` only continues any pending workflow work. It is used here because its entry is written in the
+        # workflow format, and applying such an entry raises the log's format.
         return DependentsStep() if format_error(WORKFLOW_RULES_FORMAT) is None else None
     return None
