@@ -64,7 +64,8 @@ class Completed(Generic[T]):
         self._events: Any = None  # The subscription to task events, or None if a new one is needed.
         self._is_durable = False  # Whether the caller is a task with a step history.
         self._poll_ends_ms = 0  # When a durable task next checks whether it should be suspended.
-        # The IDs that wake the calling task if it is suspended. False means that they are not cancelled with it.
+        # A suspended durable task is woken when one of these tasks finishes. Each value tells whether cancelling the
+        # durable task also cancels that task, which is never the case here.
         self._awaited = {to_bytes("id", id): False for id in self._unfinished}
         # Identifies this iteration in the calling task's step history.
         self._key = digest(b"next\0", *sorted(self._awaited))
@@ -80,7 +81,8 @@ class Completed(Generic[T]):
 
     def __next__(self) -> TaskHandle[T]:
         """Return the handle of the next finished task. Raises ``WaitTimeout``."""
-        # A blocking wait on an event loop cannot be suspended, so it is never recorded as a durable wait.
+        # Inside a durable task, the wait is recorded in the step history and may suspend the task. A blocking wait on
+        # an event loop's thread cannot be suspended, so there it is always an ordinary wait.
         context = None if current_loop_library() else current_durable_context()
         with waiting_for_tasks():
             handle = self.next_ended() if context is None else run_effects(self._next_durable(context))
@@ -157,12 +159,14 @@ class Completed(Generic[T]):
         Each returned handle is recorded in the step history, so that a replay yields the same order. The end of the
         iteration and the handles of rejected submissions are not recorded, because they do not depend on timing.
 
-        An earlier run may have recorded only that it started waiting (``is_open``). This run then continues that wait
-        with the same deadline.
+        If an earlier run recorded which task finished next, that task's handle is returned without waiting. If the
+        earlier run recorded only the start of the wait (``is_open``), this run continues the wait with the same
+        deadline.
         """
         is_exhausted = not (self._ready or self._unfinished)
         if is_exhausted or (self._ready and self._ready[0].error is not None):
-            # An `Effect` runs its first function in blocking code, and its second in a coroutine.
+            # There is nothing to wait for or to record. Yielding an `Effect` runs its first function in blocking code,
+            # and its second function in a coroutine.
             return (yield Effect(self.next_ended, self._anext_finished))  # type: ignore[no-any-return]
         operation = DurableOperation(context, "as_completed", self._key)
         is_recorded = yield from operation.begin()
@@ -179,10 +183,11 @@ class Completed(Generic[T]):
         return (yield from operation.perform(self._wait_durably(operation)))
 
     def _wait_durably(self, operation: DurableOperation) -> Effects[TaskHandle[T]]:
-        """Wait for the next task to finish, and record in the step history which one it was.
+        """Wait inside a durable task for the next task to finish, and record in the step history which one it was.
 
-        The calling task may be suspended meanwhile. The start of a timeout is stored first, so that the deadline
-        survives replays.
+        If there is a timeout, the first wait also stores a record of its start, so that replays compute the same
+        deadline. After each poll that finds no finished task, the durable task is suspended if it has nothing else to
+        do.
         """
         step_log = operation.step_log
         if (timeout_ms := to_timeout_ms(self._timeout)) is not None and self._deadline_ms is None:
@@ -200,8 +205,12 @@ class Completed(Generic[T]):
         return handle
 
     def _poll(self) -> Effects[bool]:
-        """Wait for one poll interval at most, and return whether a finished task is available."""
+        """Wait for at most one poll interval, and return whether a task has finished.
+
+        If one has, its handle is put back at the front of ``_ready``, from where the caller takes it.
+        """
         try:
+            # Yielding an `Effect` runs its first function in blocking code, and its second function in a coroutine.
             self._ready.appendleft((yield Effect(self.next_ended, self._anext_finished)))
         except _PollOver:  # The interval has passed without a finished task.
             return False
@@ -211,7 +220,11 @@ class Completed(Generic[T]):
         return True
 
     def _pop_replayed(self, id: str) -> TaskHandle[T]:
-        """Remove and return the handle that an earlier run yielded at this point."""
+        """Return the handle of task ``id`` during a replay, and stop waiting for that task.
+
+        The step history shows that an earlier run yielded this task next. This run may or may not have seen the task
+        finish yet, so the handle is in either ``_ready`` or ``_unfinished``.
+        """
         handle = self._unfinished.pop(id, None)
         self._awaited.pop(to_bytes("id", id), None)
         if handle is None:
@@ -226,7 +239,10 @@ class Completed(Generic[T]):
             self._deadline_ms = self._now_ms() + round(self._timeout * 1000)
 
     def _collect_finished(self, states: list[str | None]) -> None:
-        """Mark the tasks that had already finished, or were purged, before the subscription started."""
+        """Mark the tasks that had already finished or were purged when the event subscription started.
+
+        ``states`` has the current state of each task in ``_unfinished``, in the same order. None means a purged task.
+        """
         for id, state in zip([*self._unfinished], states, strict=True):
             if state is None or state in FINAL_STATE_NAMES:
                 self._mark_finished(id)

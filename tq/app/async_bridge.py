@@ -90,7 +90,11 @@ async def call_in_thread(client: Any, method: str, *args: Any, **kwargs: Any) ->
 
 
 def _shared_limiter() -> Any:
-    """Return the running event loop's limiter for short requests."""
+    """Return the running event loop's limit on concurrent request threads, and create it on first use.
+
+    Each request from a coroutine runs the blocking client in a thread. A task may start thousands of short requests,
+    such as submissions, so those share at most ``REQUEST_THREADS_MAX`` threads.
+    """
     import anyio
 
     variable = _limiter_variable()

@@ -133,7 +133,11 @@ def to_ms(field: str, seconds: Any, expected: str = SECONDS_FORMAT) -> int:
 
 
 def to_bounded_milli(field: str, value: Any, minimum: int, maximum: int, expected: str = SECONDS_FORMAT) -> int:
-    """Convert a number to thousandths, rounded. Raises ``InvalidRequest`` if the result is outside the range."""
+    """Convert a number to an integer count of thousandths, for example seconds to milliseconds.
+
+    Raises ``InvalidRequest`` unless the result is from ``minimum`` to ``maximum``, which are in thousandths too.
+    ``expected`` describes a valid value for the error message.
+    """
     thousandths = to_ms(field, value, expected)
     if not minimum <= thousandths <= maximum:
         raise InvalidRequest.of(field, value, f"must be {expected} from {minimum / 1000:g} to {maximum // 1000:,}")

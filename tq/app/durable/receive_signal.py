@@ -47,8 +47,9 @@ class _Arrival(NamedTuple):
 def receive(signal: Signal[Any], timeout: float | None) -> Effects[Any]:
     """Return the value that this call received in an earlier run, or else wait for the next signal.
 
-    The signal is only reserved during the wait, so it stays in the mailbox if the call is cancelled. Recording its
-    value in the step history consumes it.
+    A signal waits in the task's mailbox on the broker. The wait only reserves the signal, which hides it from the
+    task's other ``receive`` calls, so it stays in the mailbox if this call is cancelled. The broker removes the signal
+    when its value is recorded in the step history.
     """
     context = context_for_wait("receive a signal")
     if context is None:
@@ -56,7 +57,9 @@ def receive(signal: Signal[Any], timeout: float | None) -> Effects[Any]:
     timeout_ms = None if timeout is None else max(0, to_timeout_ms(timeout) or 0)
     source = SignalSource(signal, context)
     operation = DurableOperation(context, source.name, source.key, signal.hint)
+    # `is_recorded` is true if an earlier run recorded this call, even if it recorded only the start of the wait.
     is_recorded = yield from operation.begin()
+    # An earlier run recorded the value or an error.
     if operation.has_outcome:
         return operation.replay()
     try:
@@ -69,7 +72,11 @@ def receive(signal: Signal[Any], timeout: float | None) -> Effects[Any]:
 
 
 def contend(signal: Signal[Any], context: Context) -> Contender:
-    """Prepare a signal as a candidate of ``first()``. The signal is consumed only if it wins."""
+    """Prepare a signal for ``first()``, which waits for whichever of several tasks and signals is ready first.
+
+    The returned candidate watches the mailbox without consuming anything. Only if the signal wins does ``first()`` call
+    ``receive``, which consumes it.
+    """
     source = SignalSource(signal, context)
     return Contender(source.key, source, partial(receive, signal, None))
 
@@ -79,21 +86,25 @@ def _wait(
 ) -> Effects[_Arrival]:
     """Wait for the next signal and reserve it for this call. Raises ``WaitTimeout``.
 
-    The start of the wait is recorded, as a wait for no tasks, unless an earlier run did that. The timeout counts from
-    when that record was stored, so it survives replays. If the earlier run's wait had already ended, the signal is
-    still in the mailbox and no deadline applies.
+    ``is_recorded`` means that an earlier run recorded the start of this wait in the step history. If it did not, the
+    start is recorded now, in the format of a wait for an empty list of tasks. The timeout counts from when that record
+    was stored, so every replay has the same deadline.
 
-    The end of the wait has no record of its own. The task's next record notes it, which fixes its order in replays.
+    An earlier run may have finished the wait (``has_ended``) and stopped before it recorded the signal. The signal then
+    arrived in time and is still in the mailbox, so no deadline applies.
     """
     step_log = operation.step_log
     if is_recorded:
         deadline_ms = None if operation.has_ended else operation.ends_ms
     else:
+        # The task must not be suspended before the record is stored.
         with step_log.waits.working():
             operation.append(step_record.encode_tasks(operation.key, operation.name, [], timeout_ms, is_open=True))
             yield flush_step_log(step_log)
         deadline_ms = None if timeout_ms is None else step_log.stored_ms + timeout_ms
     arrival = yield from source.wait_and_reserve(operation, deadline_ms)
+    # The end of the wait has no record of its own. The task's next record mentions it, so that a replay ends the task's
+    # concurrent operations in the same order.
     step_log.note_end_in_next_record(operation.key)
     return arrival
 
@@ -119,10 +130,11 @@ class SignalSource:
         self._reserved_number: int | None = None  # The mailbox number of the signal that this call has reserved.
 
     def peek(self, wait_s: float) -> Effects[int | None]:
-        """Return the log time of the oldest signal that no other call has reserved, or None if none arrives in time.
+        """Find the oldest available signal without consuming it, and return the cluster time at which it was stored.
 
-        The signal stays in the mailbox, and is kept in ``_peeked`` with its decoded value. Signals that cannot be
-        decoded are discarded on the way.
+        Returns None if no signal arrives within ``wait_s`` seconds. Signals that the task's concurrent calls have
+        reserved are skipped, and signals that cannot be decoded are discarded. The signal that is found stays in the
+        mailbox, and is kept in ``_peeked`` with its decoded value.
         """
         after = 0
         while (unread := (yield from self._fetch(after, round(wait_s * 1000)))) is not None:
@@ -157,11 +169,12 @@ class SignalSource:
             self._step_log.waits.claimed_signals.discard(self._reserved_number)
 
     def _finish(self, source_index: int | None) -> Effects[_Arrival | None]:
-        """Reserve and return the signal that ended the wait, or return None if a concurrent call reserved it first.
+        """Reserve and return the signal that ``peek`` found, or return None if a concurrent call reserved it first.
 
-        ``watch`` calls this and requires a generator. ``source_index`` is None if the deadline came first, which raises
-        ``WaitTimeout``.
+        This is the callback that runs when a wait for a signal ends. ``source_index`` is None if the deadline passed
+        before a signal arrived, in which case ``WaitTimeout`` is raised.
         """
+        # The callback must be a generator, although this one performs no I/O.
         yield from ()
         if source_index is None:
             raise WaitTimeout(
@@ -195,7 +208,9 @@ class SignalSource:
         return unread
 
     def _decode(self, unread: UnreadSignal) -> Any:
+        """Deserialize a signal's value. Raises an exception if the value does not have the signal's declared type."""
         value = self.app.codec.decode(unread.data, unread.content_type, self._signal.hint)
+        # The default codec does not check bytes and None against the declared type.
         self._signal.check_raw(value)
         return value
 

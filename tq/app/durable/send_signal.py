@@ -22,13 +22,18 @@ Receiver = TaskId | Unique | TaskSpec
 
 
 def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | None) -> Effects[str]:
-    """Send a signal unless an earlier run of the calling task did, and return the receiver's ID.
+    """Send a signal unless an earlier run of the calling task already sent it, and return the receiver's ID.
 
-    Outside a task or inside a step, nothing is recorded. A task without a step history only notes the call in memory.
-    Otherwise the call is recorded, and its step ID is the default idempotency key, which covers a crash between sending
-    and recording.
+    What is recorded depends on the caller:
+
+    - Outside a task, or inside a step, nothing is recorded.
+    - A task that has no step history yet keeps the call in memory. Its first step, if it has one, records the call.
+    - A task with a step history records the call after sending it. A crash in between would send the signal again,
+      so the idempotency key defaults to the call's step ID, which is the same in every run.
     """
-    reject_signal_in_outbox(signal.name)  # The client may run in another thread, which cannot see the transaction.
+    # A signal cannot be sent through a transactional outbox. Check for one here, because the client may run in another
+    # thread, which cannot see the caller's transaction.
+    reject_signal_in_outbox(signal.name)
     signal.check_raw(value)
     content_type, data = signal.app.codec.encode(value, signal.hint)
 
@@ -49,6 +54,7 @@ def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | N
     operation = DurableOperation(context, name, key)
 
     def send_and_record() -> Effects[bytes]:
+        # Wait until the task's earlier records are stored, and send nothing if the run has been stopped meanwhile.
         yield flush_step_log(operation.step_log)
         operation.step_log.check_open()
         id = yield from request(idempotency_key or to_text(operation.step_id()))

@@ -99,7 +99,8 @@ class NotStored:
         )
 
     def __getattr__(self, name: str) -> NoReturn:
-        if name.startswith("_"):  # Libraries probe for such attributes.
+        """Raise ``NotStoredError``, which explains that the original value was not stored and so has no attributes."""
+        if name.startswith("_"):  # Libraries test for optional private attributes, and need only the plain error.
             raise AttributeError(name)
         self._reject()
 
@@ -133,20 +134,24 @@ class _ErrorPacker:
         self._enclosing_ids: list[int] = []  # The exceptions that are being packed, outermost first.
 
     def pack(self, error: BaseException) -> list[Any]:
-        """Return ``[class path, arguments, attributes]``."""
+        """Serialize an exception as ``[class path, arguments, attributes]``.
+
+        A value that cannot be serialized is stored as its text instead. The names of such attributes are listed in the
+        extra attribute ``_NOT_STORED``, so that a replay does not mistake the text for the real value.
+        """
         args, attributes = _args_and_attributes(error)
         self._enclosing_ids.append(id(error))
         packed_args = [self._pack_value(value) or self._pack_text(value) for value in args]
-        packed, missing = {}, []
+        packed, text_only_names = {}, []
         for name, value in attributes.items():
             packed_value = self._pack_value(value)
             stored_name = error_message(name)  # This makes any name valid UTF-8 text.
             packed[stored_name] = packed_value or self._pack_text(value)
             if packed_value is None:
-                missing.append(stored_name)
+                text_only_names.append(stored_name)
         self._enclosing_ids.pop()
-        if missing:
-            packed[_NOT_STORED] = self._pack_text(" ".join(missing))
+        if text_only_names:
+            packed[_NOT_STORED] = self._pack_text(" ".join(text_only_names))
         return [_class_path(type(error)), packed_args, packed]
 
     def _pack_value(self, value: Any) -> PackedValue | None:
@@ -169,6 +174,7 @@ class _ErrorPacker:
         return id(error) not in self._enclosing_ids and len(self._enclosing_ids) < _NESTED_ERRORS_MAX
 
     def _pack_text(self, value: Any) -> PackedValue:
+        """Serialize the shortened text of a value, as a substitute for a value that cannot be stored itself."""
         content_type, data = self._codec.encode(error_message(value)[:_SHORTENED_VALUE_BYTES_MAX], Any)
         self.total_bytes += len(data)
         return [_VALUE, content_type, data]
@@ -240,7 +246,11 @@ def _find_local_error_class(class_path: str) -> Any:
 
 
 def _args_and_attributes(error: BaseException) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return an exception's arguments and attributes, as its built-in base class would pickle them, and its slots."""
+    """Return the arguments and the attributes from which an exception can be rebuilt.
+
+    They come from the ``__reduce__`` method of its built-in base class, as in pickling. Attributes that are stored in
+    ``__slots__`` are added, because that method omits them.
+    """
     reduced: Any = _builtin_base(type(error)).__reduce__(error)
     _cls, args, *state = reduced
     if is_validation_error(type(error)):
@@ -261,7 +271,11 @@ def _builtin_base(cls: type[BaseException]) -> type[BaseException]:
 
 
 def _unpack_value(codec: Codec, packed: PackedValue) -> Any:
-    """Deserialize a value that ``_ErrorPacker`` serialized."""
+    """Deserialize one argument or attribute of a stored exception.
+
+    The first item of ``packed`` tells whether the rest is an ordinary value (``_VALUE``), one nested exception, or a
+    list of exceptions (``_ERRORS``). A nested exception whose class cannot be found becomes a ``RemoteError``.
+    """
     tag, *fields = packed
     if tag == _VALUE:
         return decode(codec, *fields)

@@ -54,20 +54,28 @@ class StepIdentity:
     """
 
     def __init__(self, function: Callable[..., Any], name: str, key: StepKey | None, second_key: bytes = b"") -> None:
+        """Prepare to compute the keys by which a replay finds the recorded results of the step ``name``.
+
+        Args:
+            key: A value, or a function of the arguments, that identifies a call instead of its arguments.
+            second_key: A fallback that identifies the call if its main key matches no record.
+        """
         self.name = name
         try:
             self.definition = Definition(name, function, JSON_CODEC)
         except ValueError:  # Many built-in functions have no signature.
             self.definition = Definition(name, _any_arguments, JSON_CODEC)
         self._function = function
-        # The fallback key for every call, if the step was given one. It is used when the main key matches no record.
         self._fixed_second_key = digest(b"second\0", second_key) if second_key else b""
         self._key = key
         self._prefix = name.encode() + b"\0"
 
     @cached_property
     def owner(self) -> object:
-        """The instance if the function is a bound method, otherwise the name of the function's module."""
+        """The object that the function belongs to: the instance of a bound method, or else the name of its module.
+
+        It is used to detect different functions, or one method on different objects, whose calls have the same key.
+        """
         function = self._function
         owner = getattr(function, "__self__", None)
         is_unbound = owner is None or isinstance(owner, (ModuleType, type))

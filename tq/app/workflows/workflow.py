@@ -147,8 +147,11 @@ class Workflow(AttributeHints, Generic[R_co]):
                 f"{previous.name}() returns {mismatch[0]}, but argument {parameter!r} of {task.name}() is {mismatch[1]}",
                 detail={"field": parameter},
             )
+        # Serialize the arguments now only to raise an error if they are invalid.
         task.definition.encode_partial_call(args, kwargs, parameter)
         on = SUCCESS
+        # After a group, the group's failure policy decides whether the task runs only if all members succeeded. A
+        # prefix on the parameter's name tells whether the failed members are kept in the list of results.
         if isinstance(previous, GroupNode):
             on = SUCCESS if previous.failed == "stop" else DONE
             parameter = (KEEP_FAILED_MARKER if previous.failed == "keep" else SKIP_FAILED_MARKER) + parameter
@@ -287,8 +290,9 @@ class Workflow(AttributeHints, Generic[R_co]):
 
         Args:
             by: A running task whose group the workflow joins, or None.
-            keys: If given, this list receives the key that identifies each task or group in a step history.
-            is_in: Checks whether a conflict only means that an earlier run of a durable task submitted the same batch.
+            keys: An output list, which receives the key that identifies each task or group in a step history.
+            is_in: A callback for when the broker reports that an ID is already taken. It returns whether an earlier run
+                of the calling durable task submitted these same tasks, in which case the conflict is not an error.
         """
         return self._make_handle(
             run_effects(submit_nodes(self.app, self.nodes, ids, by, keys=keys, is_duplicate=is_in))
@@ -305,8 +309,9 @@ class Workflow(AttributeHints, Generic[R_co]):
 
         Args:
             by: A running task whose group the workflow joins, or None.
-            keys: If given, this list receives the key that identifies each task or group in a step history.
-            is_in: Checks whether a conflict only means that an earlier run of a durable task submitted the same batch.
+            keys: An output list, which receives the key that identifies each task or group in a step history.
+            is_in: A callback for when the broker reports that an ID is already taken. It returns whether an earlier run
+                of the calling durable task submitted these same tasks, in which case the conflict is not an error.
         """
         return self._make_handle(
             await arun_effects(submit_nodes(self.app, self.nodes, ids, by, keys=keys, is_duplicate=is_in))
@@ -323,7 +328,11 @@ class Workflow(AttributeHints, Generic[R_co]):
 
     @property
     def has_own_id(self) -> bool:
-        """Whether the last task has an explicit ``id`` option, in which case other callers may share that task."""
+        """Whether the user chose the ID of the workflow's last task, with the ``id`` option.
+
+        Other callers can submit the same ID and wait for the same task. Such a task is therefore not cancelled together
+        with the durable task that submitted it.
+        """
         last = self.nodes[self.last]
         return isinstance(last, TaskNode) and last.task.chosen.get("id") is not None
 
@@ -355,7 +364,11 @@ class Workflow(AttributeHints, Generic[R_co]):
         ]
 
     def _make_handle(self, submitted: list[Submitted]) -> WorkflowHandle[R_co]:
-        """Build the workflow's handle from the submission outcome of each node."""
+        """Build the workflow's handle from ``submitted``, which has the submission's outcome for each of ``nodes``.
+
+        A node is one task or group of the workflow. The handle gives the result of the last node in the chain, and also
+        holds a handle for each node in the chain and for each error handler. Nodes inside a group get no handle.
+        """
         app = self.app
         handles: dict[Role, list[Any]] = {role: [] for role in Role}
         for node, outcome in zip(self.nodes, submitted, strict=True):
@@ -469,11 +482,14 @@ def group(calls: Iterable[Workflow[Any]], *, name: str = "group", failed: Failur
 
 
 def build_group(prefix: Nodes, calls: Iterable[Workflow[T]], name: str, failed: FailurePolicy) -> Group[T]:
-    """Build a group by concatenating the nodes of its calls, and appending a node that refers to them by index.
+    """Combine several workflows (``calls``) into one group.
 
-    Each call's last task is a member, whose result is collected. Its other tasks are intermediate tasks, which the
-    group only waits for. Both kinds get the role ``MEMBER``, which marks every node that is inside a group. All calls
-    start with the nodes in ``prefix``, which are included only once.
+    A workflow is a flat tuple of nodes, each a task or a group, that refer to each other by index. The result has the
+    nodes of all calls, followed by one node for the group itself. If all calls start with the same nodes, ``prefix``
+    holds those nodes, and they are included only once.
+
+    The group collects the result of each call's last task (``members``). It only waits for the call's other tasks
+    (``intermediate_tasks``). Both kinds get the role ``MEMBER``, which marks every node that is inside a group.
     """
     prefix_length = len(prefix)
     nodes = list(prefix)

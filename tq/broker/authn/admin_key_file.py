@@ -29,7 +29,8 @@ class AdminKeyFile:
         self._log = structlog.get_logger("tq.broker").bind(node=config.node.id)
         read_admin_keys(self._file)
         secret_file = config.cluster.secret_file if len(config.cluster.peers) > 1 else ""
-        # A world-readable file is accepted only on a read-only mount.
+        # Reading a secret file normally fails if the file is world-readable. On a read-only mount the permissions
+        # cannot be fixed, so the file is accepted and only causes this warning.
         for file in filter(portability.is_world_accessible, filter(None, (self._file, secret_file))):
             self._log.warning("secret file is readable by every user on this machine", file=file)
 

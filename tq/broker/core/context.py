@@ -61,6 +61,9 @@ class NodeContext:
         return self.router.address_book.peer_voter_ids
 
     def wake(self) -> None:
-        """Ask the driver to run the next iteration of the Raft node's loop soon, because there is new work."""
+        """Wake the loop that runs the Raft node, so that it handles new work without waiting for its next timer.
+
+        The code that runs the loop installs the ``node.wake`` callback. Without that callback, this does nothing.
+        """
         if self.node.wake is not None:
             self.node.wake()

@@ -37,8 +37,10 @@ def check_batch_bytes(field: str, size: int, item_name: str) -> None:
 
 
 def check_value_count(field: str, specs: Sequence[bytes], size: int) -> None:
-    """Raise PayloadTooLarge if the tasks, which total ``size`` bytes, contain too many values for every node
-    to decode.
+    """Raise PayloadTooLarge if the encoded tasks (``specs``) contain more than ``VALUES_MAX`` CBOR values in total.
+
+    Every node must decode these tasks, and a huge number of tiny values would block it for seconds. ``size`` is the
+    tasks' total size in bytes. The values of a small request are not counted.
     """
     if size > VALUES_CHECK_MIN_BYTES:
         try:

@@ -91,7 +91,8 @@ class WorkerHandlers:
         rid = message.rid
         self._leadership.propose(
             commands.SessionClose(message.session),
-            operations=limits.SESSION_TASKS_MAX,  # The most tasks that a session can hold.
+            # ``operations`` is the most tasks that the command may change: here, all that a session can hold.
+            operations=limits.SESSION_TASKS_MAX,
             size=SESSION_COMMAND_BYTES,
             done=make_responder(requester, rid, lambda _result, index: m.DeregisterReply(rid, index)),
         )
@@ -109,16 +110,18 @@ class WorkerHandlers:
         requester.send(m.HeartbeatReply(message.rid, cancel, lost, self._replica.machine.should_drain(message.session)))
 
     def drain(self, requester: Requester, message: m.DrainWorker) -> None:
-        """Start the graceful shutdown of the workers with a given name or session ID.
+        """Start the graceful shutdown of the workers with a given name or session ID, and reply with their sessions.
 
-        Several sessions can share a name.
+        Several sessions can share a name. A worker is skipped if it serves a queue that the caller's API key may not
+        see.
         """
-        target, visible, rid = message.worker, requester.principal.queues, message.rid
+        target, permitted_queues, rid = message.worker, requester.principal.queues, message.rid
         session_id = target.replace("-", "").lower()
         sessions = [
             session
             for session, worker in self._leadership.leases.sessions.items()
-            if (target == worker.name or session_id == session.hex()) and not visible.find_hidden(worker.queues)
+            if (target == worker.name or session_id == session.hex())
+            and not permitted_queues.find_hidden(worker.queues)
         ]
         remaining = list(sessions)
 
@@ -276,6 +279,8 @@ class WorkerHandlers:
 
         A record may carry an ``undo``, which is the task that compensates its step. The whole request is rejected if
         such a task contains a secret or uses a queue that the worker's API key may not see.
+
+        Records for tasks that the API key may not see (``hidden``) are not proposed, and get the result "stale lease".
         """
         rid, items = message.rid, message.items
         check_range("items", len(items), 1, limits.BATCH_TASKS_MAX)
@@ -304,10 +309,11 @@ class WorkerHandlers:
         )
 
     def _split_hidden(self, requester: Requester, items: list[Any]) -> tuple[list[Any], dict[int, Any]]:
-        """Separate the items in a worker's request by whether its API key may see their tasks.
+        """Remove from a worker's request the items whose tasks its API key may not see.
 
-        Each item starts with a task ID and a fencing token. Return the visible items, and a "stale lease" response for
-        each other item, by its position in ``items``.
+        Each item starts with a task ID and a fencing token. Returns the remaining items, and the results for the
+        removed (hidden) items by their position in ``items``. Each of those results is "stale lease", which reveals
+        nothing about the task. The caller merges them into its reply with ``merge_hidden``.
 
         Raises:
             PermissionDenied: One of the tasks is leased to a worker with another API key.

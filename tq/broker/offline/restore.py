@@ -87,7 +87,8 @@ def begin(disk: Disk, random: Random, node_id: str) -> None:
 def check_not_restored(disk: Disk) -> None:
     """Raise ConfigError if the directory holds a completed restore whose cluster has not formed yet."""
     record = bootstrap.read_identity(disk)
-    # ``is_restored`` is set from the start of a restore until its cluster forms. Finishing it sets ``admitted_index``.
+    # The directory's identity record has ``is_restored`` from the start of a restore until the new cluster forms. Its
+    # ``admitted_index`` is set only when the restore finishes, so it tells a completed restore from an interrupted one.
     if record is not None and record.is_restored and record.admitted_index:
         raise ConfigError(
             "the data directory was already restored, and a restore never overwrites data. Nothing was changed. "
@@ -117,6 +118,7 @@ def restore(
     header = read_header(stream)
 
     def fill(store: LmdbStore) -> BackupHeader:
+        """Copy the backup's data into a staging file (``intake``), and then make that file the store's state."""
         intake = store.intake()
         for data in read_state(stream, header):
             intake.write(data)
@@ -130,7 +132,11 @@ def restore(
 def restore_node(
     disk: RealDisk, clock: Clock, random: Random, node_id: str, root: str, *, with_keys: bool = True
 ) -> RestoreResult:
-    """Restore the data directory ``root`` of a stopped node. Otherwise, this is the same as ``restore``."""
+    """Restore a cluster from the data directory ``root`` of a stopped node, instead of from a backup file.
+
+    The data is copied into ``disk``, and a failure leaves ``disk`` unchanged. The result also reports up to which log
+    entry the stopped node's data was complete, and any data that it had lost.
+    """
     with open_stopped_node(root, clock) as node:
         result = _restore(disk, clock, random, node_id, node.header, node.copy_into, with_keys=with_keys)
         return attrs.evolve(result, data_loss=node.data_loss, last_entry=node.last_entry)
@@ -219,7 +225,11 @@ def _abandon(disk: Disk, old_identity: bytes | None) -> None:
 
 
 def _reset_identity(disk: Disk, data: bytes | None) -> None:
-    """Give the identity file its earlier content. None means that the file did not exist."""
+    """Put back the content (``data``) that the data directory's identity file had before a failed restore.
+
+    That file identifies the node's directory and cluster, and a restore overwrites it. None means that the file did not
+    exist, so it is deleted.
+    """
     if data is not None:
         checksummed_file.replace(disk, bootstrap.FILE_NAME, data)
     elif disk.exists(bootstrap.FILE_NAME):

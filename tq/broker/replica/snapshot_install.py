@@ -27,7 +27,10 @@ COMPLETE_SUFFIX = ".whole"
 
 
 class SnapshotLoader:
-    """Copies a snapshot file into a store intake. Only ``run`` may be called from another thread."""
+    """Copies a snapshot file into an *intake*: a staging copy of the store, which later replaces the store's state.
+
+    Only ``run`` may be called from another thread.
+    """
 
     def __init__(self, source: FileSource, intake: StoreIntake) -> None:
         self.intake = intake
@@ -70,6 +73,7 @@ class SnapshotLoader:
             )
 
     def discard(self) -> None:
+        """Close the snapshot file and delete the staging copy, because a newer snapshot has made them obsolete."""
         self.source.close()
         try:
             self.intake.drop()
@@ -93,9 +97,10 @@ def find_unfinished_load(pending: FileSource | None, store: Store) -> SnapshotLo
 
 
 def finish_installation(disk: Disk, store: Store) -> None:
-    """Synchronously finish an installation that a crash interrupted, for the simulator.
+    """Load a received snapshot into the store if a crash interrupted its installation, and otherwise do nothing.
 
-    Raises as ``SnapshotLoader.run``.
+    The simulator calls this when it starts a node. Unlike a real broker, it loads the snapshot on the calling thread.
+    The exceptions are those of ``SnapshotLoader.run``.
     """
     pending = open_pending_snapshot(disk)
     loader = find_unfinished_load(pending, store)
@@ -156,7 +161,10 @@ class SnapshotInstaller:
             self._loader = None
 
     def _start_load(self, installation: PendingSnapshot) -> None:
-        """Start copying a fully received snapshot next to the store, in the background."""
+        """Start a background copy of a fully received snapshot file into a staging copy of the store (``intake``).
+
+        The store itself does not change until the copy has finished.
+        """
         name = installation.path.rpartition("/")[2].removesuffix(COMPLETE_SUFFIX)
         try:
             source = FileSource(self._disk, installation.path, SnapshotId.from_name(name))
@@ -168,7 +176,11 @@ class SnapshotInstaller:
         self._background.start(self._loader.run)
 
     def _install(self, loader: SnapshotLoader) -> None:
-        """Switch the store to the loaded snapshot, rebuild the derived state, and let Raft continue."""
+        """Replace the store's state with the staging copy (``intake``) that the loader has filled from the snapshot.
+
+        The broker then rebuilds whatever it had derived from the old state, and the Raft node resumes delivering
+        committed entries.
+        """
         loader.source.close()
         self._store.adopt(loader.intake)
         self._on_installed()

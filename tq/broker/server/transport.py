@@ -28,6 +28,11 @@ class SocketTransport:
     """
 
     def __init__(self, sock: socket.socket, *, is_plaintext: bool = True) -> None:
+        """Wrap an accepted socket. ``negotiate`` replaces the three I/O functions if the client starts TLS.
+
+        Unless the client is known to use plaintext, ``send`` raises until ``negotiate`` has run, so that nothing is
+        sent unencrypted to a TLS client.
+        """
         self.socket = sock
         self.is_secure = False
         self.send: Callable[[bytes | memoryview], int] = sock.send if is_plaintext else _reject_early_send
@@ -52,6 +57,8 @@ class SocketTransport:
             ssl.SSLError: The handshake failed, and the client was sent an alert.
             OSError: The client has disconnected.
         """
+        # Without a TLS context, the connection is always plaintext. Peeking is then skipped, and the constant is only a
+        # non-empty placeholder.
         first_byte = TLS_HANDSHAKE_BYTE if context is None else self.socket.recv(1, socket.MSG_PEEK)
         if not first_byte:
             raise ConnectionAbortedError("the client disconnected before sending any data")

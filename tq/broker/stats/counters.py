@@ -56,7 +56,10 @@ class Counters:
             self.stale_results += count
 
     def pages(self) -> Iterator[list[list[object]]]:
-        """Yield sorted ``[queue, event, count]`` rows, in pages that take about a millisecond each."""
+        """Yield the event counters as sorted ``[queue, event, count]`` rows, for ``PAGE_QUEUES`` queues at a time.
+
+        Building one page takes about a millisecond, so the caller can let other work run between pages.
+        """
         names = sorted(self.events)
         for start in range(0, len(names), PAGE_QUEUES):
             yield [
@@ -78,7 +81,9 @@ class Statistics:
         self.timeseries = TimeSeries(lambda: applier.machine.task_counts["pending"])
         self.run_times = RunTimes(self.timeseries.is_tracked)
         self.queue_summary = QueueSummaryCache(replica, context.clock)
+        # Run times and the queue summary are measured periodically. This is the monotonic time of the next refresh.
         self._next_refresh_ms = 0
+        # The refresh in progress, as a generator that ``run_once`` advances by one step at a time.
         self._refresh_job: Iterator[None] = iter(())
 
     def run_once(self) -> None:
@@ -110,7 +115,11 @@ class Statistics:
         return self._log_time.now_ms()
 
     def advance_time(self) -> None:
-        """Advance the time series to now, unless there is no leader, in which case this node may be missing entries."""
+        """Extend the time series of the charts up to the current time, so that idle periods are recorded too.
+
+        A node without a leader may be missing log entries, so it cannot tell whether the cluster was idle. Its time
+        series is therefore not extended.
+        """
         if self._router.without_leader_ms is None:
             self.timeseries.advance_to(self._log_time.now_ms())
 

@@ -22,11 +22,16 @@ def bucket_of(duration_ms: int) -> int:
 
 
 def percentile_ms(histogram: DurationHistogram, percent: int) -> int:
-    """Return the duration that ``percent`` percent of the tasks did not exceed, or 0 if the histogram is empty."""
+    """Return the duration that ``percent`` percent of the tasks did not exceed, or 0 if the histogram is empty.
+
+    The result is approximate, because it is the duration in the middle of the bucket that contains the percentile.
+    """
+    # The number of tasks below the percentile, multiplied by 100 to keep it an integer.
     remaining = percent * histogram.total()
     for bucket in sorted(histogram):
         remaining -= 100 * histogram[bucket]
         if remaining <= 0:
+            # This is the inverse of ``bucket_of``. Bucket 0 holds the durations below one millisecond.
             return round(2 ** ((bucket - 1) / BUCKETS_PER_DOUBLING)) if bucket else 0
     return 0
 

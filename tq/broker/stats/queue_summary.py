@@ -72,15 +72,17 @@ class QueueSummaryCache:
         self._refresh_job: Iterator[None] | None = None
 
     def get(self, min_index: int = 0) -> Generator[None, None, QueueSummary]:
-        """Return a recent summary of all queues that includes the log entry ``min_index``, which must already be
-        applied.
+        """Return a recent summary of all queues that reflects the log up to the applied entry ``min_index``.
 
-        A stale summary is refreshed first. All waiting callers advance the same refresh, and yield after each step.
+        A stale summary is refreshed first. The refresh is a generator that all waiting callers share. Each caller
+        advances it by one step and then yields, so that other work can run.
         """
-        generation_at_start = self._refresh_count
-        # Accept any refresh that started during this call, or a busy cluster could keep the caller here forever.
+        refresh_count_at_start = self._refresh_count
+        # A summary's ``generation`` is the number of the refresh that produced it. A summary from a refresh that
+        # started during this call is accepted even if it is stale again. Otherwise, constant changes could keep the
+        # caller here forever.
         while self._refresh_job is not None or (
-            self._summary.generation <= generation_at_start and self._is_stale(min_index)
+            self._summary.generation <= refresh_count_at_start and self._is_stale(min_index)
         ):
             if self._refresh_job is None:
                 self._refresh_job = self._refresh()
@@ -93,7 +95,12 @@ class QueueSummaryCache:
         return self._summary
 
     def _is_stale(self, min_index: int) -> bool:
-        """Return whether the summary is too old, lacks ``min_index``, or is outdated and cheap to refresh."""
+        """Return whether the cached summary must be refreshed before it is returned to a caller.
+
+        It must be refreshed if it may not reflect the log entry ``min_index``, or if it is at least ``CACHE_MS`` old. A
+        younger summary is also refreshed if entries were applied since, provided that few queues have changed, because
+        the refresh is then cheap.
+        """
         summary = self._summary
         if summary.start_index < min_index or self._clock.monotonic_ms() - summary.created_ms >= CACHE_MS:
             return True
@@ -105,7 +112,9 @@ class QueueSummaryCache:
     def _collect_changed_queues(self) -> set[int]:
         """Return the numbers of the queues that have changed since the last refresh started."""
         machine = self._applier.machine
-        if machine is not self._machine:  # A new state machine reports all its queues as changed.
+        # Installing a snapshot replaces the state machine, which invalidates the whole cache. The new state machine
+        # reports all of its queues as changed, so they are all read again.
+        if machine is not self._machine:
             self._machine = machine
             self._changed_queues.clear()
             self._names.clear()

@@ -84,7 +84,11 @@ class RunTimes:
         self._by_queue: dict[int, dict[int, Steps]] = {}
 
     def sample(self, runs: Sequence[EventRun]) -> None:
-        """Record the IDs of some of the tasks that an entry has completed."""
+        """Keep a sample of the IDs of the tasks that a log entry has completed, so that their times can be read later.
+
+        ``runs`` holds the entry's events, in batches with the same kind, queue and task type. Each queue and type has
+        its own sample. Once there are ``TYPES_MAX`` samples, all further types share one.
+        """
         for kind, queue, type_, _extra, ids, _fences in runs:
             if kind == _COMPLETED:
                 sample = self._samples.get((queue, type_))
@@ -94,11 +98,15 @@ class RunTimes:
                 sample.add(ids)
 
     def measure_samples(self, get_txn: Callable[[], ReadTxn]) -> Iterator[None]:
-        """Read the times of the sampled tasks from the store, and add them to the histograms.
+        """Read the times of the tasks that ``sample`` has selected from the store, and add them to the histograms.
+
+        Each sampled task stands for ``weight`` completed tasks. Types beyond the limit on tracked types share the
+        sample ``_OTHER_TYPES``, and count only towards their queues. Afterwards, the histograms of queues that no
+        longer have their own charts are deleted.
 
         The generator yields after each queue and task type, so that other work can run. Tasks that complete in the
-        meantime are left for the next call. The store's transaction may be replaced, so ``get_txn`` returns the current
-        one.
+        meantime are left for the next call. The store's transaction may be replaced during a yield, so ``get_txn``
+        returns the current one.
         """
         samples, self._samples = self._samples, {}
         for key, sample in samples.items():
@@ -113,34 +121,46 @@ class RunTimes:
             del self._by_queue[queue]
 
     def _add(self, task: t.Task, weight: int, *, has_type_row: bool) -> None:
-        """Count a completed task as ``weight`` tasks in the histograms of its type, its queue and all queues."""
+        """Add a sampled task's wait and run times to the histograms, counting the task ``weight`` times.
+
+        The task is added to the series for all queues (``TOTAL``), to its own queue's series if that queue has its own
+        charts, and to its type's series if ``has_type_row`` is set. Each series keeps one pair of histograms per time
+        interval, and drops its oldest interval when it is full.
+        """
         series = [(self._get_type_steps((task.queue, task.type)), TYPE_RESOLUTION)] if has_type_row else []
         for queue in (TOTAL, task.queue) if self._is_queue_tracked(task.queue) else (TOTAL,):
             by_time_span = self._by_queue.setdefault(queue, {HOUR: {}, DAY: {}})
-            series += [(steps, QUEUE_RESOLUTIONS[time_span]) for time_span, steps in by_time_span.items()]
-        # ``due_ms`` is when the task became pending. Delegating to other tasks overwrites it, so the wait is unknown.
+            series += [(by_interval, QUEUE_RESOLUTIONS[time_span]) for time_span, by_interval in by_time_span.items()]
+        # ``due_ms`` is when the task became pending. It is overwritten if the task returns a workflow as its result, in
+        # which case the wait time is unknown.
         wait_bucket = bucket_of(task.started_ms - task.due_ms) if 0 < task.due_ms <= task.started_ms else None
         run_bucket = bucket_of(task.ended_ms - task.started_ms)
-        for steps, resolution in series:
-            step = task.ended_ms // resolution.step_ms
-            measurements = steps.get(step)
+        for by_interval, resolution in series:
+            interval = task.ended_ms // resolution.step_ms
+            measurements = by_interval.get(interval)
             if measurements is None:
-                measurements = steps[step] = Measurements()
-                if len(steps) > resolution.step_count:
-                    del steps[min(steps)]
+                measurements = by_interval[interval] = Measurements()
+                if len(by_interval) > resolution.step_count:
+                    del by_interval[min(by_interval)]
             measurements.samples += 1
             measurements.run[run_bucket] += weight
             if wait_bucket is not None:
                 measurements.wait[wait_bucket] += weight
 
     def _get_type_steps(self, key: QueueAndType) -> Steps:
-        """Return a type's measurements. If too many types are tracked, a new one replaces the least recently active."""
+        """Return the histograms of one queue and task type by time interval, and start tracking the type if it is new.
+
+        If ``TYPES_MAX`` types are already tracked, the one whose latest measurement is the oldest is dropped.
+        """
         if key not in self._by_type and len(self._by_type) == TYPES_MAX:
             del self._by_type[min(self._by_type, key=lambda other: max(self._by_type[other]))]
         return self._by_type.setdefault(key, {})
 
     def on_state_replaced(self) -> None:
-        """Discard all data, because queue and type numbers may have other meanings in the snapshot."""
+        """Discard all measurements after a Raft snapshot has replaced this node's state.
+
+        The measurements are keyed by queue and type numbers, which may stand for other names in the new state.
+        """
         self._samples.clear()
         self._by_type.clear()
         self._by_queue.clear()
@@ -148,10 +168,10 @@ class RunTimes:
     def export_types(
         self, names_of: Callable[[QueueAndType], tuple[str, str]], is_included: Callable[[str], bool]
     ) -> NodeHistory:
-        """Return the ``run_times`` and ``wait_times`` of each task type, for ``merge_run_times``.
+        """Return this node's run and wait time histograms for each task type, to be merged with those of other nodes.
 
-        Each row is ``[queue, type, [[step, histogram], ...]]``. ``names_of`` returns the names of a queue and a type,
-        and ``is_included`` selects queues by name.
+        Each row is ``[queue, type, [[step, histogram], ...]]``, where ``step`` is the number of a time interval.
+        ``names_of`` converts the numbers of a queue and a type to their names. ``is_included`` selects queues by name.
         """
         run_rows, wait_rows = [], []
         for key, steps in self._by_type.items():
@@ -162,9 +182,10 @@ class RunTimes:
         return {"run_times": run_rows, "wait_times": wait_rows}
 
     def export_queues(self, time_span: int, queues: Iterable[int]) -> NodeHistory:
-        """Return the combined ``timings`` of these queues over the last ``HOUR`` or ``DAY``, for ``merge_timings``.
+        """Return this node's histograms for the sum of these queues, to be merged with those of other nodes.
 
-        Each row is ``[step, samples, wait histogram, run histogram]``. The queue number ``TOTAL`` means all queues.
+        ``time_span`` is ``HOUR`` or ``DAY``, and the queue number ``TOTAL`` means all queues. There is one row for each
+        time interval: ``[interval number (step), number of measured tasks, wait histogram, run histogram]``.
         """
         by_step: dict[int, list[Measurements]] = {}
         for queue in queues:
@@ -191,10 +212,13 @@ def _combine(parts: Sequence[Measurements]) -> Measurements:
 
 
 def merge_timings(nodes: Sequence[NodeHistory], time_span: int, now_ms: int) -> ClusterHistory:
-    """Merge the nodes' ``timings`` over the last ``HOUR`` or ``DAY`` into percentiles.
+    """Return the cluster's wait and run time percentiles over the last ``HOUR`` or ``DAY``.
 
-    The result's ``timings`` has a row for each time step in which tasks completed. Percentiles cannot be averaged, so
-    ``timing_totals`` has rows for several longer periods that end now. Older nodes report no timings.
+    Each node reports histograms per time interval (``step``), except for nodes of older versions. All nodes measure the
+    same tasks, so for each interval only the node that counted the most tasks is used.
+
+    The result's ``timings`` has a row for each interval in which tasks completed. Percentiles of intervals cannot be
+    averaged, so ``timing_totals`` has separate rows for several longer periods that end now.
     """
     resolution = QUEUE_RESOLUTIONS[time_span]
     recent_steps = resolution.recent_steps(now_ms)
@@ -223,9 +247,13 @@ def merge_timings(nodes: Sequence[NodeHistory], time_span: int, now_ms: int) -> 
 
 
 def merge_run_times(nodes: Sequence[NodeHistory], now_ms: int) -> list[RunTimesRow]:
-    """Merge the nodes' histograms into one row of percentiles for each queue and task type, over the last hour.
+    """Return one row of wait and run time percentiles over the last hour for each queue and task type.
 
-    ``slow`` means the 95th percentile. The wait times are None if only older nodes have measured the type.
+    Each node reports one histogram per five-minute interval (``step``). All nodes measure the same tasks, so for each
+    interval only the histogram with the most tasks is used.
+
+    In a row, ``slow`` means the 95th percentile, and ``trend_ms`` lists the median run time of each interval. The wait
+    times are None if only nodes of older versions, which do not measure them, have reported the type.
     """
     recent_steps = TYPE_RESOLUTION.recent_steps(now_ms)
     wait_times = _select_fullest(nodes, "wait_times", recent_steps)
@@ -249,9 +277,10 @@ def merge_run_times(nodes: Sequence[NodeHistory], now_ms: int) -> list[RunTimesR
 def _select_fullest(
     nodes: Sequence[NodeHistory], field: Literal["run_times", "wait_times"], recent_steps: range
 ) -> dict[tuple[str, str], dict[int, DurationHistogram]]:
-    """Return the histogram with the most tasks that any node reports in ``field``, by queue and type and then by step.
+    """Choose the most complete of the nodes' histograms for each queue, task type and recent time interval (``step``).
 
-    All nodes measure the same tasks, so their counts must not be added.
+    All nodes measure the same tasks, so their counts must not be added. The histogram with the most tasks is used
+    instead. ``field`` selects run times or wait times.
     """
     fullest: dict[tuple[str, str], dict[int, DurationHistogram]] = {}
     for node in nodes:

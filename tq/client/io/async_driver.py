@@ -121,7 +121,11 @@ class AsyncDriver(AsyncRunner):
             await self._closed.wait()
 
     def _give_up(self, calls: list[Call]) -> None:
-        """Fail calls that nobody waits for any more, and send the broker any resulting notices."""
+        """Fail the calls whose caller has stopped waiting.
+
+        For a long poll, the protocol state machine also queues a message that tells the broker to end it. The flush
+        sends those messages.
+        """
         for call in calls:
             self._core.give_up(call)
         self._flush()
@@ -138,8 +142,9 @@ class AsyncDriver(AsyncRunner):
         self._check_owner_thread()
 
     def _check_owner_thread(self) -> None:
-        """Raise ``InvalidState`` on any other thread, which could not wake the event loop and would race on
-        the core.
+        """Raise ``InvalidState`` unless this is the thread of the event loop that opened the client.
+
+        Another thread could not wake that event loop, and the protocol state machine is not thread-safe.
         """
         if self._is_started and threading.get_ident() != self._owner_thread:
             raise InvalidState(
@@ -148,10 +153,11 @@ class AsyncDriver(AsyncRunner):
             )
 
     def _send_started_call(self) -> None:
-        """Write a newly started call's request, unless the reader task is about to write several requests together.
+        """Write the request of a call that has just been started.
 
-        Also wake the background task that manages the connection (``supervise``) if there is no ready connection, or if
-        the connection has been idle for so long that it must be checked.
+        The write is skipped while the reader task is collecting several requests to write them together. The background
+        task that manages the connection is woken if there is no ready connection, or if the connection has been idle
+        for so long that it must be checked. Finally, the callers of any calls that have already finished are woken.
         """
         if self._core.has_output and not self._is_batching_writes:
             self._flush()
@@ -331,6 +337,8 @@ class AsyncDriver(AsyncRunner):
             self._flush()
             is_burst = len(self._core.finished) >= BATCH_CALLERS_MIN
             self._wake_callers()
+            # If the connection is no longer ready or a request must be retried, wake the background task that handles
+            # that.
             if not self._core.is_steady:
                 self._wakeup.set()
             if not data:

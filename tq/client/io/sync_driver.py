@@ -91,7 +91,8 @@ class SyncDriver(Runner):
         self._stream = SocketStream(core)
         # (function, argument) pairs that callers have queued for the I/O thread to run.
         self._commands: deque[tuple[Callable[[Any], object], Any]] = deque()
-        # Several threads may be started. The one that pops this single item becomes the I/O thread, and the rest exit.
+        # If an exception interrupts a caller that is starting the I/O thread, another thread is started to be sure. The
+        # thread that pops this single item becomes the I/O thread, and the others exit.
         self._thread_token = deque([None])
         # Whether a thread was launched. It may not be running yet, or may have died at its first instruction.
         self._is_thread_started = False
@@ -103,8 +104,9 @@ class SyncDriver(Runner):
         self._is_forked = False
         self._reentrant_driver: SyncDriver | None = None  # For calls made on the I/O thread itself.
         self._open_wakeup_sockets()
-        # The fast path cannot work on Windows, where ``os.write`` rejects sockets, or under eventlet, which removes
-        # ``select.poll`` and lets only one green thread wait for a socket.
+        # On the *fast path*, a calling thread uses an idle socket directly instead of through the I/O thread. That
+        # cannot work on Windows, where ``os.write`` rejects sockets, or under eventlet, which removes ``select.poll``
+        # and lets only one green thread wait for a socket.
         if portability.IS_WINDOWS or isinstance(self._poll, portability.SelectPoll):
             self.is_fast_path_enabled = False
         self._watched_descriptor: int | None = None  # The socket that `_poll` watches, besides the wakeup socket.
@@ -301,7 +303,10 @@ class SyncDriver(Runner):
         self._check_usable()
 
     def _post_command(self, command: Callable[[Any], object], argument: Any) -> None:
-        """Have the I/O thread run ``command(argument)``."""
+        """Queue ``command(argument)`` for the I/O thread, and wake that thread if it is asleep.
+
+        The command is dropped if no I/O thread can run it, which is the case in a forked child and after shutdown.
+        """
         if self._is_forked or self._is_stopped:
             return
         self._commands.append((command, argument))
@@ -330,7 +335,11 @@ class SyncDriver(Runner):
             )
 
     def _run_reentrant(self, operation: Operation[T]) -> T:
-        """Run an operation that was started on the I/O thread, using a second driver so that it cannot deadlock."""
+        """Run a client operation that was started on the I/O thread itself, for example by a ``__del__`` method.
+
+        The I/O thread would deadlock waiting for itself, so a second driver with its own thread and connection runs the
+        operation.
+        """
         driver = self._reentrant_driver
         if driver is None:
             driver = self._reentrant_driver = SyncDriver(
@@ -339,6 +348,8 @@ class SyncDriver(Runner):
         try:
             return driver.run(operation)
         finally:
+            # Copy the latest log index that the second driver has seen, so that later reads on the main connection
+            # include the operation's changes.
             self._post_command(self._core.observe_index, driver.last_index)
 
     @property
@@ -469,9 +480,11 @@ class SyncDriver(Runner):
     # ---- The fast path -------------------------------------------------------------------------------
 
     def _start_fast_path(self) -> None:
-        """Let calling threads write to and read from the idle socket directly, bypassing the I/O thread.
+        """Let calling threads write to and read from the idle socket directly, which avoids two thread switches per
+        call.
 
-        Nobody reads unsolicited broker messages meanwhile, so the I/O thread takes the socket back when the calls stop.
+        The I/O thread stops watching the socket, so a message that the broker sends between calls stays unread. The I/O
+        thread therefore takes the socket back when the calls stop.
         """
         self._unwatch_socket()
         # The wakeup sockets also work in reverse, to wake a caller when this thread takes the socket back. Discard any
@@ -496,11 +509,13 @@ class SyncDriver(Runner):
         """
         ready: list[tuple[int, int]] = []
         last_round_trip = None
-        # Each call creates a new round trip object, so an unchanged one means that no call started during the sleep.
+        # Each direct call replaces `fast_path.last_round_trip` with a new object. If the object is the same after a
+        # sleep, no call has started during that sleep.
         while not ready and not self._commands and last_round_trip is not fast_path.last_round_trip:
             last_round_trip = fast_path.last_round_trip
             ready = self._poll.poll(FAST_PATH_IDLE_MS)
-        self._is_asleep = False  # Cleared before reclaiming, which takes time, so that new callers skip the wakeup.
+        # Taking the socket back takes time, so first show new callers that this thread is awake and needs no wakeup.
+        self._is_asleep = False
         self._reclaim_connection(fast_path)
         return ready
 
@@ -510,9 +525,11 @@ class SyncDriver(Runner):
         unfinished = fast_path.end()
         if unfinished is None:
             return
-        # An unfinished call suggests several callers or slow replies, so direct use would not pay off for a while.
+        # A call did not finish promptly. That suggests several callers or slow replies, for which direct use of the
+        # socket is no faster, so it is disabled for a while.
         self._cooldown_until_ms = self._clock.monotonic_ms() + FAST_PATH_COOLDOWN_MS
-        # It is unknown how much of the call was written or read, so drop the connection and resend the call.
+        # If it is unknown how many of the call's bytes were transferred, the connection cannot be used any further.
+        # Drop it, so that the call is sent again on the next one.
         if unfinished.written is None:
             self._core.write(unfinished.call)
             self._stream.abandon()
@@ -521,7 +538,7 @@ class SyncDriver(Runner):
             self._stream.resume_write(unfinished.call, unfinished.written)
             if unfinished.data is not None:
                 self._receive(unfinished.data)
-        # Wake the caller, which may still be polling for its reply.
+        # The caller may still be polling the socket for its reply. Wake it by using the wakeup sockets in reverse.
         self._wake_read.send(b"\0")
 
     # ---- The socket ----------------------------------------------------------------------------------

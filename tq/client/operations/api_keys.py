@@ -230,6 +230,8 @@ class ApiKeyOperations(BaseOperations):
         except NotFound as error:
             if id == key:
                 raise
+            # The caller passed a full key, and not just a name or an ID. That key may come from the administrator key
+            # file, which the cluster's own list of keys does not include.
             hint = "If the key is in a node's `auth.admin_key_file`, replace it there with one from `tq keys new`. The old key stops working within a minute."
             raise NotFound(f"{error.message.removesuffix('.')}. {hint}", detail=error.detail) from None
 

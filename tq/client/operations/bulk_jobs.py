@@ -158,8 +158,8 @@ class BulkOperations(BaseOperations):
         if check_text("verb", verb) not in JOB_OPERATIONS:
             raise InvalidRequest.of("verb", verb, f"must be one of {', '.join(JOB_OPERATIONS)}")
         wire_filter, max_tasks = encode_filters(self.clock, filter), _validate_limit(limit)
-        # A cancellation also asks how many compensations would run. Brokers of 0.2.0 reject that, so it is then
-        # repeated without that question.
+        # The preview of a cancellation also asks the broker to count the compensations (undos) that would run. Brokers
+        # of 0.2.0 reject that option, so the request is then sent again without it.
         for counts_undos in [True, False] if verb == "cancel" else [False]:
             make = bind_request(counts_undos, lambda rid, flag: m.DryRun(rid, verb, wire_filter, max_tasks, flag))
             try:
@@ -237,10 +237,11 @@ class BulkOperations(BaseOperations):
         timeout: float | None,
         filter: Filters,
     ) -> Operation[Job]:
-        """Start a bulk retry, purge or cancellation, poll until it finishes, and return its final status.
+        """Start a bulk operation (a job) on the broker, poll until it finishes, and return its final status.
 
-        ``delay_ms`` is the retry delay or the cancellation grace period. If the broker is too old for the ``BeginJob``
-        request, the fallbacks in ``legacy_jobs`` are used. Raises ``WaitTimeout`` after ``timeout`` seconds.
+        ``verb`` is "retry", "purge" or "cancel". ``delay_ms`` is the retry delay or the cancellation grace period. If
+        the broker is too old for the ``BeginJob`` request, the fallbacks in ``legacy_jobs`` are used. Raises
+        ``WaitTimeout`` after ``timeout`` seconds.
         """
         if progress is not None and not callable(progress):
             raise InvalidRequest.of("progress", progress, "must be a function that takes a Job")
@@ -252,14 +253,14 @@ class BulkOperations(BaseOperations):
                 f"that, call `{verb}_where()` without filters."
             )
         as_of_ms = None if as_of is None else absolute_ms("as_of", as_of)
-        operation = self.new_id()
+        job_id = self.new_id()
         deadline_ms = None if timeout is None else self.deadline_ms(timeout)
 
         def begin(rid: int) -> m.Message:
-            return m.BeginJob(rid, operation, verb, wire_filter, max_tasks, delay_ms, as_of_ms, self.caller_name)
+            return m.BeginJob(rid, job_id, verb, wire_filter, max_tasks, delay_ms, as_of_ms, self.caller_name)
 
         def get_status(rid: int) -> m.Message:
-            return m.Jobs(rid, operation, None, self.read_index())
+            return m.Jobs(rid, job_id, None, self.read_index())
 
         poll_request: RequestFactory = get_status
 
@@ -273,10 +274,10 @@ class BulkOperations(BaseOperations):
             if verb == "cancel":
                 return (
                     yield from legacy_jobs.cancel_matching(
-                        self, operation, wire_filter, max_tasks, delay_ms, progress, deadline_ms
+                        self, job_id, wire_filter, max_tasks, delay_ms, progress, deadline_ms
                     )
                 )
-            poll_request = legacy_jobs.job_request(operation, verb, wire_filter, max_tasks, delay_ms)
+            poll_request = legacy_jobs.job_request(job_id, verb, wire_filter, max_tasks, delay_ms)
             job = legacy_jobs.decode_job((yield SendRequest(poll_request, _request_deadline_ms(self, deadline_ms))))
         pause_ms = POLL_MS_MIN
         while True:
@@ -297,7 +298,11 @@ class BulkOperations(BaseOperations):
 
 
 def _request_deadline_ms(operations: BulkOperations, end_ms: int | None) -> int:
-    """Return the deadline for one request of a bulk operation that must finish by ``end_ms``."""
+    """Return the monotonic deadline for the next request of a bulk operation.
+
+    The request gets the client's default timeout, but ends no later than ``end_ms``, the deadline of the whole
+    operation. None means that the operation has no deadline.
+    """
     deadline_ms = operations.deadline_ms(None)
     return deadline_ms if end_ms is None else min(deadline_ms, end_ms)
 
