@@ -68,7 +68,10 @@ _BYTES_HEADERS = [dumps(bytes(size))[: 1 if size < 24 else 2] for size in range(
 
 
 def loads(data: bytes) -> Any:
-    """Decode exactly one value that fills ``data``. Raises ValueError for any invalid input."""
+    """Decode exactly one CBOR value that fills ``data``, and check that it contains only the types that tq supports.
+
+    Raises ValueError for any invalid input.
+    """
     value = loads_shaped(data)
     require_plain(value)
     return value
@@ -83,9 +86,11 @@ def loads_shaped(data: bytes) -> Any:
 
 
 def loads_joined(encoded: Sequence[bytes]) -> list[Any]:
-    """Decode several values like ``loads_shaped``, three times faster, by reading them as one array.
+    """Decode several CBOR values by reading them as one array, which is three times faster than one by one.
 
-    The caller must verify that each item is exactly one value. An incomplete item would consume bytes of the next one.
+    Unsupported types are not rejected, so the caller must check the exact type of every item that it uses. The caller
+    must also verify that each item is exactly one value, because an incomplete item would consume bytes of the next
+    one.
     """
     values: list[Any] = _read(_readers, CBOR_DEPTH_MAX, array_header(len(encoded)) + b"".join(encoded))
     return values

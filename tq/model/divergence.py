@@ -71,16 +71,22 @@ class Divergence(NamedTuple):
     may_repeat: Sequence[str] = ()
 
     def to_body(self) -> list[Any]:
-        """Return the body of a PAUSE outcome, truncated to the protocol's limits. Repeated names are listed once."""
+        """Encode the divergence as the list that a worker sends to pause its task, truncated to the protocol's limits.
+
+        ``held`` names the calls that the code made but that were not started, because they match no record.
+        ``may_repeat`` is the subset of those names that an unmatched record also has. Each name is listed only once.
+        """
         held = list(dict.fromkeys(map(_truncate, self.held)))[:HELD_CALLS_MAX]
         detail = _truncate(self.detail, DETAIL_CHARS_MAX)
         may_repeat = sorted(set(map(_truncate, self.may_repeat)).intersection(held))
         return [self.position, _truncate(self.recorded), held, str(self.cause), self.unmatched, detail, may_repeat]
 
     def risks_repeat(self, action: Action, call: str) -> bool:
-        """Return whether resolving this divergence with ``action`` may run a recorded call again under a new step ID.
+        """Return whether continuing the paused task with ``action`` may repeat work that was already done.
 
-        ``call`` is the held call to which the action applies. Skipping a record releases a held call of the same name.
+        ``may_repeat`` names the calls that were not started and that have the same name as an unmatched record. Such a
+        call may be the recorded one with other arguments. ``RUN_NEW`` starts the call named ``call``. ``SKIP`` drops
+        the unmatched record, which lets a call with that record's name start.
         """
         if action is Action.SKIP:
             return self.recorded in self.may_repeat

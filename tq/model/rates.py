@@ -43,7 +43,11 @@ class Rate(NamedTuple):
         return -(-self.per_ms * _NS // self.starts)
 
     def available(self, moment_ns: int, now_ms: int) -> int:
-        """Return how many tasks may start now. ``moment_ns`` is the GCRA limiter's theoretical arrival time."""
+        """Return how many tasks may start now.
+
+        ``moment_ns`` is the limiter's state: the time at which a full burst is available again. Each start moves that
+        time forward by one interval, so the result is ``burst`` less the number of intervals that remain until then.
+        """
         interval_ns, now_ns = self.interval_ns, now_ms * _NS
         return max(0, (now_ns + self.burst * interval_ns - max(moment_ns, now_ns)) // interval_ns)
 
@@ -52,9 +56,11 @@ class Rate(NamedTuple):
         return max(0, max(moment_ns, now_ms * _NS) + count * self.interval_ns)
 
     def adopt(self, moment_ns: int, now_ms: int) -> int:
-        """Carry the GCRA limiter's state over from a previous rate to this one.
+        """Return the limiter's state for this rate, given its state under the rate that applied before.
 
-        The state is capped at one burst of this rate, so that a slow old rate does not keep blocking tasks.
+        The state, ``moment_ns``, is the time at which all earlier starts are paid off, so that a full burst is
+        available again. A slow old rate can leave that time far in the future, where it would keep blocking tasks. It
+        is therefore capped at the time that this rate needs for one burst.
         """
         return min(moment_ns, now_ms * _NS + self.burst * self.interval_ns)
 

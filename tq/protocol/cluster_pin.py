@@ -148,14 +148,19 @@ class ReplacementSearch:
     candidates: set[Address] = attrs.field(factory=set)
 
     def attempt(self, address: Address) -> None:
-        """Record a new connection attempt. The address stops being a candidate until a replacement answers again."""
+        """Record that a connection attempt to ``address`` is starting.
+
+        ``candidates`` holds the addresses at which the latest attempt found a possible replacement cluster. This
+        attempt has found nothing yet, so the address is removed from that set.
+        """
         self.tried.add(address)
         self.candidates.discard(address)
 
     def has_waited(self, pin: ClusterPin, now_ms: int) -> bool:
-        """Return whether the search has lasted long enough to give up on the pinned cluster.
+        """Return whether the search has lasted long enough to conclude that the original cluster (``pin``) is gone.
 
-        Only a cluster with several nodes needs a wait, because a load balancer can hide them behind one address.
+        A load balancer can hide several nodes behind one address, so one attempt at that address may miss a node that
+        is still running. If the cluster had several nodes, the search must therefore last ``REPLACEMENT_WAIT_MS``.
         """
         had_several_nodes = pin.has_several_voters or len(pin.members) > 1
         return not had_several_nodes or now_ms - self.since_ms >= REPLACEMENT_WAIT_MS

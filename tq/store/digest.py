@@ -35,9 +35,14 @@ def is_replicated_row(table: Table, key: bytes) -> bool:
 
 
 def state_digest(txn: ReadTxn) -> bytes:
-    """Return the 32-byte digest of the replicated state. This reads every row."""
+    """Return a 32-byte hash of the replicated state, with which checks compare nodes that have applied the same
+    entries.
+
+    This reads every row of every table.
+    """
     hasher, pack = hashlib.blake2b(digest_size=DIGEST_BYTES), _ROW.pack
     for table in Table:
+        # Mark the start of the table. A row starts with its key's length, which is never 0, so the mark is unambiguous.
         hasher.update(bytes((0, 0, table)))
         for rows in state_rows(txn, table):
             pieces: list[bytes] = []

@@ -172,9 +172,11 @@ class Journal:
 
     @property
     def last_term_start_index(self) -> int:
-        """The index of the first entry of the log's last term, or ``base_index`` if compaction has removed that
-        entry.
+        """The index of the first entry that has the same term as the log's last entry.
+
+        If compaction has removed that entry, this is the index just before the first stored entry (``base_index``).
         """
+        # ``_term_runs`` has a (first index, term) pair for each term in the log.
         return self._term_runs[-1][0]
 
     def get_cached(self, index: int) -> RawEntry | None:
@@ -344,8 +346,9 @@ class Journal:
                 segment = self._prepare_segment(segment)
                 job.is_new_segment = True
             job.segment = segment
-            # Each record stores the commit index. It is capped, so that after a crash it cannot exceed the surviving
-            # log.
+            # Each record also stores the commit index. A crash can lose the entries that are not synced yet, and the
+            # stored commit index must not point beyond the remaining log. It is therefore capped at the last synced
+            # entry.
             commit = min(self.commit_index, self.durable_index)
             job.data = b"".join(encode_records(segment.header, self._unwritten, self.durable_index, commit))
             job.record_lengths = [RECORD_HEADER_BYTES + len(entry[_PAYLOAD]) for entry in self._unwritten]
@@ -354,10 +357,13 @@ class Journal:
         return job
 
     def _prepare_segment(self, last: Segment) -> Segment:
-        """Describe the segment that follows ``last``. The sync job creates its file."""
+        """Return an empty segment (one file of the log) that starts after ``last``, without doing any I/O.
+
+        The new segment's file is created later, when ``SyncJob.run`` writes the first entries to it.
+        """
         base_index = last.last_index
         header = SegmentHeader(base_index, self.term_at(base_index), self._random.bytes(SALT_BYTES))
-        # The job replaces last.file with the new file.
+        # A ``Segment`` requires an open file, so ``last.file`` serves as a placeholder until the real file is created.
         return Segment(segment_path(base_index), last.file, header, array("I"), HEADER_BYTES)
 
     def end_sync(self, job: SyncJob, error: OSError | None) -> None:

@@ -141,7 +141,10 @@ def pack(membership: MembershipList) -> bytes:
 
 
 def unpack(data: bytes) -> MembershipList:
-    """Decode the result of ``pack``. Raises ValueError."""
+    """Decode a membership list from the members file or a snapshot. Raises ValueError.
+
+    The data is the CBOR array ``[log index, voter ids, member records]``, in which the records may be missing.
+    """
     match cbor.loads(data):
         case [int(index), list(ids), *rest] if index >= 0:
             return _parse_list([ids, *rest] if rest else ids, index)
@@ -251,9 +254,11 @@ class MembershipHistory:
         self._entries = []
 
     def store(self, membership: MembershipList) -> None:
-        """Durably write a list to the members file. Raises OSError.
+        """Durably write a membership list to the members file, unless the file's list is at least as new. Raises
+        OSError.
 
-        A newer stored list is kept, because a new member receives the current list before it receives the log.
+        The file can be ahead of the log, because a new member receives the current list before it receives the log. An
+        older list from that log must not replace it.
         """
         if self._stored is not None and self._stored.index >= membership.index:
             return

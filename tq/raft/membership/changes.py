@@ -111,7 +111,11 @@ class Membership:
         self._uncommitted_index = self.list_index
 
     def reload(self) -> bool:
-        """Reload the current list from the journal, and return whether it changed."""
+        """Adopt the latest membership list in the Raft log, and return whether it differs from the previous one.
+
+        A list takes effect even while it is uncommitted. Its index is kept in ``_uncommitted_index``, so that
+        ``on_committed`` can report when the list becomes committed.
+        """
         if self._journal.membership.current == self._current_list:
             return False
         self._current_list = self._journal.membership.current
@@ -169,7 +173,11 @@ class Membership:
         return {*self._initial_records, *self._journal.membership.known_ids} - set(self.members)
 
     def get_statuses(self) -> dict[str, MembershipStatus]:
-        """Return each member's status for display. The result is empty until a joining node has a list."""
+        """Return each member's status for display, such as voter or leaving.
+
+        A node that is joining the cluster has no voters until it receives its first membership list, so its result is
+        empty until then. A node that was notified of its removal lists itself as removed.
+        """
         statuses = compute_statuses(self.voters, self.records) if self.voters else {}
         return statuses | ({self._node_id: MembershipStatus.REMOVED} if self.is_removed else {})
 
@@ -216,7 +224,11 @@ class Membership:
         return self._initial_records if current_list is None or not current_list.records else current_list.records
 
     def is_peer_removed(self, peer: str, index: int, committed_index: int) -> bool:
-        """Return whether the removal of ``peer``, which entry ``index`` admitted, is committed."""
+        """Return whether a committed membership list has removed ``peer`` from the cluster.
+
+        ``index`` is the log entry that added the peer. If that entry is not committed on this node yet, the peer is
+        missing from the committed list only because this node is behind, so it does not count as removed.
+        """
         committed = self._get_committed_records(committed_index)
         return bool(committed) and peer not in committed and index <= committed_index
 
@@ -415,8 +427,10 @@ class Membership:
         )
 
     def diff_voters(self, payload: bytes, before: Collection[str]) -> tuple[str | None, str | None]:
-        """Return one voter that the list in ``payload`` adds to ``before``, and one that it removes. Either can be
-        None.
+        """Return the voter that the membership entry ``payload`` adds to ``before``, and the voter that it removes.
+
+        Each is None if there is no such voter. The Raft library, PySyncObj, changes one voter per entry, so if the
+        lists differ by more, only the lowest id of each kind is returned.
         """
         new_voters, old_voters = set(voter_lists.decode(payload, self._journal.last_index + 1).voters), set(before)
         return min(new_voters - old_voters, default=None), min(old_voters - new_voters, default=None)

@@ -98,10 +98,12 @@ def plan_next_change(
 
 
 def _can_remove_voter(voters: tuple[str, ...], staying: list[str], candidates: list[str]) -> bool:
-    """Return whether an available voter may leave without waiting for a successor.
+    """Return whether a working voter may leave now, without waiting for a non-voter to be promoted in its place.
 
-    ``staying`` are the voters that are not leaving, and ``candidates`` are the non-voters that could be promoted. With
-    an odd number of voters, one may leave only if the cluster ends up smaller even after all possible promotions.
+    ``staying`` are the voters that are not leaving, and ``candidates`` are the non-voters that could be promoted.
+
+    Removing one of an odd number of voters reduces fault tolerance. That is allowed only if the cluster would end up
+    with fewer voters anyway, even after all possible promotions.
     """
     if len(voters) % 2 == 0:
         return True  # removing one of an even number does not reduce fault tolerance
@@ -148,7 +150,11 @@ def compute_statuses(voters: tuple[str, ...], records: Mapping[str, MemberRecord
 
 
 def _select_promotions(staying: list[str], ready: list[str]) -> list[str]:
-    """Return as many of the ``ready`` members as keep the number of voters odd and within the maximum."""
+    """Choose which of the non-voters in ``ready`` to promote, given the voters that are ``staying``.
+
+    As many as possible are promoted, up to the maximum number of voters. If the total would be even, one fewer is
+    promoted, because an even number of voters tolerates no more failures than the odd number below it.
+    """
     ready = ready[: limits.RAFT_VOTERS_MAX - len(staying)]
     return ready[:-1] if (len(staying) + len(ready)) % 2 == 0 else ready
 

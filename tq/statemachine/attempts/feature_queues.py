@@ -52,7 +52,8 @@ def required_features(lane: int) -> list[Feature]:
 def format_name(lane: int, type_name: str) -> str:
     """Return the name of a lane, which holds the ready tasks of one type that require the same worker features.
 
-    The name is the type's name, preceded by those features. Their bits lie above ``_TYPE_MASK`` in the lane's number.
+    The name is the type's name preceded by those features, as in ``" steps resize"``. The number ``lane`` has the
+    type's number in its low bits (``_TYPE_MASK``), and one higher bit for each required feature.
     """
     return (
         "".join([f"{feature} " for feature in required_features(lane)]) + type_name if lane > _TYPE_MASK else type_name
@@ -60,9 +61,10 @@ def format_name(lane: int, type_name: str) -> str:
 
 
 def parse_name(name: str) -> tuple[str, int]:
-    """Split a name from ``format_name`` into the task type's name and the bits of the required worker features.
+    """Split a lane's name into the task type's name and a bit mask of the worker features that its tasks require.
 
-    The features come first. Each feature's name starts with a space, which a task type's name cannot.
+    For example, ``" steps resize"`` is the lane for tasks of type ``resize`` that need the feature ``" steps"``. Each
+    feature starts with a space, which a task type's name cannot.
     """
     bits = 0
     if name.startswith(" "):

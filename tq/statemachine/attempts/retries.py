@@ -41,7 +41,9 @@ def fail(
     Args:
         history_kind: ``history.FAILED`` or ``history.TIMED_OUT``.
         outcome: The outcome that the worker reported, or None if the broker ended the attempt.
-        item_index: The attempt's index in its command, which varies the jitter.
+        error: The error's type, message and traceback.
+        random_bits: Randomness for the jitter. It is part of the command, so every node computes the same delay.
+        item_index: The attempt's index in its command, which gives each attempt in a batch a different jitter.
         final_reason: If set, the task becomes dead with this reason even if it has attempts left.
         retry_after_ms: An exact delay to use instead of the backoff, without jitter.
     """
@@ -77,14 +79,23 @@ def is_possible_backoff(ctx: ApplyContext, task: Task, attempt: int, wait_ms: in
 
 
 def _retry_policy(ctx: ApplyContext, task: Task) -> Retry:
-    """Return a task's retry policy. The spec is parsed only if the header does not determine the policy."""
+    """Return a task's retry policy, from the task's small state record if possible.
+
+    That record has ``effective_options`` if the queue's defaults were merged in at submission. Otherwise, the flag
+    ``OWN_RETRY`` tells whether the policy differs from the default. Only then is the full submission (the spec) read
+    and parsed, which is slower.
+    """
     if task.effective_options is not None:
         return task.effective_options.retry
     return read_spec(ctx, task.id).retry if task.flags & t.OWN_RETRY else _DEFAULT_RETRY
 
 
 def backoff_ms(retry: Retry, attempt: int) -> int:
-    """Return the backoff after the given attempt failed, without jitter. This uses fixed-point arithmetic."""
+    """Return the exponential backoff after the given attempt failed: ``min(cap, base * factor ** (attempt - 1))``.
+
+    Every node must compute exactly the same result, so this uses integers with ``_FRACTION_BITS`` binary places instead
+    of floats. ``factor_milli`` is the factor in thousandths. The caller adds the jitter.
+    """
     cap = retry.cap_ms << _FRACTION_BITS
     wait = retry.base_ms << _FRACTION_BITS
     factor = retry.factor_milli

@@ -97,7 +97,8 @@ def read_all(ctx: ApplyContext, id: bytes) -> list[Message]:
     summary = read_summary(ctx.txn, id)
     if not summary.unread:
         return []
-    # This limits the work of one log entry. Each signal has a fixed cost, so that tiny signals count too.
+    # The state machine limits the work of one log entry by counting the bytes that it reads. Each signal adds a fixed
+    # cost to its size, so that many tiny signals also reach that limit.
     ctx.read_bytes += summary.size_bytes + summary.unread * limits.KIB
     prefix = keys.signals(id)
     rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), summary.unread)

@@ -44,10 +44,11 @@ def can_pause(ctx: ApplyContext, task: Task, body: list[Any]) -> bool:
 
 
 def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
-    """Pause a running task whose replay diverged from its step history, and schedule an automatic retry.
+    """Pause a running task whose code no longer matches its step history, and schedule an automatic retry.
 
-    The run does not count as an attempt. If an operator's resolution arrived during the run, it is applied now,
-    provided that the task diverged at the same record again.
+    ``body`` is the worker's description of the mismatch (see ``Divergence``). The run does not count as an attempt. If
+    an operator's decision arrived during the run, it is applied now, provided that the task has paused at the same
+    record again.
     """
     previous = pause_record.read(ctx.txn, task.id)
     if previous is None:
@@ -56,11 +57,14 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     else:  # Only the first pause is added to the attempt history. Automatic retries would push out the real attempts.
         pause = Pause(task.fence, tries=previous.tries + 1, since_ms=previous.since_ms, body=body)
     pause_record.write(ctx, task, pause)
+    # From now on, only workers that support durable tasks may claim this task.
     step_log.mark_durable(ctx.txn, task)
     task.attempt -= 1
     task.crashes = 0  # This run ended without a crash.
     to_suspended(ctx, task, ctx.time_ms + _backoff_ms(task, pause.tries), Reason.DIVERGED)
-    task.ready_index, task.ready_ordinal = ctx.next_position()  # Notifications for an earlier wait no longer match.
+    # The notification that an awaited task has finished carries the waiting task's position. Assigning a new position
+    # keeps notifications for an earlier wait from waking the paused task.
+    task.ready_index, task.ready_ordinal = ctx.next_position()
     save(ctx, task)
     emit(ctx, EventKind.WAITING, task, 0)
     if previous is not None and previous.deferred is not None:
@@ -84,7 +88,11 @@ def on_wake_timer(ctx: ApplyContext, task: Task) -> None:
 
 
 def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> bool:
-    """Return whether the attempt with this fence has already reported exactly this divergence."""
+    """Return whether a worker's request to pause a task only repeats one that was already applied.
+
+    A worker sends its report again if it gets no response. The report is a repeat if it has the same fencing token and
+    the same description of the mismatch (``body``) as the stored pause.
+    """
     pause = pause_record.read(ctx.txn, task.id)
     return pause is not None and (pause.fence, pause.body) == (fence, body)
 
@@ -103,9 +111,11 @@ def resolve(ctx: ApplyContext, command: Resolve) -> object:
 
 
 def _resolve_one(ctx: ApplyContext, command: Resolve, id: bytes, position: int) -> list[Any]:
-    """Apply an operator's resolution to one paused task, or defer it if the task is running.
+    """Apply an operator's decision on how to continue one paused task, and return ``[state, error or None]``.
 
-    Returns ``[state, error or None]``.
+    ``position`` and ``command.recorded`` identify the step record at which the operator saw the task paused. The
+    decision is rejected if the task has paused elsewhere since, or if it may repeat a recorded step and the operator
+    has not allowed that. If the task is being tried again at this moment, the decision is stored for later.
     """
     task = load(ctx, id)
     if task is None:
@@ -147,7 +157,11 @@ def _validate(
 
 
 def _unconfirmed_repeat_error(task: Task, action: Action, name: str) -> Conflict:
-    """Return the error for a resolution that would run the held call ``name`` although it may have run already."""
+    """Return the error for an operator's decision that may run the step ``name`` a second time.
+
+    The step history has a record with that name which the new code did not match, so the step may have run already. The
+    operator must allow the repeat explicitly.
+    """
     return Conflict(
         f"cannot resolve task {task.id.hex()} with {action}: the step history has an unmatched record of `{name}`, so "
         "running that call may repeat its work under a new step ID. If only its arguments or its key changed, use the "
@@ -157,9 +171,11 @@ def _unconfirmed_repeat_error(task: Task, action: Action, name: str) -> Conflict
 
 
 def _defer(ctx: ApplyContext, task: Task, pause: Pause, command: Resolve) -> TqError | None:
-    """Store an operator's resolution until the task's current run has ended.
+    """Store an operator's decision (``command``) about a paused task that is being tried again at this moment.
 
-    Returns Conflict if a different resolution, other than a plain retry, is already stored.
+    The decision cannot be added to the step history while the worker is writing to it. It is applied later, if the run
+    pauses at the same record again. Returns Conflict if a different decision, other than a plain retry, is already
+    stored.
     """
     choice = [command.action, command.call]
     if pause.deferred is not None:

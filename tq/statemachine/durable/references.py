@@ -42,11 +42,14 @@ _CLOSED: Final = b"\1"
 
 
 def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
-    """Keep the tasks, groups and promises that a new step record names for as long as the recording task exists.
+    """Protect each task, group or promise in a new step record from being purged, because a replay may read it.
 
-    An item that the task submitted itself is marked KEPT_FOR, which also protects it from a manual purge. It is
-    recognized by its ID, which starts with the same timestamp as the task's ID. Any other item is marked REFERENCED,
-    which only delays its automatic purge.
+    Two rows are stored for each such item. The ``reference`` row lists the item under the task, for later cleanup. The
+    ``dependent`` row lists the task under the item, and its value sets the level of protection:
+
+    - KEPT_FOR blocks both automatic and manual purges. It is for an item that the task submitted itself, whose ID
+      starts with the same timestamp as the task's ID.
+    - REFERENCED is for any other item, and only delays its automatic purge.
     """
     if ctx.state_format < DURABLE_FORMAT:
         return
@@ -63,16 +66,17 @@ def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
 
 
 def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
-    """Flag the item ``id`` as referenced by a step of ``task_id``, so that it is not purged while that task needs it.
+    """Flag the item ``id``, which a step of ``task_id`` refers to, so that it is not purged while that task needs it.
 
-    If the item is an unanswered promise that was created for ``task_id`` (its ``kept_for`` option), it is also
-    registered for cancellation when that task finishes. Returns whether a task, promise or group with this ID exists.
+    Returns whether a task, promise or group with this ID exists. If the item is an open promise that was created only
+    for ``task_id`` (its ``kept_for`` option), it is also registered for cancellation when that task finishes.
     """
     raw = ctx.txn.get(Table.TASKS, id)
     if raw is None:
-        return group.read(ctx.txn, id) is not None  # Retention always looks for the referrers of a group.
+        # A group needs no flag, because the automatic purge always checks whether a task still needs the group.
+        return group.read(ctx.txn, id) is not None
     item = t.unpack(id, raw)
-    # Retention looks for tasks that still need an item only if the item has one of these flags.
+    # For a task or promise, the automatic purge makes that check only if one of these flags is set.
     if not item.flags & (t.HAS_CHILDREN | t.IN_GROUP):
         item.flags |= t.HAS_CHILDREN
         ctx.txn.put(Table.TASKS, id, item.pack())
@@ -84,10 +88,10 @@ def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
 
 
 def close_promises(ctx: ApplyContext, task: Task) -> None:
-    """Queue the cancellation of the unanswered promises that a finished task created for itself.
+    """Queue the cancellation of the open promises that a task created only for itself, because the task has finished.
 
-    They are queued in chunks as ABANDON work, which skips a promise that another task waits for. Each promise is
-    marked, so that a retry of the task can reopen it.
+    The cancellation runs later as background work (``ABANDON``), which leaves a promise open if another task waits for
+    it. Each promise is marked ``_CLOSED``, so that a retry of the task can find and reopen it.
     """
     if ctx.state_format < DURABLE_FORMAT:
         return
@@ -99,9 +103,10 @@ def close_promises(ctx: ApplyContext, task: Task) -> None:
 
 
 def take_closed_promises(ctx: ApplyContext, task: Task) -> list[Task]:
-    """Return the promises that were cancelled because this task finished. The caller retries them with the task.
+    """Return the promises that were cancelled when this task finished, so that the caller can retry them with the task.
 
-    Their ``_CLOSED`` marks are cleared, because they are about to be open again.
+    When a task finishes, the open promises that it created only for itself are marked ``_CLOSED`` and cancelled. This
+    clears those marks. A marked promise is not returned if it was purged or did not end up cancelled.
     """
     promises = []
     for id in [id for id, value in _owned_promises(ctx, task) if value == _CLOSED]:
@@ -131,11 +136,14 @@ def is_open_promise(txn: ReadTxn, id: bytes) -> bool:
 
 
 def was_awaited(txn: ReadTxn, id: bytes, *, was_open: bool) -> bool:
-    """Return whether any task may still have been waiting for a promise when it was completed.
+    """Return whether any task may still have been waiting for the promise ``id`` when it was completed.
 
-    The result is False if the promise did not exist until its outcome arrived, or if every task that refers to it had
-    finished earlier. If no task refers to it, or too many to check, the result is True. ``was_open`` means that the
-    caller saw the promise before its outcome arrived.
+    A promise can be completed before any task has requested it, in which case the completion creates it and the result
+    is False. Such a promise has equal creation and end times. ``was_open`` rules this case out: the caller has seen the
+    promise before it was completed.
+
+    The result is also False if every task that refers to the promise had finished earlier. If no task refers to it, or
+    too many to check, the answer is unknown and the result is True.
     """
     raw = txn.get(Table.TASKS, id)
     if raw is None:
@@ -153,7 +161,11 @@ def was_awaited(txn: ReadTxn, id: bytes, *, was_open: bool) -> bool:
 
 
 def _owned_promises(ctx: ApplyContext, task: Task) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the ID of each promise that the task owns, with the value of its row."""
+    """Yield ``(promise ID, mark)`` for each promise that the task created only for itself.
+
+    The mark is ``_CLOSED`` if the promise was cancelled because the task finished, and empty otherwise.
+    """
+    # Each row counts toward ``read_bytes``, which limits how much work one log entry does.
     for key, value in scan(ctx.txn, Table.KEYS, keys.owned_promise(task.id)):
         ctx.read_bytes += _ROW_COST_BYTES
         yield key[-limits.ID_BYTES :], value

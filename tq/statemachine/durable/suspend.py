@@ -47,9 +47,13 @@ NO_PROGRESS_ERROR: Final = ["NoProgress", stored_text.NO_PROGRESS, ""]
 
 
 def validate(ctx: ApplyContext, task: Task, items: list[Any]) -> list[str] | None:
-    """Return the error that the task fails with if waiting for these items would deadlock, or None."""
+    """Check whether a task would deadlock by waiting for ``items``, which are ``[task or group ID, is child]`` pairs.
+
+    Returns the error with which the task then fails, as ``[type, message, traceback]``, or None if the wait is safe.
+    """
     ids = [id for id, _is_child in items]
-    # Only a task that has dependents, is in a group or has a key limit can block others.
+    # A deadlock requires something that waits for this task. That can be the task itself, a dependent task, its group,
+    # or a task that is blocked by the same per-key limit.
     if not task.flags & _AWAITABLE_FLAGS and task.id not in ids:
         return None  # Nothing can be waiting for this task.
     deadlock = deadlocks.DeadlockDetector(ctx.txn, task.id).find_deadlock(*ids) if ids else None
@@ -59,13 +63,15 @@ def validate(ctx: ApplyContext, task: Task, items: list[Any]) -> list[str] | Non
 def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     """Suspend a running task until an awaited task or group finishes, a signal arrives, or a timer fires.
 
-    ``body`` is the body of its WAIT outcome (see ``Suspension``). The task resumes immediately if one of these has
-    already happened, or if an awaited item does not exist. A run that made progress does not count as an attempt.
+    ``body`` is the worker's description of the wait (see ``Suspension``). The task resumes immediately (``is_due``) if
+    one of these events has already happened, or if an awaited item does not exist. A run that made progress does not
+    count as an attempt.
     """
     items, until_ms, has_progressed, *_more = body
     txn = ctx.txn
     if has_progressed:
         task.attempt -= 1
+    # Delete the rows of the task's previous wait, and those of any earlier delegation of its result to other tasks.
     delegation.clear(ctx, task)
     ids = {id: None for id, _is_child in items}
     clear(ctx, task, ids)
@@ -73,8 +79,10 @@ def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     if not task.flags & t.HAS_PARENTS:
         task.flags |= t.HAS_PARENTS
         txn.put(Table.KEYS, keys.parents(task.id), NO_TIMES)
+    # An empty skip cause means that the task's original dependencies count as permanently met.
     txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
     to_suspended(ctx, task, until_ms)
+    # A new position in the log identifies this wait, so that notifications for earlier waits are ignored.
     task.ready_index, task.ready_ordinal = ctx.next_position()
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     txn.put(Table.KEYS, keys.awaited(task.id), cbor.dumps([task.fence, position, *body]))
@@ -86,6 +94,7 @@ def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
             is_due = True
             continue
         mark_parent(ctx, id)
+        # This row keeps the awaited item from being purged while the task needs it.
         if txn.get(Table.KEYS, keys.dependent(id, task.id)) is None:
             txn.put(Table.KEYS, keys.dependent(id, task.id), b"")
         if state in FINAL_STATES:
@@ -94,7 +103,7 @@ def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
             # This row makes the item notify the task when it finishes in any state.
             txn.put(Table.KEYS, keys.child(id, PARENT_ENDED, position, task.id, ON_DONE), b"")
     emit(ctx, EventKind.WAITING, task, len(ids))
-    # If the task stays suspended, ``state_value`` is 1 because the first notification is enough to resume it.
+    # For a waiting task, ``state_value`` is the number of notifications that it still needs. One is enough here.
     if is_due:
         resume(ctx, task)
     else:
@@ -103,15 +112,20 @@ def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
 
 
 def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> bool:
-    """Return whether the attempt with this fence has already reported exactly this wait."""
+    """Return whether a worker's request to suspend a task only repeats one that was already applied.
+
+    A worker sends its report again if it gets no response. The report is a repeat if it has the same fencing token and
+    the same description of the wait (``body``) as the stored suspension.
+    """
     suspension = suspension_record.read(ctx.txn, task.id)
     return suspension is not None and suspension == Suspension(fence, suspension.position, *body)
 
 
 def clear(ctx: ApplyContext, task: Task, still_awaited: Collection[bytes] = ()) -> None:
-    """Delete the record of what a durable task last waited for, and unregister it from those tasks and groups.
+    """Delete the stored state of a durable task's previous wait, if it has one.
 
-    The task also stops keeping those items from being purged, unless it needs them for another reason.
+    The tasks and groups that it awaited no longer notify it when they finish. They may also be purged again, unless the
+    task still needs them. ``still_awaited`` holds the IDs that the task's next wait includes.
     """
     txn = ctx.txn
     # Every task that has ever been suspended has HAS_PARENTS, so other tasks need no lookup.
@@ -124,7 +138,8 @@ def clear(ctx: ApplyContext, task: Task, still_awaited: Collection[bytes] = ()) 
         # This is the row through which the item would notify this wait that it has finished.
         txn.delete(Table.KEYS, keys.child(id, PARENT_ENDED, suspension.position, task.id, ON_DONE))
         row = keys.dependent(id, task.id)
-        # Keep the reference if the task waits for the item again or depends on it. A non-empty row was written for
-        # another purpose, such as the task's step history, so it stays too.
+        # The ``dependent`` row keeps the item from being purged. It stays if the task waits for the item again or
+        # depends on it. It also stays if it is not empty, because it was then written for another purpose, such as the
+        # task's step history.
         if id not in still_awaited and id not in parents and not txn.get(Table.KEYS, row):
             txn.delete(Table.KEYS, row)

@@ -36,9 +36,12 @@ from tq.store.txn import Txn
 def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | TqError:
     """Replace the schedules that a worker session declares from its app's code. Return an error or None for each.
 
-    Each distinct definition counts the sessions that declare it, and remembers when it was first declared. The new
-    declarations are counted before the old ones are withdrawn, so an unchanged definition is not treated as new. The
-    newest definition of each schedule then takes effect.
+    During a deployment, workers can declare different definitions of one schedule, and the newest one takes effect.
+    Each definition is therefore stored under its digest, with the log position of its first declaration and the number
+    of sessions that declare it.
+
+    The session's new declarations are counted before its old ones are removed. An unchanged definition thus never drops
+    to zero sessions, and keeps its original position.
     """
     session = ctx.sessions.get(command.session)
     if session is None:
@@ -72,7 +75,10 @@ def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | T
 
 
 def on_session_end(ctx: ApplyContext, session: bytes) -> None:
-    """Withdraw the declarations of a session that has ended."""
+    """Remove an ended worker session from the count of each schedule definition that its app declared.
+
+    A schedule may then switch to a definition that other workers still declare. The schedule itself is not deleted.
+    """
     declarations = _read_declarations(ctx.txn, session)
     if declarations:
         ctx.txn.delete(Table.KEYS, keys.declared_by(session))
@@ -86,9 +92,10 @@ def _read_declarations(txn: Txn, session: bytes) -> list[Any]:
 
 
 def _withdraw(ctx: ApplyContext, declarations: list[Any]) -> None:
-    """Remove one worker session's ``[schedule ID, definition digest]`` declarations.
+    """Record that one worker session no longer declares these ``[schedule ID, definition digest]`` pairs.
 
-    If no other session declares the same definition, the schedule switches to its newest remaining definition.
+    Workers with different versions of an app can declare different definitions of one schedule. If this session was the
+    last to declare a definition, the schedule switches to the newest definition that other sessions still declare.
     """
     for id, digest in declarations:
         is_still_declared = _add_to_refcount(ctx.txn, id, digest, -1, None)
@@ -115,10 +122,13 @@ def _add_to_refcount(txn: Txn, id: bytes, digest: bytes, delta: int, initial_row
 
 
 def _activate_newest(ctx: ApplyContext, id: bytes, *, may_create: bool = False) -> TqError | None:
-    """Put a schedule's most recently introduced definition into effect, unless the schedule was set manually.
+    """Switch schedule ``id`` to the newest of the definitions that workers currently declare for it.
 
-    A missing schedule is created only if ``may_create`` is set, so a removed schedule returns only with a new
-    declaration.
+    The newest is the one that was first declared most recently. A schedule that an operator set manually is not
+    changed. Returns an error if the definition is rejected.
+
+    A missing schedule is created only with ``may_create``, which is set for a new declaration. A worker's exit
+    therefore does not bring back a schedule that an operator has removed.
     """
     rows = [cbor.loads(raw) for _, raw in scan(ctx.txn, Table.KEYS, keys.declared(id))]
     if not rows:

@@ -65,13 +65,15 @@ def cancel_task(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
 
 
 def cancel_children(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
-    """Queue the cancellation of the tasks that an ending task is waiting for.
+    """Queue the cancellation of the tasks that ``task`` is waiting for, because ``task`` itself is ending.
 
-    These are the children that a suspended durable task awaits, or the task to which it delegated its result.
+    A suspended durable task waits for the children that it submitted. A task that returned another task as its result
+    waits for that task, its *delegate*. Each one is later cancelled only if nothing else is waiting for it.
     """
     suspension = suspension_record.read(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
-    # The stored list of awaited children is valid in two cases. An unchanged fencing token means that the task has not
-    # run since it was suspended. A pause record means that its later runs only failed to replay its step history.
+    # The record of the task's last wait is outdated if the task has continued since. It is still valid if the fencing
+    # token is unchanged, because the task has not run again. It is also valid if the task is paused, because its later
+    # runs then stopped at a mismatch with the step history.
     if suspension is not None and (suspension.fence == task.fence or pause_record.read(ctx.txn, task.id) is not None):
         queue_child_cancellations(ctx, task, suspension.children, grace_ms)
         return
@@ -82,7 +84,11 @@ def cancel_children(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
 
 
 def queue_child_cancellations(ctx: ApplyContext, task: Task, ids: list[bytes], grace_ms: int) -> None:
-    """Queue the cancellation of the children that a durable task awaits, from any of its runs."""
+    """Queue the cancellation of the child tasks (``ids``) that an ending durable task is waiting for.
+
+    A child is later cancelled only if nothing else waits for it, and if it is not older than the durable task. The
+    cutoff is the task's creation time, because any of its runs may have submitted the child.
+    """
     for start in range(0, len(ids), limits.AWAITED_MAX):
         chunk = b"".join(ids[start : start + limits.AWAITED_MAX])
         _queue_orphan_check(ctx, chunk, task.created_ms, grace_ms)

@@ -30,6 +30,11 @@ RETRYABLE: Final = (State.CANCELLED, State.EXPIRED, State.SKIPPED, State.DEAD)
 
 
 def retry(ctx: ApplyContext, command: Retry) -> object:
+    """Retry the tasks and groups in ``command.ids``, and return ``[state, error or None]`` for each.
+
+    ``command.operation`` is a unique ID for the request. If the client repeats the request, it gets the stored response
+    and nothing is retried twice.
+    """
     return _run_once(
         ctx, command.operation, Op.RETRY, lambda: [_retry_one(ctx, id, command.delay_ms) for id in command.ids]
     )  # fmt: skip
@@ -52,18 +57,20 @@ def purge(ctx: ApplyContext, command: Purge) -> object:
 def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool = False) -> None:
     """Restart a task that ended without completing. It keeps its history and its last fencing token.
 
-    The tasks that were skipped because of it are retried too, unless ``is_alone`` is set. In that case its group is
-    marked, so that the group's skipped dependents also stay skipped.
+    The tasks that were skipped because of this task are retried too, unless ``is_alone`` is set. With ``is_alone``, the
+    task's group is also marked, so that the tasks that were skipped because of the group stay skipped.
     """
     emit(ctx, EventKind.RETRIED, task)
     if task.reason == Reason.REPLACED:
+        # A newer task with the same debounce key had replaced this one. Delete the link to that replacement.
         debounce.leave_chain(ctx.txn, task.id)
     task.attempt = task.crashes = task.snoozes = 0
     task.reason = Reason.NONE
-    # If the task had delegated its result to other tasks, retry those instead of running the task again.
+    # If the task had returned other tasks as its result (delegation), retry those instead of running it again.
     if not delegation.retry_delegates(ctx, task, delay_ms, retry_task):
         delegation.clear(ctx, task)
-        # ``dependencies.retry`` returns True if it has handled the task. Otherwise, queue the task directly.
+        # A task with dependencies may have to wait for them again. ``dependencies.retry`` returns True if it has
+        # handled the task. Otherwise, queue the task directly.
         if not dependencies.retry(ctx, task, delay_ms):
             spec = read_spec(ctx, task.id)
             expires_in_ms = (
@@ -93,10 +100,11 @@ def save_response(ctx: ApplyContext, operation: bytes, op: Op, response: object)
 
 
 def find_response(ctx: ApplyContext, operation: bytes, op: Op) -> object | None:
-    """Return the stored response to an earlier request with this operation ID, or None if there is none.
+    """Return the stored response to an earlier request with the same ID, or None if the request is new.
 
-    Returns a Conflict if the ID was used for a command other than ``op``. That includes a bulk job that is still
-    running and therefore has no stored response yet.
+    ``operation`` is the ID that the client gave the request, and ``op`` is the request's command type. Returns a
+    Conflict if the ID was used for another type of command. A bulk job that is still running has no stored response
+    yet, so its ID is looked up separately.
     """
     raw = ctx.txn.get(Table.OPERATIONS, operation)
     if raw is not None:
@@ -112,10 +120,13 @@ def _operation_conflict(operation: bytes) -> TqError:
 
 
 def _run_once(ctx: ApplyContext, operation: bytes, op: Op, execute: Callable[[], list[Any]]) -> object:
-    """Run ``execute`` and store its ``[state, error]`` items, or reuse the stored items for a repeated request.
+    """Run a command idempotently, and return its ``[state, error]`` item for each task.
 
-    ``operation`` is the request's ID, and ``op`` is its command type. Stored error messages are converted to their
-    displayed wording before they are returned.
+    ``operation`` is the ID that the client gave the request, and ``op`` is the request's command type. The first
+    request with this ID runs ``execute``, and a repeated one gets the stored items.
+
+    Stored error messages are part of the replicated state, so their wording can never change. They are converted to the
+    current wording before they are returned.
     """
     items: Any = find_response(ctx, operation, op)
     if isinstance(items, TqError):
@@ -161,7 +172,11 @@ def _retry_one(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = 
 
 
 def _purge_one(ctx: ApplyContext, id: bytes) -> list[Any]:
-    """Purge the finished task or group with this ID, unless it is still needed. Return ``[state, error or None]``."""
+    """Delete the finished task or group with this ID, and return ``[state, error or None]``.
+
+    The purge is rejected while another task or a compensation still needs the item. A task is also left alone if this
+    log entry has reached its limit on bytes read, in which case the error tells the client to try again.
+    """
     task = load(ctx, id)
     if task is None:
         found_group = group.load(ctx, id)

@@ -26,7 +26,10 @@ def hold(ctx: ApplyContext, key: str, task: bytes, for_ms: int) -> None:
 
 
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
-    """Delete an expired key, unless another task has taken it since."""
+    """Delete a unique key's reservation when its expiry timer fires. ``id`` is the hash of the key.
+
+    The reservation is kept if another task has reserved the key again since the timer was set.
+    """
     row = ctx.txn.get(Table.KEYS, keys.unique_ttl(id))
     # The expiry time follows the 16-byte task ID. It is in the future if another task has taken the key.
     if row is not None and keys.unpack_u64(row[16:]) <= ctx.time_ms:

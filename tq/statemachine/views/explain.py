@@ -200,6 +200,11 @@ def _explain_skipped(txn: ReadTxn, task: Task, facts: WireFacts, is_visible: Vis
 
 
 def _explain_scheduled(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) -> str:
+    """Describe why a task's start is delayed and when it is due.
+
+    The cause is the outcome of the latest attempt, ignoring reports that were rejected as stale. If that outcome
+    explains no delay, the delay was requested.
+    """
     facts["due_in_ms"] = max(0, task.due_ms - now_ms)
     rows = [row for row in history.read_rows(txn, task) if row[history.ROW_KIND] != history.STALE]
     causes = {
@@ -264,7 +269,11 @@ def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, sentence: str, 
 
 
 def _explain_key_limit(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) -> str:
-    """Describe the per-key limit that blocks the task, what holds it, and when it opens."""
+    """Describe which per-key limit keeps a pending task from starting, and add its details to ``facts``.
+
+    An order key runs its tasks one at a time, so the text names the task that must finish first. For a concurrency key,
+    it gives the slots in use. For a rate key, it gives the time until the next task can start.
+    """
     limit_ids, spec = task.limits, parse(txn.get(Table.SPECS, task.id) or b"")
     assert limit_ids is not None, f"task {task.id.hex()} has no key limits in its header"
     if task.state_value == key_limits.ORDER_BLOCKED:
@@ -396,8 +405,9 @@ def _describe_progress(task: Task, facts: WireFacts, outcome: str) -> str:
 def _explain_repeats(txn: ReadTxn, task: Task, facts: WireFacts) -> str:
     """Return a clause that names the steps that may have run twice, or an empty string.
 
-    A task that is not declared durable reruns a step if a replay does not match the stored result. The worker records
-    that in one of the task's last step records.
+    If a replayed step call matches no stored result, an ``@app.durable_task`` pauses, but a plain ``@app.task`` runs
+    the step again. The worker lists such steps in a record at the end of the run, so only the last few records are
+    searched.
     """
     count = step_log.count_records(txn, task)
     for number in reversed(range(max(0, count - REPEAT_RECORDS_CHECKED), count)):

@@ -1,4 +1,7 @@
-"""The size of a bulk job's next slice, which the leader chooses before it proposes the slice."""
+"""The size of a bulk job's next *slice*: the tasks that the job processes in one log entry.
+
+The leader chooses the size before it proposes the entry.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,13 @@ from tq.store.txn import ReadTxn
 
 
 def slice_limit(txn: ReadTxn, operation: bytes) -> int:
-    """Return how many tasks the next step of a running bulk job should process.
+    """Return how many tasks the bulk job with the ID ``operation`` should process in its next log entry.
 
     This is normally JOB_SLICE_TASKS. If the job's filter searches payloads and the next tasks are large, the number is
     reduced so that the search does not block every node for long.
 
-    The state machine's own limit on bytes read (ENTRY_READ_BYTES_MAX) is too high for this. It cannot be lowered,
-    because old logs must replay identically.
+    The state machine also limits the bytes that one entry reads (ENTRY_READ_BYTES_MAX), but that limit is too high for
+    a search. It cannot be lowered, because old logs must replay identically.
     """
     raw = txn.get(Table.JOBS, operation)
     assert raw is not None, f"bulk operation {operation.hex()} is not in progress"
@@ -41,5 +44,6 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
         headers = txn.get_many(Table.TASKS, ids)
         sizes = (unpack(id, headers[id]).spec_bytes for id in ids)
     fitting = len(list(takewhile(lambda total: total <= limits.LIST_READ_BYTES_MAX, accumulate(sizes))))
-    # One more than fits, so that the job makes progress, and notices the end of its range.
+    # ``fitting`` is the number of rows whose tasks stay within the size limit. One task is added, so that the job makes
+    # progress even if none fits, and so that it notices when no task is left.
     return min(fitting // rows_per_task + 1, limits.JOB_SLICE_TASKS)

@@ -89,21 +89,26 @@ def add_to_history(txn: ReadTxn, id: bytes, attempts: list[AttemptView]) -> None
 
 
 def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[str] | None:
-    """Fill an error's empty traceback with the last log lines of the attempt that timed out or crashed, if stored.
+    """Return a task's error, with the last log lines of the failed attempt in place of an empty traceback.
 
-    That attempt is the latest one with an error. A crash or a deadline records no error, so if no attempt has one, the
-    latest attempt is used. Rows for outcomes that were rejected as stale are not attempts.
+    An attempt that timed out or crashed has no traceback, but its worker may have stored log lines. The lines come from
+    the latest attempt that recorded an error. A crash or a missed deadline records none, so if no attempt has an error,
+    the latest attempt is used. History rows for reports that were rejected as stale do not count as attempts.
     """
     if error is None or error[ERROR_TRACEBACK]:
         return error
-    last = None
+    failed_row = None
     for row, _size in history.read_rows_reversed(txn, task):
         if row[history.ROW_ERROR] is not None:
-            last = row
+            failed_row = row
             break
-        if last is None and row[history.ROW_KIND] != history.STALE:
-            last = row
-    lines = None if last is None else _read_lines(txn, task.id, last[history.ROW_KIND], last[history.ROW_FENCE])
+        if failed_row is None and row[history.ROW_KIND] != history.STALE:
+            failed_row = row
+    lines = (
+        None
+        if failed_row is None
+        else _read_lines(txn, task.id, failed_row[history.ROW_KIND], failed_row[history.ROW_FENCE])
+    )
     return error if lines is None else [error[ERROR_TYPE], error[ERROR_MESSAGE], lines]
 
 
