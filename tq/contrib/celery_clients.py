@@ -23,11 +23,12 @@ PINS: Final[dict[Any, Any]] = {}
 
 
 def get_client(url: str, options: Mapping[str, Any], ssl: object = None, *, fail_fast: bool = False) -> Client:
-    """Return this process's client for a URL. A forked child gets its own.
+    """Return this process's shared tq client for Celery's URL and options. A forked child gets its own.
 
     Args:
         ssl: The ``broker_use_ssl`` setting, of which only ``ca_certs`` is used.
-        fail_fast: Apply ``FAIL_FAST_OPTIONS``, unless the options set a ``timeout``.
+        fail_fast: Fail immediately if no broker is reachable, as a web request should. This is ignored if the options
+            set a ``timeout``.
     """
     brokers, arguments = _build_client_arguments(url, options, ssl)
     if fail_fast and "timeout" not in arguments:
@@ -35,13 +36,18 @@ def get_client(url: str, options: Mapping[str, Any], ssl: object = None, *, fail
     cache_key = (os.getpid(), brokers, *sorted(arguments.items()))
     client = _CLIENTS.get(cache_key)
     if client is None:
+        # Under gevent or eventlet, tq's client must be adapted to green threads before it is used.
         celery_gevent.adapt_client()
         client = _CLIENTS.setdefault(cache_key, Client(brokers or None, name="celery", pins=PINS, **arguments))
     return client
 
 
 def create_client(url: str, options: Mapping[str, Any], ssl: object = None) -> Client:
-    """Return a client that is not shared."""
+    """Create a new tq client from Celery's URL and options, instead of using the process's shared one.
+
+    Like all Celery clients of the process, it uses ``PINS``, which records the cluster that the process reached first.
+    A new connection therefore cannot reach another cluster by accident.
+    """
     brokers, arguments = _build_client_arguments(url, options, ssl)
     return Client(brokers or None, name="celery", pins=PINS, **arguments)
 

@@ -119,7 +119,9 @@ def _task_scope(ctx: Context) -> Iterator[None]:
 
 
 def _capture(error: BaseException) -> None:
-    # Version 2 ignores the privacy options unless they are passed. Version 3 reads them from the client.
+    """Send an exception that a task raised to Sentry, marked as unhandled."""
+    # Version 2 of the SDK ignores the application's privacy options here unless they are passed. Version 3 reads them
+    # from the client.
     options: dict[str, Any] = {"client_options": sentry_sdk.get_client().options} if IS_SDK_2 else {}
     event, hint = event_from_exception(error, mechanism=_build_mechanism(), **options)
     sentry_sdk.capture_event(event, hint=hint)

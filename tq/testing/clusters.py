@@ -189,7 +189,13 @@ class Cluster(Simulation):
     # ---- final checks ---------------------------------------------------------------------------------
 
     def _check_guarantees(self) -> None:
-        """Repair all faults, let the nodes catch up, and check them against each other, the log and the history."""
+        """Repair all faults, wait until every node has applied the whole log, and fail the test if a guarantee was
+        broken.
+
+        There are three checks. All nodes must have the same state, which is compared by digest. The recorded requests
+        and responses must agree with the final state. Replaying the committed log must reproduce each recorded read and
+        digest.
+        """
         runtime = self._runtime
         runtime.partitions = []
         runtime.heal()

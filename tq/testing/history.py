@@ -156,9 +156,12 @@ class HistoryRecorder:
     def _record_change(self, request: PendingRequest, call: Call, end: int | None) -> None:
         """Record a request to cancel, retry or purge tasks, with its result for each task.
 
-        The tasks that a filter or a group selects are not known, so such a request counts as a possible change to all.
+        ``end`` is the timestamp of the reply, or None if none arrived. The tasks that a filter or a group selects are
+        not known, so such a request counts as a possible change to every task.
         """
         message: Any = request.message
+        # This is "cancel", "retry" or "purge". The message that starts a bulk job (``BeginJob``) has that word in
+        # ``verb``.
         operation = OPERATION_NAMES.get(type(message)) or message.verb
         results = getattr(call.reply, "items", None)
         if isinstance(message, m.BeginJob) or message.ids is None or not self._group_ids.isdisjoint(message.ids):
@@ -176,7 +179,11 @@ class HistoryRecorder:
             )
 
     def _record_change_for_all(self, operation: str, start: int, end: float = inf) -> None:
-        """Record a possible change to every task submitted before ``end``, including those that handlers submitted."""
+        """Record that every task submitted before ``end`` may have been cancelled, retried or purged (``operation``).
+
+        This is for a change whose affected tasks are unknown. The checkers report any change that nobody requested, so
+        each task gets a record of a request with an unknown outcome. Tasks that handlers submitted are included.
+        """
         ids = dict.fromkeys(submit.id for submit in self.records.submits if submit.start < end)
         self.records.changes += [history_records.Change(operation, CLIENT, start, None, id) for id in ids]
 
@@ -300,11 +307,12 @@ class HistoryRecorder:
         return [str(violation) for violation in check(checked, drained=False)]
 
     def _effective_submit(self, submit: history_records.Submit) -> history_records.Submit:
-        """Return a submission record that also reflects its queue's settings and later changes to its dependencies.
+        """Return a copy of a submission's record, adjusted so that the checkers accept what the broker legitimately
+        did.
 
-        A queue's ``expires_in`` can make the task expire. Its ``wait_max`` can change when the task runs, which the
-        record marks as ``timed``. If a dependency was replaced through debouncing, the record refers to the last
-        replacement.
+        A queue with the ``expires_in`` setting can expire a task that has no expiry of its own. A queue with
+        ``wait_max`` can change when the task runs, so the record is marked ``timed``, which exempts it from the order
+        checks. If debouncing replaced a dependency with a newer task, the record refers to the last replacement.
         """
         return attrs.evolve(
             submit,

@@ -88,7 +88,10 @@ class SyncHandlers:
         self.queued.append(QueuedAttempt(attempt, done, is_paused))
 
     def stop(self, attempt: RunningAttempt) -> None:
-        """Arrange for ``Stopped`` to be raised in the handler when it next drives the simulation."""
+        """Mark an attempt's running handler, so that ``Stopped`` is raised in it the next time it waits.
+
+        A simulated handler cannot be interrupted at other times, because the simulation runs only during its waits.
+        """
         for frame in self._stack:
             if frame.attempt is attempt:
                 frame.should_stop = True
@@ -129,6 +132,8 @@ class SyncHandlers:
         attempt.context.use_cancel_event(VirtualEvent(self._idle))
         if attempt.context.channel is not None:  # A request to the broker must run the simulation until it is answered.
             attempt.context.channel = DrivingChannel(attempt.context.channel, self._drive)
+        # While a handler waits, the simulation can start another handler on the same stack. ``_stack`` tracks these
+        # nested handlers, and ``run_in_new_branch`` keeps each from inheriting the step state of the outer one.
         frame = HandlerFrame(attempt, thread_id)
         self._stack.append(frame)
         try:

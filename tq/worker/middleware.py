@@ -126,10 +126,10 @@ class Observer(Middleware):
         """Handle a result that cannot be stored. Called before ``call_next()`` returns that result."""
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
-        """Handle a failure that never passed through ``around`` as an exception, such as a crash or a timeout.
+        """Handle a failure that this middleware did not see as an exception, such as a crashed process or a timeout.
 
-        It is called in the worker's main process, on its event loop. ``saw_error`` is True if ``around`` saw a
-        different error in this attempt, such as ``Stopped`` after a timeout.
+        The worker calls this in its main process, on its event loop. ``saw_error`` is True if the middleware's
+        ``around`` method saw a different exception in the same attempt, such as the ``Stopped`` that follows a timeout.
         """
 
 
@@ -195,10 +195,12 @@ def validate_middleware(layers: Sequence[Any], handlers: Handlers) -> None:
 def prepare_handlers(
     handlers: Handlers, layers: Sequence[Middleware], resources: Mapping[str, Any], *, child: bool
 ) -> Handlers:
-    """Return a registry whose handlers have their resources injected and their middleware applied.
+    """Return a copy of the handler registry with dependencies injected and middleware applied.
 
-    Only the handlers that run in this process are changed. ``child`` is True in a child process, which runs those with
-    ``executor="process"``.
+    ``resources`` holds the objects to inject by name, and ``handler.asks`` maps a handler's parameters to those names.
+
+    Only the handlers that run in this process are changed. A child process (``child``) runs the handlers with
+    ``executor="process"``, and the main process runs the others.
     """
     prepared = Handlers()
     for handler in handlers:
@@ -225,11 +227,13 @@ def apply_middleware(function: Function, layers: Sequence[Middleware], *, is_asy
 
 
 def _wrap_for_observer(inner: Function, layers: Sequence[Any], index: int, *, is_async: bool) -> Function:
-    """Wrap the function that the error-reporting middleware ``layers[index]`` calls, and record the errors it raises.
+    """Wrap ``inner`` so that the error-reporting middleware ``layers[index]`` learns of each failure only once.
 
-    The worker later reports only unrecorded failures to that middleware, so none is reported twice. A result that
-    cannot be stored is reported immediately, through ``failed_inside``, unless an outer middleware could still replace
-    the result.
+    That middleware sees the exceptions that ``inner`` raises. The wrapper lists them in ``observed_errors``, so that
+    the worker does not report them to the middleware again when the attempt ends.
+
+    A result that cannot be stored fails the attempt without an exception. The wrapper reports such a result immediately
+    through ``failed_inside``, unless an outer middleware could still replace it.
     """
     around = "around_async" if is_async else "around"
     is_result_final = all(isinstance(outer, Observer) or not _is_overridden(outer, around) for outer in layers[:index])
@@ -315,6 +319,8 @@ def _apply_async_layer(layer: Middleware, inner: Function) -> Function:
 
 
 def _bind_around(around: Callable[[Context, Callable[[], Any]], Any], inner: Function) -> Function:
+    """Return a handler that calls a middleware's ``around`` method, with the handler ``inner`` as its ``call_next``."""
+
     def run(payload: bytes, ctx: Context) -> Any:
         return around(ctx, lambda: inner(payload, ctx))
 
@@ -324,6 +330,8 @@ def _bind_around(around: Callable[[Context, Callable[[], Any]], Any], inner: Fun
 def _bind_around_async(
     around: Callable[[Context, Callable[[], Awaitable[Any]]], Awaitable[Any]], inner: Function
 ) -> Function:
+    """Return an async handler that calls a middleware's ``around_async``, with ``inner`` as its ``call_next``."""
+
     async def run(payload: bytes, ctx: Context) -> Any:
         return await around(ctx, lambda: inner(payload, ctx))
 
@@ -331,7 +339,11 @@ def _bind_around_async(
 
 
 def _call_before(before: Callable[[Context], None], ctx: Context) -> None:
-    """Call ``before``. An error other than a verdict or a stop becomes ``MiddlewareFailed``."""
+    """Call a middleware's ``before`` method, and wrap its errors in ``MiddlewareFailed``.
+
+    Exceptions that control the attempt pass through unchanged. These are ``Stopped`` and the subclasses of ``Verdict``:
+    ``RetryAfter``, ``Snooze`` and ``Fatal``.
+    """
     try:
         before(ctx)
     except (Verdict, Stopped):
@@ -341,7 +353,12 @@ def _call_before(before: Callable[[Context], None], ctx: Context) -> None:
 
 
 def _call_after(after: Callable[[Context, Outcome], None] | None, ctx: Context, outcome: Outcome) -> None:
-    """Call ``after``. Its error fails a successful attempt, and becomes a note on an attempt's existing error."""
+    """Call a middleware's ``after`` method, if it has one, and handle any error that the method raises.
+
+    If the attempt has already failed, its error is kept and gets a note about the new one. Otherwise, the new error is
+    raised as ``MiddlewareFailed``. A ``Verdict`` (``RetryAfter``, ``Snooze`` or ``Fatal``) is raised unchanged, so that
+    it has the same effect as in the task.
+    """
     if after is None:
         return
     try:

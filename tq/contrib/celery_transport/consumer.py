@@ -87,7 +87,11 @@ class Delivery:
     on_finished: Callable[[], None] | None = None  # Reports the outcome of a task that was acknowledged early.
 
     def finish(self) -> None:
-        """Record that Celery is done with the task. Celery may acknowledge it before or after this call."""
+        """Record that Celery has finished running the task.
+
+        If Celery acknowledged the task before it finished, ``on_finished`` was set then, and now reports the outcome to
+        the broker. Otherwise, the later acknowledgement reports it.
+        """
         self.has_finished = True
         callback, self.on_finished = self.on_finished, None
         if callback is not None:
@@ -207,7 +211,11 @@ class TaskConsumer:
             self._enqueue_failure(delivery, delivery.error, permanent=True)
 
     def requeue(self, delivery: Delivery) -> None:
-        """Return a task to its queue immediately. This counts as an attempt only if the task has failed here."""
+        """Return a task to its queue immediately, and free its prefetch slot.
+
+        A task that has failed in this worker is reported as a failed attempt. Any other task is released without
+        counting an attempt, with a checkpoint (``marker``) that tells the next worker that it was requeued.
+        """
         if delivery.error is None:
             delivery.marker = REQUEUED_MARKER
             self._enqueue_report(delivery, released(delivery.grant))

@@ -120,8 +120,9 @@ class Results(KeyValueStoreBackend):
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
         """Store a task's state or a group in the cluster's key-value store, with the expiry time for that state.
 
-        Each state has a rank, and a write does not overwrite a value of a higher rank. If a finished task starts again,
-        its final state must therefore be removed first.
+        Writes can arrive out of order, and a late RETRY must not overwrite SUCCESS. Each write therefore carries a
+        rank, which is higher for final states, and the store never replaces a value of a higher rank. If a finished
+        task really starts again, its final state is removed first, so that STARTED can be stored.
         """
         seconds = self._failure_expires if state in states.EXCEPTION_STATES else self.expires
         changes: list[Any] = [("set", key, _to_bytes(value), seconds or MAX_TTL_S, RANKS.get(state, LOWEST_RANK))]
@@ -134,6 +135,8 @@ class Results(KeyValueStoreBackend):
     ) -> Any:
         """Store a task's result. If its exception cannot be stored, store a short ``EncodeError`` in its place."""
         if state in states.READY_STATES:
+            # If this task is a chord member, ``on_chord_part_return`` runs next. It stores a copy of the result for the
+            # chord's body unless the result was stored here.
             self._local.last_stored_id = task_id
         try:
             return super()._store_result(task_id, result, state, traceback, request, **kwargs)
@@ -188,13 +191,14 @@ class Results(KeyValueStoreBackend):
         """Store a chord's member list. Celery calls this before it sends the first member.
 
         The same chord can be called several times with one group ID, and each call needs its own state. A counter in
-        the cluster numbers the calls. From the second call on, the number is appended to the group ID and recorded in
-        the chord's body under ``CALL_KEY``.
+        the cluster's key-value store numbers the calls. From the second call on, the number is appended to the group ID
+        and recorded in the chord's body under ``CALL_KEY``.
 
-        With a transactional outbox, the member list is kept locally and is later sent with the last member.
+        A transactional outbox writes the tasks to the application's database, and must work without a broker. The
+        member list is then kept locally, and is later sent with the last member.
         """
         group, *rest = header_result_args
-        # The counter needs a broker, so derive the suffix from a locally generated identifier instead.
+        # With an outbox, the cluster's counter is unavailable, so a locally generated identifier serves as the suffix.
         if current_outbox() is not None:
             body[CALL_KEY] = f".{uuid.uuid5(uuid.NAMESPACE_OID, _identify_call(group))}"
             self._local.chords.begin(group, body, self.app.GroupResult(group + body[CALL_KEY], *rest).as_tuple())
@@ -213,11 +217,12 @@ class Results(KeyValueStoreBackend):
     def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
         """Count a finished member of a chord, and submit the chord's body if all members have finished.
 
-        If the chord was started through an outbox, its last member's message contains the chord's size and member list,
-        which are stored here first.
+        If the chord was started through a transactional outbox, the cluster may not have its size and member list yet.
+        The last member's message contains them, and they are stored here first.
 
-        If Celery did not store this member's result, a temporary copy is stored for the body, and deleted
-        after the body has been submitted. The total includes members that were added with ``add_to_chord``.
+        The body needs every member's result, but Celery stores none for a member with ``ignore_result``. Such a result
+        is stored as a temporary *chord-only* result, and is deleted after the body has been submitted. The total
+        includes members that were added with ``add_to_chord``.
         """
         if not request.group:
             return
@@ -279,24 +284,25 @@ class Results(KeyValueStoreBackend):
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the number of members in a chord. Celery calls this before it sends the last member.
 
-        If the chord is being written to an outbox, its size and member list are sent in the last member's message.
-        Storing them in the cluster is then only attempted briefly, because an outbox must work without a broker.
+        The chord may be going to a transactional outbox in the application's database, which must work without a
+        broker. Its size and member list are then sent in the last member's message instead.
         """
         outbox_state = self._local.chords.set_size(group_id, chord_size)
         if outbox_state is None:
             key = self.get_key_for_chord(group_id) + SIZE_SUFFIX
             self.client.change_notes([("set", key, b"%d" % chord_size, self._chord_ttl_s)])
             return
-        # Only workers of tq 0.3.0 and older need this, because they ignore what the last member carries.
+        # Workers of tq 0.3.0 and older ignore the chord's state in that message. For them, try briefly to store the
+        # state in the cluster too.
         with suppress(BrokerUnavailable, NotLeader, Backpressure):
             self._store_chord(group_id, *outbox_state, timeout=FIRST_CHECK_S)
 
     def _store_chord(self, group_id: str, size: int, members: Any, timeout: float | None = None) -> None:
-        """Store the size and member list of a chord that was started through an outbox, in the cluster's key-value
-        store.
+        """Store the size and member list of a chord in the cluster's key-value store.
 
-        A write never replaces a value that has a higher rank. The list gets the lowest rank, so that it does not
-        overwrite one that ``add_to_chord`` has extended.
+        This is needed for a chord that was started through a transactional outbox, possibly without a broker. Its
+        members may be running already, and ``add_to_chord`` may have extended the stored list. A write never replaces a
+        value that has a higher rank, so this list is written with the lowest rank and does not overwrite that one.
         """
         (call_group_id, _parent), _results = members
         encoded_members = _to_bytes(self.encode({"result": members}))
@@ -313,7 +319,11 @@ class Results(KeyValueStoreBackend):
         self.client.change_notes(changes, timeout=timeout)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        """Record a member that a running member has added. Other members may do the same concurrently."""
+        """Record the task ``result`` as an additional member of the chord that the running task belongs to.
+
+        Other members may add tasks concurrently, so each added task gets its own key. A counter in the cluster's
+        key-value store supplies the number for that key.
+        """
         key = self.get_key_for_chord(_get_call_group_id(current_task.request)) + ADDED_SUFFIX
         (number,) = self.client.change_notes([("count", key, result.id, self._chord_ttl_s)])
         self.set(f"{key}.{number}", self.encode(result.as_tuple()))
@@ -503,11 +513,13 @@ class Results(KeyValueStoreBackend):
         return outcomes
 
     def _infer_outcome(self, client: Client, task_id: str, run_id: uuid.UUID) -> dict[str, Any] | None:
-        """Build a Celery result from the final state of the tq task ``run_id``, for a task that has no stored result.
+        """Build a Celery result for a task that finished in tq without Celery storing one, for example when cancelled.
 
-        If Celery has stored a final result in the meantime, that result is returned. Returns None if the tq task is
-        unknown, the result was forgotten, or the task ignores its result. It also returns None for a failure that a
-        Celery worker reported itself, because storing that result is up to Celery.
+        ``task_id`` is Celery's ID. Each Celery retry is a separate tq task, and ``run_id`` is the ID of the one that
+        finished. If Celery has stored a final result in the meantime, that result is returned.
+
+        Returns None if the tq task is unknown, the result was forgotten, or the task ignores its result. It also
+        returns None for a failure that a Celery worker reported itself, because storing that result is up to Celery.
         """
         try:
             task = client.get(run_id, parts=PAYLOAD_AND_HISTORY)

@@ -16,11 +16,13 @@ _PAYLOAD: Final = 1
 
 
 def is_obsolete(client: Client, data: bytes, timeout: float) -> bool:
-    """Return whether an outbox row that the brokers rejected with a ``Conflict`` needs no delivery.
+    """Return whether an outbox row can be deleted although the brokers rejected it, because one of its IDs is taken.
 
-    ``data`` holds the row's tasks and groups. The row is obsolete if all of its groups exist, and each of its tasks was
-    either cancelled with Celery's ``revoke`` or delivered by an earlier row. The latter happens when a replayed durable
-    task writes its rows again, with other trace headers or a shorter delay.
+    ``data`` holds the row's tasks and groups. The row is obsolete if it has nothing left to deliver: all of its groups
+    already exist, and each of its tasks was cancelled with Celery's ``revoke`` or delivered by an earlier row.
+
+    An earlier row can have the same tasks, because a replayed durable task writes its rows again. The new row may have
+    other trace headers or a shorter delay, so the brokers report a ``Conflict`` and not a duplicate.
 
     Raises:
         TqError: the brokers did not respond within ``timeout`` seconds.
@@ -36,6 +38,10 @@ def is_obsolete(client: Client, data: bytes, timeout: float) -> bool:
 
 
 def _is_revoked_or_delivered(client: Client, spec: Spec, timeout: float) -> bool:
-    """Return whether the task with this ID is a revocation placeholder, or has the same type, queue and payload."""
+    """Return whether the outbox task ``spec``, whose ID is already taken on the broker, needs no delivery.
+
+    If Celery revokes a task that is still in the outbox, a placeholder of type ``REVOKED_TYPE`` takes its ID. If the
+    existing task has the same type, queue and payload, the task was already delivered.
+    """
     task = client.get(spec.id, parts=_PAYLOAD, timeout=timeout)
     return task.type == REVOKED_TYPE or (task.type, task.queue, task.payload) == (spec.type, spec.queue, spec.payload)

@@ -189,10 +189,11 @@ def _check_dead_reason(id: str, task: TaskHistory, final: FinalState) -> Iterato
 
 
 def _has_failed_attempt(task: TaskHistory, final: FinalState) -> bool:
-    """Return whether an attempt may have failed.
+    """Return whether the records of a task show that one of its attempts may have failed.
 
-    A worker reports failures. A delegation or suspension can fail if its target is invalid. Timeouts are never reported
-    by a worker, so they are read from the attempt history.
+    A worker reports a failure as "fail". The broker can also fail an attempt that delegates its result to another task
+    ("follow") or waits for one ("wait"), if that task is not a valid target. Workers never report timeouts, so those
+    are read from the attempt history in the task's final state.
     """
     return "timed_out" in final.outcomes or any(report.outcome in ("fail", "follow", "wait") for report in task.reports)
 
@@ -227,17 +228,17 @@ def _check_one_outcome_per_fence(id: str, task: TaskHistory) -> Iterator[Violati
 
 
 def _check_fences(history: History, tasks: dict[str, TaskHistory], floor: int) -> Iterator[Violation]:
-    """Check that the fencing tokens of task leases (grants) are unique and increasing, and that no token ran a handler
-    twice.
+    """Check that the fencing tokens (fences) of task leases (grants) are unique and increasing.
 
-    All tokens must exceed ``floor``, which is the highest token from an earlier part of the run.
+    Also check that no handler ran twice under one token. All tokens must exceed ``floor``, which is the highest token
+    from an earlier part of the simulation.
     """
     first_grant_by_fence: dict[int, Grant] = {}
     executed_fences: set[int] = set()
     for grant in history.grants:
         first = first_grant_by_fence.setdefault(grant.fence, grant)
-        # A lease can be recorded both by the worker and by the handler (``ran``), so only like records must agree on
-        # who got it.
+        # One lease can be recorded twice, under different names (``by``): when the worker receives it, and when the
+        # handler runs (``ran``). The names are therefore compared only between records of the same kind.
         if first.id != grant.id or (first.by != grant.by and first.ran == grant.ran):
             yield Violation(
                 "fence",

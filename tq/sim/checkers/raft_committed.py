@@ -42,8 +42,9 @@ class CommitChecker:
         By Raft's log matching property, it is sufficient to check the last committed entry.
         """
         last = self.entries.get(self.last_index)
-        # An entry of a later term was committed after this election, which can be observed late if the leader was
-        # paused. An entry below ``base_index`` has been compacted, so it cannot be checked.
+        # Two cases cannot be checked. If the leader's process was paused, its election is noticed late, and a later
+        # leader may have committed an entry that this one need not have. An entry below ``base_index`` has been
+        # compacted, so its term is unknown.
         if last is None or last.term > term or self.last_index < journal.base_index:
             return
         if last.index > journal.last_index or journal.term_at(last.index) != last.term:
@@ -53,7 +54,10 @@ class CommitChecker:
             )
 
     def check_quorum(self, entry: Entry, holders: Iterable[str], voters: int) -> None:
-        """Check that a quorum had synced an entry when it was first delivered. ``holders`` are the nodes that had."""
+        """Check that a majority of the voters had synced an entry to disk when it was first reported as committed.
+
+        ``holders`` are the names of the nodes that had synced the entry, and ``voters`` is the number of voters.
+        """
         names = sorted(holders)
         if len(names) <= voters // 2:
             raise InvariantViolation(

@@ -72,7 +72,12 @@ class RestrictedClient(Actor):
             super().step()
 
     def act(self) -> None:
-        """Randomly try to change a queue's settings or to submit a task, until the run starts to wind down."""
+        """At random, try to change a queue's settings or to submit a task, even if this client's key does not permit
+        it.
+
+        A checker later verifies that no forbidden request reached the log. The client does nothing while the simulation
+        is finishing its remaining work (``is_draining``), or while more than two requests are unanswered.
+        """
         if self.workload.is_draining or self.in_flight > 2:
             return
         if self.chance(10):

@@ -28,7 +28,9 @@ class WaitGenerator:
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
-        self._bodies: dict[int, list[Any]] = {}  # By fencing token, so that a repeated report is identical
+        # What each suspending attempt waits for, by fencing token. The choice is random, and it is kept so that the
+        # worker sends the same one if it has to repeat its report.
+        self._bodies: dict[int, list[Any]] = {}
         self.log_ms = 0
 
     def body(self, fence: int) -> list[Any]:

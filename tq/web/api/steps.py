@@ -176,7 +176,10 @@ def build_rows(steps: Sequence[StepInfo], tasks: Mapping[str, TaskInfo], now: fl
     """Build the web UI's table row for each entry in a durable task's step history.
 
     ``tasks`` holds the tasks that the steps refer to, by ID. ``now`` is the current time, or the time at which the
-    durable task finished. Rerunning from a step is offered only if no earlier step has a compensation (``undo``) task.
+    durable task finished.
+
+    Rerunning from a step reuses the results of the earlier steps. It is therefore offered only if no compensation
+    (``undo``) task has been submitted for an earlier step.
     """
     rows: list[StepRow] = []
     for step in steps:

@@ -159,7 +159,11 @@ def build_throughput_chart(history: History, length_s: float) -> Chart:
 
 
 def build_percentile_chart(history: History, period: Timings, *, is_wait: bool) -> Chart:
-    """Build the chart of the wait time or run time percentiles during ``period``, one of ``history.timing_totals``."""
+    """Build the chart of the p50, p95 and p99 wait times (``is_wait``) or run times during a recent ``period``.
+
+    ``history.timings`` has a row of percentiles for each time interval in which tasks completed. The other intervals
+    appear as gaps in the lines.
+    """
     rows = [row for row in history.timings if row.since >= period.since]
     step_s = rows[0].length if rows else period.length
     values_by_index = {round((row.since - period.since) / step_s): row.wait if is_wait else row.run for row in rows}
@@ -225,7 +229,10 @@ def format_rate(number: float | None) -> str:
 
 
 def format_measured_duration(length_s: float | None) -> str:
-    """Format a percentile with two significant digits, because it is approximate. An unknown duration is ``?``."""
+    """Format a duration in seconds that was estimated from a histogram, such as a median run time.
+
+    The value is approximate, so it is rounded to about two significant digits. None is shown as ``?``.
+    """
     if length_s is None:
         return "?"
     if 60 <= length_s < 600:  # Whole minutes would hide most of the difference between these values.

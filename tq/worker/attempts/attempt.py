@@ -77,7 +77,11 @@ class RunningAttempt:
         return self.child_steps or list_running_steps(self.context)
 
     def last_lines(self) -> list[str]:
-        """Return the last lines that the attempt has logged so far."""
+        """Return the last lines that the attempt has logged so far.
+
+        An attempt in a child process supplies them through the ``read_lines`` callback. Any other attempt captures them
+        in its context.
+        """
         if self.read_lines is not None:
             return self.read_lines()
         capture = self.context.log_capture

@@ -1,11 +1,14 @@
-"""Tracks a worker's attempts from grant to outcome: their slots, leases, time limits and stop requests.
+"""Tracks a worker's attempts from grant to outcome: their slots, leases, time limits and stop requests. A *grant* is
+the broker's lease of one task to this worker, and its *fence* (fencing token) identifies the attempt. A *slot* is the
+capacity to run one attempt. A *prefetched* attempt is leased, but is still waiting for a slot.
 
 ``WorkerCore`` handles the protocol, and this module holds the attempts that the protocol is about. An attempt is
 *running* while its handler occupies a slot, and *leased* while heartbeats renew its lease. These two states can end in
 either order: a handler that does not stop keeps running without a lease, and a finished attempt keeps its lease until
-its outcome is acknowledged. Commands for the executors are left in lists, which the driver empties.
+its outcome is acknowledged. Commands for the executors are left in lists, which the worker's event loop empties.
 
 Invariants:
+
 - A slot is occupied until the handler finishes, even if the handler ignores a request to stop.
 - Grants beyond the free slots are prefetched (``prefetch.py``). They are leased, and start when another attempt
   finishes. They have not run, so they can be released or cancelled immediately.
@@ -114,9 +117,12 @@ class AttemptTracker:
         prefetch: PrefetchQueue,
         channel: Channel | None = None,
     ) -> None:
-        self.leased: dict[int, RunningAttempt] = {}  # By fence. The heartbeat thread also reads this, after copying it.
+        # The attempts whose leases are being renewed, by fencing token. The heartbeat thread also reads this, after
+        # copying it.
+        self.leased: dict[int, RunningAttempt] = {}
         self.running: dict[int, RunningAttempt] = {}  # The attempts that occupy a slot, by fence.
-        # The driver empties the next three lists, and passes their attempts to the executors.
+        # The worker's event loop empties the next three lists, and passes their attempts to the executors, which run
+        # handlers in threads, processes or coroutines.
         self.to_start: list[RunningAttempt] = []
         self.to_stop: list[RunningAttempt] = []  # Handlers to interrupt with an exception.
         self.to_kill: list[RunningAttempt] = []  # Handlers to terminate by force.
@@ -146,7 +152,11 @@ class AttemptTracker:
     # ---- time --------------------------------------------------------------------------------------
 
     def set_log_time(self, log_ms: int) -> None:
-        """Synchronize with the cluster's log time, in which deadlines are expressed."""
+        """Store the offsets between this machine's clocks and the cluster's clock, whose current time is ``log_ms``.
+
+        The broker sends deadlines on the cluster's clock. The offsets convert them to monotonic time for timers, and to
+        Unix time for handlers.
+        """
         now_ms = self._clock.monotonic_ms()
         self._log_offset_ms = log_ms - now_ms
         self._wall_offset_ms = self._clock.wall_ms() - now_ms
@@ -189,11 +199,12 @@ class AttemptTracker:
         heapq.heappush(self._timers, (self._clock.monotonic_ms() + SUSPEND_GRACE_MS, context.fence, SUSPEND_TIMER))
 
     def _stop_suspended(self, attempt: RunningAttempt, now_ms: int) -> None:
-        """Interrupt a durable task that has been suspended, but whose function has not returned.
+        """Interrupt the function of a suspended durable task if it is still running after its grace period.
 
-        If a step is still running or a record is not stored yet, interrupting would lose that work, so the check is
-        repeated later. A handler that ignores the interruption is never killed and keeps its lease, for the same
-        reason.
+        Suspending a task normally unwinds its function, which frees the slot, but the function can keep running. If one
+        of its steps is running or a step record is not stored yet, an interruption would lose that work, so the check
+        is repeated later. For the same reason, a function that ignores the interruption is never killed and keeps its
+        lease.
         """
         step_log = attempt.context.step_log
         if attempt.stop_reason is not None or step_log is None:
@@ -231,11 +242,16 @@ class AttemptTracker:
     # ---- grants ------------------------------------------------------------------------------------
 
     def accept_grants(self, grants: list[Any]) -> None:
-        """Start the granted tasks that fit into free slots, and prefetch the others."""
+        """Create an attempt for each task that the broker has leased to this worker (``grants``).
+
+        An attempt starts immediately if a slot is free, and otherwise waits in the prefetch queue. A grant that was
+        delivered before is ignored.
+        """
         self._statistics.claimed += len(grants)
         leased, running, start = self.leased, self.running, self.to_start.append
         now_ms = self._clock.monotonic_ms()
         if not running:
+            # The number of tasks to prefetch depends on how fast tasks finish. Idle time must not lower that rate.
             self._prefetch.record_idle(self._idle_since_ms, now_ms)
         for spec, grant in zip(parse_each([grant[GRANT_SPEC] for grant in grants]), grants, strict=True):
             fence = grant[GRANT_FENCE]
@@ -258,14 +274,20 @@ class AttemptTracker:
                 self._schedule_time_limit(attempt, timeout_ms, deadline_ms)
 
     def observe_waits(self, grants: list[Any], waits_ms: list[int]) -> None:
-        """Pass the queue wait of each accepted grant to the observer."""
+        """Report to the metrics ``observer`` how long each newly leased task had been waiting in its queue.
+
+        ``waits_ms`` comes from the broker, in the same order as ``grants``. Tasks that this worker did not accept are
+        skipped.
+        """
         for grant, wait_ms in zip(grants, waits_ms, strict=False):
             attempt = self.leased.get(grant[GRANT_FENCE])
             if attempt is not None and self.observer is not None:
                 self.observer.on_granted(attempt, wait_ms)
 
     def release_grants(self, grants: list[Any]) -> None:
-        """Release granted tasks without running them."""
+        """Return tasks that the broker has just leased to this worker (``grants``) to their queues, without running
+        them.
+        """
         for spec, grant in zip(parse_each([grant[GRANT_SPEC] for grant in grants]), grants, strict=True):
             attempt = self._create_attempt(spec, grant)
             if attempt is not None:
@@ -277,9 +299,11 @@ class AttemptTracker:
             self._report_unstarted(attempt, UNSTARTED)
 
     def take_prefetched(self, before_ms: int) -> list[OutcomeItem]:
-        """Remove the attempts that were prefetched at or before ``before_ms``, and return their UNSTARTED reports.
+        """Remove the attempts that have been waiting for a slot since ``before_ms`` or earlier, and return their
+        reports.
 
-        Another thread calls this while the event loop is blocked. The caller sends the reports and calls
+        Each report has the outcome UNSTARTED, which returns the task to its queue. Another thread calls this while the
+        event loop is blocked and cannot start these attempts. The caller sends the reports and then calls
         ``forget_lease``.
         """
         taken = self._prefetch.remove_older(before_ms)
@@ -310,8 +334,9 @@ class AttemptTracker:
             self._log_event("task of an unregistered type released", {"type": spec.type, "id": spec.id.hex()})
             self._reports.add([spec.id, fence, RELEASE, None])
             return None
-        # If the grant is too short to include a step history, the task would start one, which outdated brokers cannot
-        # store. Postpone the task now, because its first step would run before that step's record is rejected.
+        # A grant without the step history field belongs to a task that has no steps yet. Brokers of an older version
+        # cannot store steps. Postpone the task now, because its first step would run before the broker rejects that
+        # step's record.
         if handler.is_durable and not self.supports_durable and len(grant) <= GRANT_STEP_LOG:
             fields = {"id": spec.id.hex(), "type": spec.type, "hint": "`tq cluster-status` shows the outdated nodes"}
             self._log_event("durable task postponed until all brokers are upgraded", fields)
@@ -359,6 +384,8 @@ class AttemptTracker:
         attempt.is_finished = True
         now_ms = self._clock.monotonic_ms()
         self._prefetch.record_finished(now_ms - attempt.started_ms)
+        # The successor is the prefetched attempt that takes over the slot. To save time, the executor may already have
+        # chosen and even started it on its own thread.
         successor = attempt.successor or self.take_successor(attempt)
         if successor is not None:
             self.running[successor.fence] = successor
@@ -426,9 +453,10 @@ class AttemptTracker:
         return None  # The broker records timeouts, deadlines and lost leases itself.
 
     def _on_crashed(self, attempt: RunningAttempt, error: list[str]) -> None:
-        """Log that an attempt's child process has died, and stop renewing its lease.
+        """Log that an attempt's child process has died, and stop renewing the attempt's lease.
 
-        When the lease expires, the broker counts a crash for this attempt only.
+        The protocol has no outcome for a crash, so nothing is reported. The lease expires instead, and the broker then
+        counts a crash for this task. The worker's other leases are not affected.
         """
         self._statistics.failed += 1
         self.leased.pop(attempt.fence, None)
@@ -451,7 +479,10 @@ class AttemptTracker:
             self.notify_failed(attempt, body)
 
     def notify_failed(self, attempt: RunningAttempt, body: Any) -> None:
-        """Pass the body of a FAIL outcome to ``on_failure``."""
+        """Pass a failed attempt's error to the ``on_failure`` callback, together with whether the task will be retried.
+
+        ``body`` is the failure as it is reported to the broker. It starts with the error and whether that is permanent.
+        """
         (error_type, message, _trace), is_permanent = body[:2]
         self._notify(attempt, error_type, message, will_retry=not (is_permanent or is_last_attempt(attempt.context)))
 
@@ -464,6 +495,11 @@ class AttemptTracker:
             self._notify(attempt, PAST_DEADLINE, "the task's deadline passed while it was running", will_retry=False)
 
     def _notify(self, attempt: RunningAttempt, type_: str, message: str, *, will_retry: bool | None) -> None:
+        """Pass a failed attempt to the ``on_failure`` callback, through which error-reporting middleware learns of it.
+
+        ``type_`` and ``message`` describe the error. ``will_retry`` is None if it is unknown whether the task runs
+        again.
+        """
         if self.on_failure is not None:
             duration_ms = self._clock.monotonic_ms() - attempt.started_ms
             self.on_failure(Failure(attempt.context, attempt.payload, type_, message, will_retry, duration_ms))
@@ -536,12 +572,18 @@ class AttemptTracker:
             self._stop(attempt, StopReason.LOST, STOP_GRACE_MS)
 
     def _stop(self, attempt: RunningAttempt, reason: StopReason, grace_ms: int | None) -> None:
-        """Ask the handler to stop, unless it was already asked. With ``grace_ms=None``, it is never killed."""
+        """Ask an attempt's handler to stop, unless it was already asked.
+
+        If the handler is still running after ``grace_ms``, the worker tries to kill it. With ``grace_ms=None``, the
+        worker never does.
+        """
         context = attempt.context
         context.cancel(lost=reason is StopReason.LOST)
         if attempt.stop_reason is None:
             attempt.stop_reason = reason
             self.to_stop.append(attempt)
+            # For a timeout, a missed deadline or a lost lease, the worker reports no outcome that could carry the
+            # attempt's last log lines. They are sent separately.
             if reason in RECORDED_BY_BROKER:
                 self.last_lines.enqueue(attempt)
             if grace_ms is not None:
@@ -549,10 +591,11 @@ class AttemptTracker:
             self._log_event("stopping handler", {"id": context.id, "type": context.type, "reason": reason.value})
 
     def _on_grace_expired(self, attempt: RunningAttempt) -> None:
-        """Kill a handler that did not stop in time.
+        """Kill a handler that was asked to stop and is still running after its grace period.
 
-        A thread or coroutine cannot be killed. It loses its lease but keeps its slot. It may never finish, so a timeout
-        or missed deadline is passed to ``on_failure`` now.
+        Only a child process can be killed. A thread or coroutine keeps running and keeps its slot, so the worker stops
+        renewing its lease and will discard its outcome. Such a handler may never finish, so a timeout or missed
+        deadline is passed to ``on_failure`` now.
         """
         self.to_kill.append(attempt)
         if attempt.handler.executor == "process":  # The kill succeeds, and the attempt then finishes normally.

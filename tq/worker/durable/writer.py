@@ -78,7 +78,11 @@ class StepWriter:
         self._waiters: list[tuple[Condition, Callable[[], None]]] = []
 
     def write(self, record: bytes, undo: bytes | None, *, has_progressed: bool) -> None:
-        """Queue a record, or set ``failure`` if it is too large. The caller must hold ``lock``."""
+        """Queue a step record to be sent to the broker, or set ``failure`` if it is too large.
+
+        ``undo`` is the encoded task that compensates the step, if it has one. ``has_progressed`` tells the broker that
+        the record shows progress, which resets the task's attempt count. The caller must hold ``lock``.
+        """
         if len(record) > limits.STEP_LOG_ROW_BYTES_MAX:
             self._fail(
                 MemoryLost(
@@ -175,8 +179,9 @@ class StepWriter:
 def _translate_rejection(error: TqError) -> BaseException:
     """Return the exception to raise in the task function after the broker rejected a whole batch of step records.
 
-    A lost lease stops the attempt, and outdated brokers postpone the task. If the request itself was at fault, a retry
-    would be rejected too, so ``MemoryLost`` fails the task permanently.
+    If the lease was lost, ``Stopped`` ends the attempt. If the brokers are too old to store steps, the task is
+    postponed. If the request itself was invalid, a retry would be rejected too. The result is then ``MemoryLost``,
+    which means that the step history cannot be stored and fails the task permanently.
     """
     if isinstance(error, StaleFence):
         return Stopped()

@@ -50,7 +50,9 @@ class UsageReporter:
         is_draining: Callable[[], bool],
         clock: Clock,
     ) -> None:
-        self._is_draining = is_draining  # Reports a shutdown signal, which the core may not have processed yet.
+        # Returns whether a shutdown signal has arrived, even if the event loop has not handled it yet.
+        self._is_draining = is_draining
+        # Warns about leaked threads and file descriptors. The argument is the number of threads that tq itself may use.
         self._leak_monitor = LeakMonitor(INTERNAL_THREADS_MAX + slots)
         self._core = core
         self._clock = clock
@@ -60,7 +62,8 @@ class UsageReporter:
         self._processes = {os.getpid(): psutil.Process()}
         self._versions = versions()
         self._revision = revision.begin()  # Returns tq's source revision, which a background thread determines.
-        self._measure()  # psutil measures CPU usage between calls.
+        # psutil reports the CPU usage since its previous call, so this first call only sets the starting point.
+        self._measure()
 
     def __call__(self) -> dict[str, Any]:
         """Return the current statistics.
