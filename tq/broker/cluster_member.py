@@ -125,7 +125,10 @@ class Member:
             self.broker.on_peer_message(ident.node_id, channel, message)
 
     def on_peer_gone(self, peer: str) -> None:
-        """Tell the Raft node that all connections to and from a peer have closed."""
+        """Report to the Raft node that a peer's process has exited, and wake the node to act on that.
+
+        If the peer was the leader, this hint speeds up the election of a new one.
+        """
         self.node.on_peer_exit(peer)
         if self.node.wake is not None:
             self.node.wake()
@@ -181,7 +184,13 @@ class Member:
             raise DataDamaged(describe_rejected_single_voter(reason))
 
     def _update_connections(self) -> None:
-        """Connect to all members, and to unlisted, joining and recently removed nodes."""
+        """Update the set of nodes that this node connects to.
+
+        The set contains the other members, the nodes that have asked to join, and recently removed nodes, which must
+        still learn of their removal. It also contains unlisted peers, which send messages although this node's possibly
+        outdated member list lacks them. If a node is in several of these groups, the address on the right of ``|``
+        wins.
+        """
         joining = {entry.id: entry for entry in self._join_requests.entries}
         self._connect(
             list((self._unlisted_peers.entries | joining | self._recently_removed | self._peer_entries()).values())

@@ -184,6 +184,7 @@ class SimFile:
         self.path = path
         self._disk = disk
         self._inode = inode
+        # The disk's generation increases when the simulated process ends, which invalidates this handle.
         self._generation = disk.generation
         self._open = True
 

@@ -356,7 +356,11 @@ class Host:
         self.clients = [client for client in self.clients if not client.is_closed]
 
     def let_clients_read(self) -> None:
-        """Let the clients read everything that the broker has sent."""
+        """Let each client that is reading receive everything that the broker has queued for it.
+
+        ``take`` empties the client's simulated socket buffer. ``flush`` then lets the broker write more into that
+        buffer.
+        """
         for client in self.clients:
             while client.is_reading and client.take() and not client.is_closed:
                 client.connection.flush()
@@ -419,7 +423,7 @@ class Host:
                 self._receive(ident, message)
 
     def _receive(self, ident: Ident, message: bytes) -> None:
-        """Deliver a Raft message to the node, and schedule the node to run if that gave it work."""
+        """Deliver a Raft message to the node. If the message gave the node work, schedule its main loop to run."""
         assert self._member is not None
         self._member.on_message(ident, CHANNEL_RAFT, message)
         if self._member.node.needs_turn:

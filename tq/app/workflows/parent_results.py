@@ -56,6 +56,7 @@ class ParentResults:
         """
         inputs = context.inputs
         assert inputs is not None, "only a task with inputs binds results to parameters"
+        # ``marked_name`` is the iterable parameter's name, with a prefix that says how to treat failed group members.
         marked_name = self._find_iterable_parameter(inputs)
         if marked_name is not None:
             return self._bind_iterable(
@@ -73,6 +74,7 @@ class ParentResults:
         """
         inputs = context.inputs
         assert inputs is not None, "only a task with inputs binds results to parameters"
+        # ``marked_name`` is the iterable parameter's name, with a prefix that says how to treat failed group members.
         marked_name = self._find_iterable_parameter(inputs)
         if marked_name is not None:
             return self._bind_iterable(
@@ -92,7 +94,12 @@ class ParentResults:
         return {name: (aiter if self._is_async else iter)(iterable) if wants_iterator else iterable}
 
     async def _aiter_items(self, context: Context, inputs: Inputs, marked_name: str) -> AsyncIterator[Any]:
-        """Yield a group's converted results, fetching each page when it is needed."""
+        """Yield the result of each member of a group, converted for the receiving parameter. Pages are fetched as
+        needed.
+
+        ``marked_name`` is the parameter's name, with a prefix that says whether to skip failed members. A nested
+        group's rows can span pages, so ``GroupAssembler`` collects them into one list.
+        """
         assembler = GroupAssembler(lambda row, _depth: inputs.parse_parent(row))
         async for rows in aiter_pages(context):
             for member in assembler.add(_apply_failure_policy(marked_name, rows)):
@@ -101,7 +108,10 @@ class ParentResults:
             yield self._convert_item(member, marked_name)
 
     def _iter_items(self, inputs: Inputs, pages: Iterable[Rows], marked_name: str) -> Iterator[Any]:
-        """Yield a group's converted results from the given pages."""
+        """Yield the result of each group member in ``pages``, converted for the receiving parameter.
+
+        ``marked_name`` is the parameter's name, with a prefix that says whether to skip failed members.
+        """
         for member in iter_member_results(inputs, (_apply_failure_policy(marked_name, rows) for rows in pages)):
             yield self._convert_item(member, marked_name)
 
@@ -158,11 +168,12 @@ class ParentResults:
         return arguments
 
     def _convert_argument(self, results: list[MemberResult], hint: Any, *, is_group: bool) -> Any:
-        """Convert the results for one parameter to its declared type.
+        """Convert the results for one parameter to its declared type, ``hint``.
 
-        ``is_group`` is true if the results are known to come from a group. False proves nothing, because the low-level
-        client and older brokers do not report groups. In that case, a single result is first converted as one task's
-        result. If that fails, it is converted as a group with one member.
+        A group's results become a list, and one task's result becomes a single value. ``is_group`` can be False even
+        for a group, because the low-level client and older brokers do not report groups. A single result is therefore
+        ambiguous. It is first converted as one task's result. If that fails and ``hint`` accepts a list, it is
+        converted as a group with one member.
         """
         if is_group or len(results) != 1:
             return self._converter.convert(results, hint)

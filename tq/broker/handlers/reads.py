@@ -126,8 +126,8 @@ class ReadHandlers:
             """
             wait_reply, size = reply()
             if wait_reply.ended or message.wait_ms == 0:
-                # The sender may discard a large reply while it waits, and build it again later. The callback therefore
-                # pops the prepared reply from a list, so that it keeps no reference to it.
+                # ``send`` may postpone a large reply, and then calls the callback again to build a new one. The first
+                # call pops the prepared reply from the list, so that its memory is freed in the meantime.
                 prepared = [(wait_reply, size)]
                 self._replica.chunked_replies.send(requester, rid, lambda: prepared.pop() if prepared else reply())
             else:
@@ -136,7 +136,11 @@ class ReadHandlers:
         self._replica.when_applied(requester, rid, message.min_index, reply_or_wait)
 
     def get_inputs(self, requester: Requester, message: m.GetInputs) -> None:
-        """Send the next page of a running task's inputs to the worker that holds it."""
+        """Send a worker the next page of a running task's inputs, which are the results of the tasks that it depends
+        on.
+
+        The page is None if the worker's API key may not see the task.
+        """
         txn = self._replica.txn
         hidden = find_hidden_leases(txn, self._leases, requester, [(message.id, message.fence)])
         rows, cursor = (
@@ -221,7 +225,11 @@ class ReadHandlers:
         )  # fmt: skip
 
     def list_crons(self, requester: Requester, message: m.Crons) -> None:
-        """Send one page of schedules if the request has a limit, or else all that match its name."""
+        """Send the cron schedules that the caller's API key may see.
+
+        A request with a limit gets one page. Any other request gets all schedules that ``message.name`` selects. The
+        reply is built by a generator that yields regularly, so that the broker can serve other clients in between.
+        """
         rid, queues = message.rid, requester.principal.queues
 
         def build_reply() -> Iterator[None]:
@@ -248,7 +256,11 @@ class ReadHandlers:
         )
 
     def _build_crons_page(self, requester: Requester, message: m.Crons, limit: int) -> Iterator[None]:
-        """Send the visible schedules whose names follow ``message.after``, reading them in chunks."""
+        """Send one page of the schedules that the caller's API key may see, starting after the name ``message.after``.
+
+        The reply's cursor is the last name that was examined, or None on the last page. This generator yields
+        regularly, so that the broker can serve other clients in between.
+        """
         queues, now_ms = requester.principal.queues, self._replica.log_time.now_ms()
         names = yield from self._cron_names.names_after(message.after)
         rows: list[dict[str, Any]] = []

@@ -56,18 +56,19 @@ class WriteHandlers:
     _format_error: Callable[[int], TqError | None]  # See ``FormatGate.format_error``.
 
     def submit_restricted(self, requester: Requester, message: m.SubmitTask) -> None:
-        """Submit tasks for an API key that is restricted to some queues.
+        """Submit tasks for an API key that may use only some queues.
 
-        Tasks that name another queue, or that depend on or collide with a task in one, are rejected. The response
-        reveals nothing about tasks in other queues.
+        A task is rejected if it names another queue, or depends on a task in another queue. It is also rejected if its
+        ID or unique key belongs to such a task (``conflicts``). The response is filtered, so that it reveals nothing
+        about tasks in other queues.
         """
         txn = self._replica.txn
         groups = message.groups or []
         queue_filter.check_groups(txn, requester, groups)
-        hidden = queue_filter.find_hidden_specs(txn, requester, message.specs, [id for id, *_ in groups])
+        forbidden = queue_filter.find_hidden_specs(txn, requester, message.specs, [id for id, *_ in groups])
         conflicts = scoped_ids.find_conflicting_specs(txn, requester, message.specs, self._replica.log_time.now_ms())
         self.submit(
-            requester, message, conflicts | hidden, scoped_ids.make_submit_filter(txn, requester, message.specs)
+            requester, message, conflicts | forbidden, scoped_ids.make_submit_filter(txn, requester, message.specs)
         )
 
     def submit(
@@ -152,15 +153,18 @@ class WriteHandlers:
         rejected: Mapping[int, TqError],
         redact_items: Callable[[Any], Any] | None,
     ) -> None:
-        """Respond to a submission in which some tasks are already rejected, without replicating those tasks.
+        """Handle a submission in which this node has already rejected some tasks. ``rejected`` has their errors, by
+        position.
 
-        The other tasks are submitted unless the batch is atomic. ``rejected`` holds the errors by position.
-        ``redact_items``, if given, removes information about hidden queues from the results.
+        The rejected tasks never enter the Raft log. The other tasks are proposed, unless the batch is all-or-nothing
+        (atomic). The reply has one item for each task, in the original order. ``redact_items``, if given, removes
+        information about queues that the caller's API key may not see.
         """
         specs, groups = message.specs, message.groups
         is_atomic = message.atomic or bool(groups)
         if not is_atomic and not requester.principal.queues.is_unrestricted:
-            # Also reject the dependents of rejected tasks, or their dependencies could resolve to hidden tasks.
+            # A task that depends on a rejected task still refers to that task's ID. The same ID could belong to a task
+            # in a queue that the caller may not see, so the dependent is rejected too.
             rejected = {**rejected, **scoped_ids.find_orphans(self._replica.txn, requester, specs, rejected)}
         accepted = [] if is_atomic else [raw for position, raw in enumerate(specs) if position not in rejected]
         not_done = NotDone("this item was not submitted because another item in the same atomic batch was rejected")
@@ -231,24 +235,39 @@ class WriteHandlers:
         )
 
     def retry(self, requester: Requester, message: m.RetryTasks) -> None:
-        """Retry the tasks with the given IDs, or start a bulk operation that retries all tasks that match a filter."""
-        operation, delay_ms = queue_filter.scope_operation_id(requester, message.operation), message.delay_ms
+        """Retry the tasks with the given IDs, or start a bulk operation that retries all tasks that match a filter.
+
+        Tasks that were skipped because one of these tasks failed are retried too, unless ``message.alone`` is set.
+        """
+        # This ID lets the state machine recognize a resent request. Each queue-restricted API key has its own IDs.
+        operation_id, delay_ms = queue_filter.scope_operation_id(requester, message.operation), message.delay_ms
         if message.alone and message.ids is None:
             raise InvalidRequest.of("alone", True, "can be used only with task IDs, not with a filter")
-        by_ids = commands.RetryAlone if message.alone else commands.Retry
+        command_class = commands.RetryAlone if message.alone else commands.Retry
         self._propose_by_ids_or_filter(
-            requester, message, m.RetryReply, lambda ids: by_ids(operation, ids, delay_ms), JOB_RETRY, delay_ms
+            requester,
+            message,
+            m.RetryReply,
+            lambda ids: command_class(operation_id, ids, delay_ms),
+            JOB_RETRY,
+            delay_ms,
         )
 
     def purge(self, requester: Requester, message: m.PurgeTasks) -> None:
         """Delete the tasks with the given IDs, or start a bulk operation that deletes all tasks that match a filter."""
-        operation = queue_filter.scope_operation_id(requester, message.operation)
+        # This ID lets the state machine recognize a resent request. Each queue-restricted API key has its own IDs.
+        operation_id = queue_filter.scope_operation_id(requester, message.operation)
         self._propose_by_ids_or_filter(
-            requester, message, m.PurgeReply, lambda ids: commands.Purge(operation, ids), JOB_PURGE
+            requester, message, m.PurgeReply, lambda ids: commands.Purge(operation_id, ids), JOB_PURGE
         )
 
     def set_queue(self, requester: Requester, message: m.SetQueue) -> None:
-        """Propose and audit changes to a queue's settings, and reply with the resulting settings."""
+        """Propose changes to a queue's settings, record them in the audit log, and reply with the resulting settings.
+
+        ``message.operation`` is an ID by which the state machine recognizes a resent request. An API key that is
+        restricted to some queues gets its own namespace for these IDs. ``size`` estimates the command's bytes in the
+        log.
+        """
         rid = message.rid
         changes: list[list[object]] = [[name, message.changes[name]] for name in sorted(message.changes)]
         actor = requester.principal.name or message.by
@@ -287,9 +306,11 @@ class WriteHandlers:
         return queue_filter.merge_hidden(queue_filter.redact_errors(self._replica.txn, requester, items), hidden)
 
     def _notify_claims(self, specs: list[bytes]) -> None:
-        """Announce a submission to workers that are waiting for tasks, so that their claims join the same log entry.
+        """Announce a proposed submission to the claims (requests for tasks) of idle workers.
 
-        The first task stands for the whole batch. Nothing is announced if it is delayed or has dependencies.
+        Their claims can then enter the same log entry as the submission, so the tasks start without a second commit.
+        Only the first task is inspected, and the others are assumed to be like it. Nothing is announced if that task
+        cannot start immediately, because it is delayed or has dependencies.
         """
         try:
             first = task_spec.parse(specs[0])
@@ -307,10 +328,16 @@ class WriteHandlers:
         verb: int,
         delay_ms: int = 0,
     ) -> None:
-        """Propose a retry or purge.
+        """Propose a retry or purge of the tasks that the request selects, either by ID or with a filter.
 
-        Tasks that are given by ID are changed in one entry, and the reply has each task's outcome. A filter starts a
-        bulk operation, and the reply has its status.
+        Tasks that are given by ID are changed in one log entry, and the reply has each task's outcome. A filter starts
+        a bulk operation (a job), and the reply has its status.
+
+        Args:
+            reply: Builds the reply from the request ID, the log index, the tasks' outcomes and the job's status.
+            by_ids: Builds the command for a list of task IDs.
+            verb: The job's action, ``JOB_RETRY`` or ``JOB_PURGE``.
+            delay_ms: How long the tasks that a job retries wait before they run.
         """
         rid, ids, filter_ = message.rid, message.ids, message.filter
         if ids is not None and filter_ is None:
@@ -346,9 +373,10 @@ def _rejected_item(error: TqError) -> list[Any]:
 
 
 def _find_oversized(specs: list[bytes]) -> dict[int, TqError]:
-    """Return an error, by position, for each task whose payload is too large.
+    """Return an error for each encoded task whose payload is too large, by its position in ``specs``.
 
-    At most one such task fits in a request.
+    Only tasks that are longer than the payload limit are parsed. That is cheap, because at most one of them fits in a
+    request.
     """
     rejected: dict[int, TqError] = {}
     for position, raw in enumerate(specs):

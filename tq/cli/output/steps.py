@@ -57,7 +57,8 @@ def _build_row(step: Any, now: float, is_terminal: bool) -> dict[str, Any]:
         "" if step.ended_at is None else times.format_duration(max(0.0, min(now, step.ended_at) - step.started_at))
     )
     if step.outcome == "cut_off":
-        result = "interrupted by a timeout" if is_terminal else "cut off by a time-out"  # Piped output is stable.
+        # Scripts may parse piped output, so it keeps the wording of earlier releases.
+        result = "interrupted by a timeout" if is_terminal else "cut off by a time-out"
     elif step.has_timed_out(now):
         result = "timed out"
     elif step.outcome is None and step.ended_at is not None and step.ended_at > now:

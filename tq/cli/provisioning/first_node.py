@@ -62,7 +62,11 @@ def get_ports(loaded: LoadedConfig, requested_port: int | None) -> tuple[int, in
 
 
 def render_kept_sections(loaded: LoadedConfig, *, shared_only: bool = False) -> str:
-    """Render the settings from the old file that are carried over, or only those in ``SHARED_SECTIONS``."""
+    """Return, as TOML, the settings in a single node's configuration file that remain valid when it becomes a cluster.
+
+    The sections that are generated from scratch (``REPLACED_SECTIONS``) are left out. With ``shared_only``, the result
+    has only the sections that should be identical on every node (``SHARED_SECTIONS``).
+    """
     text = ""
     for section, values in as_tree(loaded.config).items():
         names = [name for name in values if loaded.origins[f"{section}.{name}"] == "file"]

@@ -31,7 +31,9 @@ def _build_access_options(settings: Config, addresses: list[str], env: CliEnv) -
 
     options: dict[str, Any] = {}
     if settings.accepts_client_tls and not env.environ.get("TQ_CA_FILE"):
-        if settings.tls.client_cert_file:  # A public CA may have signed this certificate.
+        # The node has a separate certificate for clients, which a public CA may have signed. The client therefore
+        # trusts the system's CAs instead of the cluster's own.
+        if settings.tls.client_cert_file:
             options["tls"] = True
         else:
             options["ca_file"] = settings.tls.ca_file

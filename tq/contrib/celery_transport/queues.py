@@ -38,8 +38,10 @@ class QueueDeclaration:
     ttl_s: float | None = None
 
     def apply_ttl(self, task: TaskSpec) -> TaskSpec:
-        """Limit a task's expiry to the queue's TTL. A task with an ETA is exempt, because in Celery it waits in a
-        worker.
+        """Return the task with its expiry limited to the queue's message TTL.
+
+        A task with an ETA (``not_before``) is unchanged. With other brokers, a Celery worker fetches such a task
+        immediately and holds it until the ETA, so the queue's TTL does not apply to that wait.
         """
         if self.ttl_s is None or task.not_before is not None:
             return task

@@ -38,11 +38,12 @@ class Rerunner(Actor):
             self.request(self._on_task, m.GetTask, ids[self.random.below(len(ids))], PAYLOAD_PART)
 
     def _on_task(self, reply: Any) -> None:
-        """Handle the response to a task lookup by rerunning the task under a new ID, if it has finished.
+        """Handle the response to a task lookup. If the task has finished, rerun it under a new ID.
 
-        The rerun is recorded as a submission, so that the history checkers expect the new task. The record exempts it
-        from the queue order check, and allows it to expire or miss a deadline. Tasks with dependencies are not rerun,
-        because the record would omit their inputs.
+        The simulation's checkers accept only tasks that were submitted, so the rerun is recorded as a submission. That
+        record cannot describe the options that the rerun inherits. It therefore allows the task to run out of order, to
+        expire and to miss a deadline. Tasks with dependencies are not rerun, because the record would omit their
+        inputs.
         """
         if not isinstance(reply, m.GetReply) or reply.task["state"] in UNFINISHED_STATES or reply.task["depends_on"]:
             return

@@ -124,6 +124,7 @@ class Worker(Actor):
             self._claim = None  # The broker must recover any tasks that this claim was granted.
 
     def on_push(self, push: m.Message) -> None:
+        """Handle a message that the broker sent unprompted. Only requests to cancel running attempts matter."""
         if isinstance(push, m.CancelRunning):
             for _id, fence, _grace_ms in push.tasks:
                 self._cancel(fence)
@@ -377,9 +378,10 @@ class Worker(Actor):
             self._report([(id, fence, outcome if self.chance(60) else Outcome.FAIL)])
 
     def _report(self, rows: list[tuple[bytes, int, Outcome]]) -> None:
-        """Report the outcomes in ``rows``, each a (task ID, fencing token, outcome), and record them in the history.
+        """Report the outcomes in ``rows`` to the broker, and record the request for the simulation's checkers.
 
-        The fencing token decides which results are large and which failures are permanent, so that a repeated report is
+        Each row is (task ID, fencing token, outcome). Some results are padded to a large size, and some failures are
+        permanent. These choices depend on the fencing token instead of randomness, so that a repeated report is
         identical. After a retryable error, the rows are queued to be resent.
         """
         session = self._session

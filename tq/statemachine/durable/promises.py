@@ -44,11 +44,13 @@ def settle(ctx: ApplyContext, command: Settle) -> list[int] | TqError:
     if isinstance(task, TqError):
         return task
     outcome, body = command.answer
-    # Unless the task is an unanswered promise, only an exact repeat of its outcome is accepted.
+    # The task has already finished, or is not a promise. The request succeeds only if it repeats the outcome that a
+    # promise already has.
     if task.reason != Reason.UNANSWERED:
         return _check_repeat(ctx, task, outcome, body) or [int(SettleOutcome.ALREADY), int(task.state)]
-    # No worker runs a promise, so the task's `worker` field records who answered it. A completed task keeps that field,
-    # with a placeholder session. For a failure, the name is copied into the attempt history and then cleared.
+    # No worker runs a promise, so the task's `worker` field records who supplied the outcome. A completed promise keeps
+    # that name, together with a placeholder for the worker session. A failed promise keeps the name in its attempt
+    # history instead.
     task.worker = command.by
     if outcome == Outcome.COMPLETE:
         task.session = _NO_SESSION
@@ -63,10 +65,13 @@ def settle(ctx: ApplyContext, command: Settle) -> list[int] | TqError:
 
 
 def _find_promise(ctx: ApplyContext, promise: bytes) -> Task | TqError | None:
-    """Look up the promise to complete. ``promise`` is either its ID or its encoded spec.
+    """Look up the promise to complete.
 
-    Returns None if a spec was given and the promise never existed, so the caller may create it. Returns an error for an
-    unknown ID, an invalid spec, a purged promise, or an ID that belongs to a different type or queue.
+    ``promise`` is the promise's ID or its encoded task spec. A client sends the spec if the promise may not have been
+    submitted yet. The result is then None if the promise never existed, and the caller creates it from the spec.
+
+    Returns an error for an unknown ID, an invalid spec, a purged promise, or an ID that belongs to a different type or
+    queue.
     """
     if len(promise) == limits.ID_BYTES:
         return load(ctx, promise) or task_not_found(ctx.txn, promise)

@@ -40,18 +40,24 @@ from tq.store.txn import ReadTxn
 def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
     """Add a signal to a task's mailbox. Return ``[receiver's ID, is_new, has_started]`` or an error.
 
-    ``command.to`` is a task ID, a unique key, or a task spec with a unique key. A spec is submitted first if no task
-    holds its key, and ``has_started`` is then true. ``is_new`` is false if the same signal was sent before.
+    ``command.to`` is a task ID, a task's unique (deduplication) key, or an encoded task with such a key. If no task has
+    that key, the encoded task is submitted first, and ``has_started`` is true.
+
+    The response is saved, so that a resent signal is not delivered twice. ``is_new`` is false for such a repeat.
     """
     try:
         address, spec = parse_receiver(command.to)
     except TqError as error:
         return error
-    operation = _digest([command.operation, address, command.name])
+    deduplication_id = _digest([command.operation, address, command.name])
     content_hash = _digest([command.content_type, command.data])
-    saved: Any = retry_purge.find_response(ctx, operation, Op.SIGNAL)
-    if saved is not None:
-        return saved if isinstance(saved, TqError) else _repeat_response(content_hash, *saved)
+    earlier_response: Any = retry_purge.find_response(ctx, deduplication_id, Op.SIGNAL)
+    if earlier_response is not None:
+        return (
+            earlier_response
+            if isinstance(earlier_response, TqError)
+            else _repeat_response(content_hash, *earlier_response)
+        )
     id = find_receiver(ctx.txn, address, ctx.time_ms)
     start_spec = command.to if spec is not None and isinstance(command.to, bytes) else None
     has_started = id is None and start_spec is not None
@@ -62,14 +68,15 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
         task = no_holder_error(str(address)) if start_spec is None else _start(ctx, start_spec)
     if isinstance(task, TqError):
         return task
-    # An unused spec is stored with the signal, to start a new task if the receiver completes without reading it.
+    # If the encoded task was not submitted, it is stored with the signal. It then starts a new task if the receiver
+    # completes without reading the signal.
     message = Message(
         command.name, 0, ctx.time_ms, command.content_type, command.data, None if has_started else start_spec
     )
     rejection = _validate(ctx, task, command.queue) or _deliver(ctx, task, message)
     if rejection is not None:
         return rejection
-    retry_purge.save_response(ctx, operation, Op.SIGNAL, [content_hash, task.id, has_started])
+    retry_purge.save_response(ctx, deduplication_id, Op.SIGNAL, [content_hash, task.id, has_started])
     return [task.id, True, has_started]
 
 
@@ -94,18 +101,23 @@ def parse_receiver(to: bytes | str) -> tuple[bytes | str, Spec | None]:
 
 
 def find_receiver(txn: ReadTxn, address: bytes | str, now_ms: int) -> bytes | None:
-    """Return the ID that an address refers to, or None if it is a unique key that no task holds."""
+    """Return the ID of a signal's receiver. ``address`` is either that ID or a task's unique (deduplication) key.
+
+    Returns None if no task currently has the key.
+    """
     if isinstance(address, bytes):
         return address
     prefix = keys.unique_prefix(keys.hash_key(address))
     rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1)
     if rows:
         key, _value = rows[0]
-        return key[len(prefix) :]  # The key ends with the holder's ID.
-    return unique_ttl.find_holder(txn, address, now_ms)  # A key that is held for a fixed time is stored separately.
+        return key[len(prefix) :]  # The row's key ends with the task's ID.
+    # Keys that are reserved for a fixed time, rather than while their task is unfinished, are stored separately.
+    return unique_ttl.find_holder(txn, address, now_ms)
 
 
 def no_holder_error(key: str) -> NotFound:
+    """Return the error for a signal that is addressed to a unique (deduplication) key which no unfinished task has."""
     return NotFound(
         f"cannot send the signal: no unfinished task has the unique key {key!r}. Submit the task first, or start it "
         "together with the signal",
@@ -114,12 +126,14 @@ def no_holder_error(key: str) -> NotFound:
 
 
 def forward_unread(ctx: ApplyContext, task: Task) -> None:
-    """Start a new task for the signal-with-start messages that a completed task did not read.
+    """Start a new task for signals that a completed task did not read, if their senders asked for that.
 
-    The new task is built from the oldest message's spec, and receives all these messages. If that submission is
+    A sender can attach an encoded task (``message.start``) to a signal, to be submitted if no receiver exists. The
+    oldest such task is submitted now, and all signals with an attached task move to its mailbox. If the submission is
     rejected, the signals stay in the completed task's mailbox.
     """
-    # A signal that carries a spec is addressed by unique key, so only a task with such a key can have one.
+    # Such signals are addressed by unique key, so a task without that key has none. Neither does a cluster whose log
+    # format predates signals.
     if not task.flags & t.HAS_UNIQUE or ctx.state_format < DURABLE_FORMAT:
         return
     messages = [message for message in mailbox.read_all(ctx, task.id) if message.start is not None]
@@ -128,7 +142,7 @@ def forward_unread(ctx: ApplyContext, task: Task) -> None:
     successor = _start(ctx, messages[0].start or b"")
     if isinstance(successor, TqError):
         return
-    # The first message's spec has now been used. Without it, that message cannot start yet another task.
+    # The first signal's attached task has now been submitted. Remove it, so that it cannot be submitted again.
     for message in [messages[0]._replace(start=None), *messages[1:]]:
         mailbox.remove(ctx.txn, task.id, message.name, message.number)
         mailbox.append(ctx.txn, successor.id, message)  # It fits, because the new mailbox is empty.
@@ -153,9 +167,9 @@ def _repeat_response(content_hash: bytes, first_hash: bytes, id: bytes, has_star
 
 
 def _start(ctx: ApplyContext, spec: bytes) -> Task | TqError:
-    """Submit the task that receives a signal."""
-    # The spec is validated against `ctx.format`, and its options may need a newer format than this log entry has. The
-    # state already has that format, so it is used for this submission.
+    """Submit the encoded task ``spec`` so that it can receive a signal. Return the new task or an error."""
+    # `submit` accepts only the options of the current log entry's format version (`ctx.format`). This task may have
+    # newer options, so use the highest version that the cluster has applied (`ctx.state_format`) instead.
     entry_format, ctx.format = ctx.format, ctx.state_format
     item: Any = submit(ctx, Submit([spec]))[0]
     ctx.format = entry_format
@@ -170,7 +184,8 @@ def _start(ctx: ApplyContext, spec: bytes) -> Task | TqError:
 
 def _validate(ctx: ApplyContext, task: Task, queue: str) -> TqError | None:
     """Return why the task cannot receive a signal, or None."""
-    # ``queue`` is the queue in which the sender expects the receiver to be, or empty for any queue.
+    # ``queue`` is the queue in which the sender expects the receiver to be, or empty for any queue. If the queue
+    # differs, the unique key that addresses the receiver has passed to another task.
     if queue and ctx.queues.name_of(task.queue) != queue:
         return Conflict("cannot send the signal: another task took over the unique key meanwhile. Send it again")
     if task.state in FINAL_STATES:

@@ -92,23 +92,28 @@ def queues_of(txn: ReadTxn, id: bytes) -> Sequence[str] | None:
 
 
 def purged_content(txn: ReadTxn, id: bytes) -> bytes | None:
-    """Return the content hash of a purged task or group, or None if it has no tombstone."""
+    """Return the content hash that was stored when a task or group was purged, or None if there is no such record.
+
+    This temporary record (a tombstone) lets the broker recognize a late resubmission as a duplicate.
+    """
     raw = txn.get(Table.TOMBSTONES, id)
     return None if raw is None else bytes(cbor.loads(raw)[0])
 
 
 def unique_holder(txn: ReadTxn, spec: Spec, now_ms: int) -> bytes | None:
-    """Return the ID of the task that holds the unique key of ``spec``, if submitting ``spec`` would duplicate it.
+    """Return the ID of the existing task that ``spec`` would duplicate because of its unique key, or None.
 
-    Returns None if the spec's ID or idempotency key is already known, because a submission checks those first. A key
-    that is held for a fixed time takes precedence over one that an unfinished task holds.
+    A submission first checks whether the task's ID or idempotency key is known, so the result is None in those cases. A
+    purged task still counts as known while its tombstone (``purged_content``) exists.
+
+    A task can reserve a unique key for a fixed time, or while it is unfinished. The first kind takes precedence.
     """
     if spec.unique is None or state_of(txn, spec.id) is not None or purged_content(txn, spec.id) is not None:
         return None
     if spec.idempotency_key is not None and txn.get(Table.KEYS, keys.idempotency(spec.idempotency_key)) is not None:
         return None
     unique_key, _scope = spec.unique
-    # A key that is held for a fixed time counts only while its holder exists or has a tombstone.
+    # A reservation for a fixed time counts only while its task exists or has a tombstone.
     holder = unique_ttl.find_holder(txn, unique_key, now_ms)
     if holder is not None and (state_of(txn, holder) is not None or purged_content(txn, holder) is not None):
         return holder
@@ -126,7 +131,10 @@ def id_of_spec(spec: bytes) -> bytes:
 
 
 def queue_waits_ms(txn: ReadTxn, grants: list[Any]) -> list[int]:
-    """Return for each grant how long its task had been ready when it was granted, or 0 if the task is gone."""
+    """Return how long each task in ``grants`` had been ready before a worker claimed it, or 0 if the task was deleted.
+
+    A grant is the array that assigns one task to a worker.
+    """
     waits_ms = []
     for spec in parse_each([grant[GRANT_SPEC] for grant in grants]):
         assert isinstance(spec, Spec), "the state machine has accepted this spec"
@@ -150,7 +158,10 @@ def log_time_ms(txn: ReadTxn) -> int:
 
 
 def next_due_ms(txn: ReadTxn, kind: Timer, settings: Settings) -> int | None:
-    """Return the log time at which ``Advance(kind)`` next has work, which may be in the past, or None."""
+    """Return the time at which the next timer of this kind is due, or None if there is no such timer.
+
+    The time is on the replicated log's clock, and may be in the past.
+    """
     if kind is Timer.RETENTION:  # Retention has no timer rows. Its due time follows from the oldest finished tasks.
         return retention.next_due_ms(txn, settings, keys.unpack_u64(txn.get(Table.COUNTS, keys.COUNT_FINISHED)))
     row = txn.first(Table.TIMERS, bytes((kind,)), bytes((kind + 1,)))
@@ -189,11 +200,16 @@ class _WorkerCoverage:
         self._txn = txn
 
     def __contains__(self, requirements: object) -> bool:
+        """Return whether an open worker session serves the queue, the task type and all features in ``requirements``.
+
+        A session lists its features, such as replaying steps, among its task types.
+        """
         assert isinstance(requirements, tuple)
         queue, type_, *features = requirements
         queue_bytes, type_bytes = cbor.dumps(queue), cbor.dumps(type_)
         for key, raw in scan(self._txn, Table.SESSIONS):
-            # Longer keys hold a session's additional data. Searching the raw bytes avoids decoding most rows.
+            # Only a key that is exactly a session ID holds a session's record. The search in the raw bytes is a quick
+            # test that avoids decoding most records.
             if len(key) == limits.ID_BYTES and type_bytes in raw and queue_bytes in raw:
                 _, types, queues, _ = _decode_session(raw)
                 if queue in queues and {type_, *features} <= set(types):
@@ -213,7 +229,10 @@ def _decode_session(raw: bytes) -> SessionRecord:
 
 
 def last_seq(txn: ReadTxn, session: bytes) -> int:
-    """Return the sequence number of the session's last claim that granted a task, or -1."""
+    """Return the sequence number of a worker session's last claim that received a task, or -1 if there is none.
+
+    A claim is a request for tasks. Workers number their claims, so that the broker can recognize a resent one.
+    """
     raw = txn.get(Table.SESSIONS, session + keys.LAST_CLAIM_MARK)
     return -1 if raw is None else int(keys.LAST_CLAIM.unpack(raw)[0])
 
@@ -237,11 +256,13 @@ def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
     """
     now_ms = log_time_ms(txn)
     for key, value in scan(txn, Table.HELD):
+        # The key is the 16-byte session ID followed by the task ID.
         id = key[16:]
         raw = txn.get(Table.TASKS, id)
         assert raw is not None, f"leased task {id.hex()} is missing from the store"
         grace_ms = None
-        # Bytes 2 and 3 of the packed header are the flags.
+        # Read only the flags (bytes 2 and 3), to avoid unpacking every task. If the task is being cancelled,
+        # ``state_value`` is the end of its grace period.
         if int.from_bytes(raw[2:4], "big") & t.CANCELLING:
             grace_ms = max(0, t.unpack(id, raw).state_value - now_ms)
         yield key[:16], id, keys.unpack_u64(value), grace_ms
@@ -262,13 +283,14 @@ def count_tasks(txn: ReadTxn) -> dict[str, int]:
 def queue_pages(
     txn: ReadTxn, now_ms: int, numbers: Iterable[int] | None = None
 ) -> Iterator[list[tuple[int, QueueView]]]:
-    """Yield pages of ``(number, row)`` for each queue that has tasks or settings, or only for the queues in
-    ``numbers``.
+    """Yield the summaries of all queues that have tasks or settings, in lists of ``(queue number, summary)``.
 
-    ``now_ms`` must be the current log time, not that of the last entry, so that a stuck queue keeps ageing.
+    ``numbers`` limits the result to those queues. Each summary includes the types of the queue's ready tasks and the
+    age of the oldest one. ``now_ms`` must be the current log time. With the time of the last log entry, that age would
+    stop growing in an idle cluster.
 
-    Each page takes about a millisecond and may be empty. Queues are not sorted by name. Entries may be applied between
-    pages, so each row reflects the moment it was read.
+    Each list takes about a millisecond to build and may be empty, so that the caller can do other work in between. Log
+    entries may be applied meanwhile, so each summary reflects the moment it was read. Queues are not sorted by name.
     """
     page: list[tuple[int, QueueView]] = []
     reads = 0

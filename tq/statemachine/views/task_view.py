@@ -106,7 +106,11 @@ def view_bytes(view: TaskView) -> int:
 
 
 def task_error(txn: ReadTxn, task: Task) -> list[str] | None:
-    """Return the last attempt's error, or the reason that a task without one ended without completing."""
+    """Return the task's most recent error as ``[type, message, traceback]``, or None if it has none.
+
+    A task can end unsuccessfully although no attempt failed, for example because it expired. The result then describes
+    why it ended.
+    """
     last = next(
         (
             _display_error(task, row[history.ROW_ERROR])

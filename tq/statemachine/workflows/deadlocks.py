@@ -34,10 +34,15 @@ class DeadlockDetector:
     """
 
     def __init__(self, txn: ReadTxn, id: bytes) -> None:
-        """Collect the unfinished tasks and groups that transitively wait for ``id``, and their order keys."""
+        """Find the *waiters*: the task or group ``id``, and all unfinished tasks and groups that wait for it.
+
+        A group waits for its members, and a task waits for its dependencies. Indirect waiters are included, up to
+        ``VISITS_MAX``. If ``id`` waited for any of them, it would wait for itself.
+        """
         self._txn = txn
         self.waiters: set[bytes] = set()
-        # Tasks with the same order key run one at a time. This maps each key that a waiter has to that waiter.
+        # Tasks with the same order key run one at a time, so a waiter with such a key blocks later tasks too. This maps
+        # each of those keys to the waiter's ID.
         self.order_key_holders: dict[bytes, bytes] = {}
         remaining = [id]
         while remaining and len(self.waiters) < VISITS_MAX:
@@ -110,7 +115,12 @@ class DeadlockDetector:
         return False
 
     def find_holder(self, queue: int | None, key: str | None) -> bytes | None:
-        """Return the waiter that holds this order key, if any."""
+        """Return the ID of a task that has the order key ``key`` in ``queue`` and waits for this detector's task, or
+        None.
+
+        The detector's own task counts too. Tasks with the same order key run one at a time, so the returned task blocks
+        later tasks with that key.
+        """
         return (
             None
             if queue is None or key is None
@@ -124,6 +134,7 @@ def _order_key_held(id: bytes, key: str | None, holder: bytes) -> str:
 
 
 def _read_unfinished(txn: ReadTxn, id: bytes) -> Task | Group | None:
+    """Return the task or group with this ID, or None if it has finished or does not exist."""
     raw = txn.get(Table.TASKS, id)
     item = group.read(txn, id) if raw is None else t.unpack(id, raw)
     return None if item is None or item.state in FINAL_STATES else item

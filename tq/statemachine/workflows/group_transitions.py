@@ -42,27 +42,31 @@ EVICTED_GROUPS_MAX: Final = 10
 
 
 def finish_entry(ctx: ApplyContext) -> None:
-    """Process the effects of a log entry on dependent tasks and groups, then save the groups that it loaded.
+    """Apply the consequences that a log entry's commands have for dependent tasks and groups, and save those groups.
 
-    Dependents of finished tasks are updated first, followed by queued work such as cancelling a group's members. Both
-    share a fixed budget. Work that does not fit stays queued for a later entry.
+    The tasks that depend on a finished task are updated first. Queued background work, such as cancelling a group's
+    members, follows. One log entry must not take too long, so both share a fixed budget. Work that does not fit stays
+    queued for a later entry.
     """
     budget = limits.DEPENDENTS_SLICE
-    done = 1  # The budget that the last round used. It is 0 when no work is left.
-    while budget > 0 and done:
+    used_budget = 1  # The budget that the last round used. It is 0 when no work is left.
+    while budget > 0 and used_budget:
         _settle_groups(ctx)
-        done = dependencies.deliver_notification(ctx, budget) or _run_work_slice(ctx, budget)
-        budget -= done
+        used_budget = dependencies.deliver_notification(ctx, budget) or _run_work_slice(ctx, budget)
+        budget -= used_budget
     _settle_groups(ctx)
     for touched in ctx.groups.values():
         group.write(ctx, touched)
 
 
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
-    """Purge a finished group whose retention is over, or abandon a group that was left open and idle.
+    """Handle the timer of the group ``id``.
 
-    The timer is set again if the group still has unfinished members, is nested in a group that is retained, or is still
-    needed by another task or group.
+    For a finished group, the timer ends its retention, so the group is purged. The timer is set again instead if an
+    enclosing group, or another task or group (a referrer), still needs the group.
+
+    For a group that is open for new members, the timer means that none were added for too long. The group is then
+    closed and marked as abandoned. The timer is set again instead if members are still unfinished.
     """
     record = group.must_load(ctx, id)
     group.clear_timer(ctx, record)
@@ -74,7 +78,7 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
             group.purge(ctx, record)
         else:
             group.set_timer(ctx, record, recheck_delay_ms(ctx, record))
-    # The next two branches handle a finished group in older state formats.
+    # The next two branches keep the rules of older releases, so that old log entries produce the same state.
     elif record.state in FINAL_STATES and inputs.find_consumer(ctx.txn, id) is not None:
         group.set_timer(ctx, record, max(ctx.settings.finished_keep_ms, limits.NEEDED_KEEP_MS_MIN))
     elif record.state in FINAL_STATES:
@@ -91,7 +95,11 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
 
 
 def _settle_groups(ctx: ApplyContext) -> None:
-    """Finish, resume or delete each group whose members have changed. That can in turn affect enclosing groups."""
+    """Update the state of each group whose members have changed (``ctx.dirty_groups``).
+
+    A group may finish, start running again after a retry, or be deleted. That can mark an enclosing group as changed,
+    which the loop then handles too.
+    """
     while ctx.dirty_groups:
         record = ctx.groups[heappop(ctx.dirty_groups)]
         record.is_dirty = False
@@ -102,7 +110,8 @@ def _settle_groups(ctx: ApplyContext) -> None:
                 _resume(ctx, record)
             if state in FINAL_STATES:
                 _to_final(ctx, record, state)
-        # A group that is being purged is deleted once the rows of all its members are gone.
+        # A group that is being purged is deleted last, after its members and after the placeholder rows that keep the
+        # positions of duplicate and purged members.
         if (
             record.is_purging
             and record.state in FINAL_STATES
@@ -113,7 +122,11 @@ def _settle_groups(ctx: ApplyContext) -> None:
 
 
 def _derive_state(record: Group) -> State:
-    """Return the state that a group should have, given its member counts and flags."""
+    """Return the state that a group should have, given the states of its members.
+
+    A group keeps running while it has unfinished members or is open for new ones (``open_ms`` is not 0). It is dead if
+    a member failed, or if it was abandoned, which means that it was left open and idle for too long.
+    """
     if record.unfinished_count or record.open_ms:
         return State.RUNNING
     if record.is_cancelled:
@@ -122,7 +135,11 @@ def _derive_state(record: Group) -> State:
 
 
 def _to_final(ctx: ApplyContext, record: Group, state: State) -> None:
-    """Move a group to a final state, start its retention timer, and notify the tasks that depend on it."""
+    """Move a group to a final state, start the timer that later purges it, and notify the tasks that depend on it.
+
+    A group is dead either because members failed, or because it was left open without new members for too long
+    (abandoned).
+    """
     record.state, record.ended_ms = state, ctx.time_ms
     record.reason = 0
     if state is State.DEAD:
@@ -131,7 +148,9 @@ def _to_final(ctx: ApplyContext, record: Group, state: State) -> None:
     if ctx.state_format >= WORKFLOW_RULES_FORMAT:
         _evict_groups(ctx)  # This group's members may have pushed the number of finished tasks over the limit.
         group.set_timer(ctx, record, retention_ms(ctx, record, state))
-    else:  # Older state formats ignore the retention settings of the members' queues.
+    # Older log entries must produce the same state as in the release that wrote them, which ignored the retention
+    # settings of the members' queues.
+    else:
         group.set_timer(ctx, record, settings.dead_keep_ms if state is State.DEAD else settings.finished_keep_ms)
     _publish_state(ctx, record)
     group.emit(ctx, EventKind.GROUP_ENDED, record, state.name.lower())
@@ -143,7 +162,8 @@ def _evict_groups(ctx: ApplyContext) -> None:
     """Purge a few finished groups early if more finished tasks are stored than ``finished_keep_tasks`` allows.
 
     Group members are purged only together with their group, so the normal purge of tasks cannot enforce that limit for
-    them. The groups closest to expiry go first. Dead, nested and still referenced groups are skipped.
+    them. The scan follows the groups' retention timers, so the groups closest to expiry go first. A group is skipped if
+    it is dead, is nested in another group, or is still needed by another task or group (a referrer).
     """
     txn = ctx.txn
     excess = txn.count(Table.ENDED) - ctx.counts.by_state[State.DEAD] - ctx.settings.finished_keep_tasks
@@ -189,16 +209,20 @@ def _resume(ctx: ApplyContext, record: Group) -> None:
 
 
 def _publish_state(ctx: ApplyContext, record: Group) -> None:
-    """Write the group now, so that the rest of the entry sees its state, and update the enclosing group."""
+    """Store a group's new state immediately, so that code which reads the store later in this log entry sees it.
+
+    If the group is itself a member of another group (``record.member``), that group's member counts are updated too.
+    """
     if record.member is not None:
         group.update_counts(ctx, record, record.member)
     group.write(ctx, record)
 
 
 def _purge_group(ctx: ApplyContext, record: Group) -> None:
-    """Replace a group with a tombstone."""
+    """Delete a group, and leave a tombstone by which a late resubmission of the group is recognized as a duplicate."""
     txn = ctx.txn
     group.clear_timer(ctx, record)
+    # The group is itself a member of another group.
     if record.member is not None:
         group.remove_member(ctx, record.member)
     del ctx.groups[record.id]
@@ -214,9 +238,13 @@ def _purge_group(ctx: ApplyContext, record: Group) -> None:
 def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
     """Run part of the oldest queued background work. Return how much of ``budget`` it used, or 0 if none is queued.
 
-    UNDO submits a task's compensations. ABANDON cancels the orphaned tasks whose IDs are concatenated in ``id``. The
-    other actions cancel, retry or purge a group's members between the positions ``after`` and ``until``. Unfinished
-    work stays queued. ``-(-a // b)`` divides and rounds up.
+    A work item is ``[action, id, after, until, argument]``. There are three kinds:
+
+    - UNDO submits the compensations of the task ``id``.
+    - ABANDON cancels child tasks that have lost their parent (orphans). ``id`` holds their concatenated IDs.
+    - The other actions cancel, retry or purge the members of the group ``id`` from position ``after`` to ``until``.
+
+    Unfinished work stays queued. ``-(-a // b)`` divides and rounds up.
     """
     txn = ctx.txn
     first = txn.first(Table.KEYS, keys.GROUP_WORK, group.WORK_END)
@@ -227,14 +255,15 @@ def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
     max_count = -(-budget // limits.GROUP_WORK_COST)
     if action == group.UNDO:
         txn.delete(Table.KEYS, key)
-        done = UNDO_COST * undo_submit.submit_slice(ctx, id, -(-budget // UNDO_COST))
-        return budget if ctx.is_read_budget_spent else done
+        cost = UNDO_COST * undo_submit.submit_slice(ctx, id, -(-budget // UNDO_COST))
+        return budget if ctx.is_read_budget_spent else cost
     if action == group.ABANDON:
         since_ms, grace_ms = until, argument
         ids = [id[offset : offset + limits.ID_BYTES] for offset in range(0, len(id), limits.ID_BYTES)][:max_count]
         for orphan in ids:
             cancel.cancel_if_orphaned(ctx, orphan, since_ms, grace_ms)
-        if rest := id[len(ids) * limits.ID_BYTES :]:  # Stay first in the queue, before an undo can wait for these.
+        # The remaining IDs stay first in the queue, so that they are cancelled before a compensation can wait for them.
+        if rest := id[len(ids) * limits.ID_BYTES :]:
             txn.put(Table.KEYS, key, cbor.dumps([action, rest, after, until, argument]))
         else:
             txn.delete(Table.KEYS, key)
@@ -243,7 +272,8 @@ def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
     for row in rows:
         if ctx.is_read_budget_spent:
             break
-        # A duplicate's extra position, and the position of a purged member, only need to be deleted in a purge.
+        # A row may be only a placeholder, for a member that was added twice (an alias) or was purged. A purge deletes
+        # such a row, and the other actions skip it.
         if not row.is_alias and _exists(ctx, row.id):
             _MEMBER_ACTIONS[action](ctx, row.id, argument)
         elif action == group.PURGE:
@@ -273,9 +303,11 @@ def _delete_placeholder(ctx: ApplyContext, id: bytes, position: bytes) -> None:
 def _retry_member(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = False) -> None:
     """Retry one member of a group, which is a task or a nested group, if it failed and can run again.
 
-    Unneeded failure handlers and replaced debounced tasks did not fail (``NO_FAILURE``). A task whose dependency is
-    still unmet is left alone, because it is retried along with that dependency. With ``is_alone``, tasks that were
-    skipped because of the member stay skipped.
+    Two kinds of tasks did not complete but are not failures (``NO_FAILURE``): a failure handler that was never needed,
+    and a debounced task that a newer one replaced. They are not retried. Neither is a task whose dependency is still
+    unmet, because a retry of that dependency includes it.
+
+    Tasks that were skipped because the member failed are retried too, unless ``is_alone`` is set.
     """
     task = load(ctx, id)
     if task is None:
@@ -289,7 +321,11 @@ def _retry_member(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool
 
 
 def _purge_member(ctx: ApplyContext, id: bytes, _argument: int) -> None:
-    """Purge one member of a group, unless it is unfinished, its result is needed, or it awaits compensation."""
+    """Purge one member of a group. The member is a task or a nested group.
+
+    A task is kept if it is unfinished, if another task still needs its result, or if its steps still have to be
+    compensated. ``_argument`` is unused, and exists because all actions on members share one signature.
+    """
     task = load(ctx, id)
     if task is None:
         group.purge(ctx, group.must_load(ctx, id))

@@ -43,15 +43,20 @@ class AmbiguousCallDetector:
         return call
 
     def record_shared_method(self, name: str) -> bool:
-        """Note that a method was called on several objects, and return whether this is the first time."""
+        """Record that the step method ``name`` was called on several objects. Return True only the first time.
+
+        A replay can tell such calls apart only by their order, so it could swap their results. The caller warns about
+        that once per method.
+        """
         is_new = name not in self._shared_methods
         self._shared_methods.add(name)
         return is_new
 
     def record_result(self, call: TrackedCall, name: str, result: bytes | None) -> bool:
-        """Record a call's result, and return whether the user should now be warned about this step.
+        """Record a call's result, and return whether the user should now be warned about the step ``name``.
 
-        That is the case the first time that equal, concurrent calls of the step return different results.
+        Concurrent calls of a step with equal arguments share ``result_hashes``. A replay may give each of them
+        another's result, which matters only if the results differ. Each step gets at most one warning.
         """
         call.result_hashes.add(hash(result))
         if len(call.result_hashes) == 1 or name in self.step_names:

@@ -26,7 +26,7 @@ _PRUNE_AT_MIN: Final = 64
 
 
 def has_scope_deadline() -> bool:
-    """Return whether the calling branch is inside a trio or anyio cancel scope that has a deadline."""
+    """Return whether the calling coroutine is inside a trio or anyio cancel scope that has a deadline."""
     library = current_loop_library()
     scopes: Any = None if library is None else sys.modules.get("trio" if library == "trio" else "anyio")
     return scopes is not None and bool(scopes.current_effective_deadline() < math.inf)
@@ -57,9 +57,10 @@ def has_asyncio_timeout(context: Context) -> bool:
 
 
 def track_timeouts(loop: Any) -> None:
-    """Record the timeouts of an asyncio loop whose timers cannot be listed, such as uvloop.
+    """Patch an asyncio loop such as uvloop, so that it records each timeout that is set on it.
 
-    The standard loop needs nothing, because it keeps its timers in ``_scheduled``.
+    A durable task with an active timeout must not be suspended, so ``has_asyncio_timeout`` needs a list of the
+    timeouts. The standard loop needs no patch, because it lists its timers in ``_scheduled``.
     """
     if hasattr(loop, "_scheduled"):
         return
@@ -95,12 +96,14 @@ class _TrackedTimeouts:
 
     def prune(self) -> list[Variables]:
         """Forget the timeouts that were cancelled or have expired, and return the context variables of the others."""
-        now_s = self._now_s() - 1  # A timer that is due may not have run yet.
+        # Keep timeouts for one second after their expiry, because a timer that is due may not have run yet.
+        now_s = self._now_s() - 1
         self._timeouts = [
             (timer, expires_s, variables)
             for timer, expires_s, variables in self._timeouts
             if not timer.cancelled() and expires_s > now_s
         ]
+        # Prune again when the list has doubled, which keeps the average cost per timeout constant.
         self._prune_at = max(_PRUNE_AT_MIN, 2 * len(self._timeouts))
         return [variables for _timer, _expires_s, variables in self._timeouts]
 

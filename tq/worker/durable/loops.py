@@ -68,17 +68,20 @@ def _current_variable() -> Any:
 
 
 async def shielded(event: Event) -> None:
-    """Wait for an event although the calling coroutine has already been cancelled."""
+    """Wait for an event in a coroutine that has already been cancelled.
+
+    Trio and anyio raise a cancellation again at every await, so the wait needs a shielded cancel scope there.
+    """
     if current_loop_library() == "trio":
         with sys.modules["trio"].CancelScope(shield=True):
             await event.wait()
         return
     anyio: Any = sys.modules.get("anyio")
-    # Asyncio delivers a cancellation only once, so a further wait needs no shield.
+    # Plain asyncio raises a cancellation only once, so the wait needs no shield.
     if anyio is None:
         await event.wait()
         return
-    with anyio.CancelScope(shield=True):  # Unlike asyncio, anyio repeats a cancellation at every await.
+    with anyio.CancelScope(shield=True):
         await event.wait()
 
 
@@ -99,12 +102,14 @@ class _AsyncioLoop:
 
     def is_alone(self) -> bool:
         """Return whether no other coroutine of this task function is ready to run, or False if that is unknown."""
+        # ``_ready`` is the standard loop's queue of callbacks that are about to run. Loops such as uvloop lack it.
         ready = getattr(self._loop, "_ready", None)
         if ready is None:
             return False
         current_variable, context = self._current, self._context
         for handle in list(ready):  # Copied, because other threads append to the queue.
-            # Only this attempt's callbacks count, and not those inside a step, whose body does not run on replay.
+            # A callback's context variables show which attempt it belongs to. Callbacks inside a step's body are
+            # ignored, because a replay does not run that body.
             if handle._context.get(current_variable) is context and handle._context.get(CURRENT_STEP) is None:
                 return False
         return True
@@ -120,7 +125,11 @@ class _AsyncioLoop:
         self._loop.call_soon(self._check, callback, iterations, context=self._variables)
 
     def _check(self, callback: Callback, iterations_left: int) -> None:
-        """Call ``callback`` if no coroutine is ready or the limit is reached, or else check in the next iteration."""
+        """Call ``callback`` if none of the function's coroutines is ready to run, or else check again in the next
+        iteration.
+
+        A coroutine may never block, so ``callback`` is called anyway once ``iterations_left`` is used up.
+        """
         if iterations_left <= 1 or self.is_alone():
             callback()
         else:
@@ -196,9 +205,11 @@ class _TrioLoop:
         self._trio.lowlevel.spawn_system_task(self._wait_until_blocked, callback, self._watch())
 
     def _watch(self) -> bool:
-        """Install the trio instrument that tracks which of this function's tasks are ready to run.
+        """Start tracking which of this function's trio tasks are ready to run. Return False if they are tracked
+        already.
 
-        All functions on one loop share the instrument. Return False if this function was already being tracked.
+        The tracking uses an instrument, which is an object that trio notifies whenever it schedules or runs a task. All
+        task functions on one event loop share the instrument.
         """
         if self._instrument is not None:
             return False
@@ -211,12 +222,13 @@ class _TrioLoop:
         return True
 
     async def _wait_until_blocked(self, callback: Callback, is_newly_watched: bool) -> None:
-        """Yield until none of the function's trio tasks is ready to run, and then call ``callback``.
+        """Let other trio tasks run until none of this function's tasks is ready, and then call ``callback``.
 
-        The wait also ends after ``close`` has removed the instrument, or after a limited number of loop iterations,
-        because a task may never block.
+        ``_instrument`` tracks the ready tasks, and ``is_newly_watched`` means that it has only just started to do so.
+        The wait also ends if ``close`` has stopped the tracking. A task may never block, so the number of loop
+        iterations is limited too.
         """
-        if is_newly_watched:  # Tasks that were ready before the instrument was installed run first.
+        if is_newly_watched:  # The instrument has missed the tasks that were already ready, so let them run first.
             await self._trio.lowlevel.checkpoint()
         for _ in range(BUSY_TURNS_MAX):
             if self._instrument is None or not self._instrument.ready_by_attempt[self._context]:

@@ -1,12 +1,14 @@
-"""An index of unhandled step errors, which finds those that a branch has seen without examining all of them.
+"""An index that quickly finds the unhandled step errors that one part of a task function has seen. A *branch* is a trio
+task, asyncio task or thread that runs part of the function. A *clue* is an index key: a branch, task, nursery or stack
+frame through which an error can reach other code.
 
 Every step call asks which errors its branch has seen (``branches.py``). If thousands of concurrent branches fail,
-examining each error for each call would take minutes. Each error is therefore listed under *clues*: the branches,
-tasks, nurseries and stack frames through which it can reach other code. Only errors that share a clue with the calling
-branch are examined. The clues must cover every case in which ``errors_seen_by`` returns an error.
+examining each error for each call would take minutes. Each error is therefore listed under its clues, and only errors
+that share a clue with the calling branch are examined. The clues must cover every case in which ``errors_seen_by``
+returns an error.
 
-Python does not report when an exception is raised again, so one cost remains linear in the number of errors: each
-query checks which tracebacks have been replaced. That loop runs in C, and trio's errors do not need it.
+Python does not report when an exception is raised again, so one cost remains linear in the number of errors: each query
+checks which tracebacks have been replaced. That loop runs in C, and trio's errors do not need it.
 """
 
 from __future__ import annotations
@@ -36,13 +38,16 @@ class PendingErrors:
     """The errors that the task function has not handled yet, oldest first. Use it only under the step log's lock."""
 
     def __init__(self) -> None:
+        # The index keys (clues) of each error, and the errors under each key. A key is a coroutine, thread, nursery or
+        # stack frame through which the error can reach other code.
         self._clues: dict[PendingError, set[Hashable]] = {}
         self._by_clue: dict[Hashable, set[PendingError]] = {}
-        # The traceback from which the clues of each error from asyncio or a thread were last derived.
+        # The traceback that each error from asyncio or a thread had when it was last indexed.
         self._tracebacks: dict[PendingError, TracebackType | None] = {}
         # The nurseries that contain an error, by the trio task that opened them.
         self._nurseries: defaultdict[Any, set[Any]] = defaultdict(set)
-        # The sets of asyncio tasks that are clues. Such a clue applies to every branch whose task is not in the set.
+        # The keys that are sets of asyncio tasks. Each set holds the tasks that existed when an error was raised. Any
+        # task outside the set started later, and may have seen that error.
         self._task_snapshots: set[frozenset[Any]] = set()
 
     def __len__(self) -> int:
@@ -52,7 +57,12 @@ class PendingErrors:
         return iter(self._clues)
 
     def append(self, pending: PendingError) -> None:
-        """Add the newest error."""
+        """Add an error, and index it under each place through which it can reach other code.
+
+        On trio, those places are the failed task and its enclosing nurseries. Otherwise, they are the asyncio task or
+        thread that failed (its branch), that branch's ancestors, the tasks that await it, and the frames in the
+        traceback. The key ``(_BELOW, ancestor)`` means that the error may propagate up to that ancestor.
+        """
         self._clues[pending] = set()
         task = pending.branch.task
         if hasattr(task, "parent_nursery"):  # Only trio tasks have this attribute.
@@ -70,7 +80,7 @@ class PendingErrors:
         self._list_by_traceback(pending)
 
     def remove(self, pending: PendingError) -> None:
-        """Remove an error that has been handled."""
+        """Remove a handled error from every index key (clue) under which it is listed."""
         self._tracebacks.pop(pending, None)
         for clue in self._clues.pop(pending):
             self._by_clue[clue].remove(pending)
@@ -78,13 +88,19 @@ class PendingErrors:
                 del self._by_clue[clue]
 
     def seen_by(self, branch: Branch) -> list[PendingError]:
-        """Return the same errors as ``errors_seen_by`` would for the whole list. ``branch`` must be the caller's."""
+        """Return the errors that have reached the calling coroutine or thread, which ``branch`` must represent.
+
+        The index supplies the candidates, and ``errors_seen_by`` checks each of them exactly. The result is the same as
+        if it had checked all errors.
+        """
         tracebacks = self._tracebacks
+        # An error that was raised again has a new traceback, and must be indexed again. ``compress`` and ``map`` select
+        # those errors without a slow Python loop.
         for pending in list(compress(tracebacks, map(is_not, map(_get_traceback, tracebacks), tracebacks.values()))):
             self._list_by_traceback(pending)
         candidates = {pending for clue in self._clues_of(branch) for pending in self._by_clue.get(clue, ())}
         seen = errors_seen_by(branch, sorted(candidates, key=lambda pending: pending.sequence))
-        # Any error may have caused a cancellation, including one that is not a candidate.
+        # If the caller has seen a cancellation, any of the errors may have caused it, so all of them count as seen.
         return list(self) if any(pending.is_cancelled for pending in seen) else seen
 
     def _list_under(self, pending: PendingError, clue: Hashable) -> None:
@@ -92,18 +108,28 @@ class PendingErrors:
         self._by_clue.setdefault(clue, set()).add(pending)
 
     def _list_by_traceback(self, pending: PendingError) -> None:
-        """List an error from asyncio or a thread under the clues that its current traceback gives."""
+        """Index an error from asyncio or a thread under each stack frame in its traceback.
+
+        Code that runs in one of those frames may have caught the error.
+        """
         self._tracebacks[pending] = pending.error.__traceback__
         for frame in traceback_frames(pending.error):
             self._list_under(pending, frame)
         if was_reraised_elsewhere(pending):
-            # Any branch that started later may have seen the error. If it came from a thread, so may any other branch.
+            # The error was raised again outside the task or thread that failed, so any task that started later may have
+            # seen it. The key is the set of tasks that existed before, and matches every task outside that set. An
+            # error from a thread gets the empty set, which matches all callers.
             snapshot = frozenset() if pending.branch.task is None else pending.existing_tasks
             self._list_under(pending, snapshot)
             self._task_snapshots.add(snapshot)
 
     def _clues_of(self, branch: Branch) -> Iterator[Hashable]:
-        """Yield the clues of all errors that the calling branch may have seen."""
+        """Yield the index keys (clues) of all errors that may have reached the calling coroutine or thread, ``branch``.
+
+        The keys cover errors from the caller's descendants and ancestors, errors that passed through its stack frames,
+        errors that were raised before it started, and errors from trio nurseries that have exited. Keys that no longer
+        have errors are discarded on the way.
+        """
         yield _BELOW, branch
         yield from ancestry(branch)
         if not branch.has_called_step:
@@ -120,7 +146,8 @@ class PendingErrors:
             if task in self._nurseries:
                 nurseries = {nursery for nursery in self._nurseries[task] if nursery in self._by_clue}
                 self._nurseries[task] = nurseries
-                yield from nurseries.difference(task.child_nurseries)  # An open nursery holds its errors back.
+                # A nursery raises its tasks' errors only when it exits.
+                yield from nurseries.difference(task.child_nurseries)
 
 
 def _trio_ancestry(task: Any) -> Iterator[Any]:

@@ -99,10 +99,12 @@ class Sequencer:
     def queue_recorded_outcome(self, call: Call) -> Waiter | None:
         """Queue a call whose outcome an earlier run stored, so that outcomes are replayed in their stored order.
 
-        Return the waiter to block on, or None if the outcome can be delivered now. That is the case in a thread, or if
-        the outcome is next in order and no other coroutine could run first. On an event loop, a stored cancellation
-        always waits, because its timeout has to fire again. Outcomes reused from a failed attempt queue behind the
-        others.
+        Return the waiter to block on, or None if the outcome can be delivered now. A thread never waits. A coroutine
+        waits unless its outcome is next in order and no other coroutine could run first.
+
+        If a timeout cancelled the call in the earlier run (``Kind.CUT``), a coroutine always waits, because that
+        timeout has to fire again. An *optional* history entry is one that the replay need not use, such as a result of
+        a failed attempt. Those entries have their own queue, which is served later.
         """
         entry = call.entry
         assert entry is not None
@@ -165,7 +167,10 @@ class Sequencer:
             return waiter
 
     def queue_until_blocked(self, call: Call) -> Waiter | None:
-        """Queue a call until no other coroutine of the task can run and no outcome is left to deliver.
+        """Make a call wait until the rest of the task function has nothing left to do.
+
+        The wait ends when no other coroutine of the task can run and no outcome is left to deliver. The code that
+        watches a task's sleeps and waits uses this before it ends one of them or suspends the task.
 
         Return the waiter to block on. Return None if no wait is needed, or if the caller is not on the function's event
         loop.
@@ -222,7 +227,11 @@ class Sequencer:
 
     @property
     def is_replaying(self) -> bool:
-        """Whether recorded outcomes remain to be matched or delivered."""
+        """Whether the function is still replaying its history.
+
+        That is so while a stored call has not been made again, or its outcome has not been delivered. A run that only
+        checks the code against a failed attempt (``is_verifying_code``) is a replay throughout.
+        """
         return (
             self.is_verifying_code
             or bool(self.matcher.unmatched)
@@ -231,10 +240,11 @@ class Sequencer:
 
     @property
     def must_hold_new_calls(self) -> bool:
-        """Whether a new step must wait instead of starting.
+        """Whether a step that has no stored outcome must wait instead of starting.
 
-        In a durable task, it waits while the history is being replayed, while it could still match a result of a failed
-        attempt, or while earlier new steps are waiting. In a dry run, it always waits.
+        Only a run that must replay its whole history first holds steps back, so that changed code cannot repeat a step.
+        A step then waits during the replay, while a failed attempt has results that it might reuse, and behind other
+        waiting steps. A dry run only checks the code against the history, so its new steps always wait.
         """
         log = self._step_log
         return log.requires_full_replay and bool(
@@ -242,9 +252,11 @@ class Sequencer:
         )
 
     def can_deliver_now(self) -> bool:
-        """Return whether the caller can receive a new outcome immediately.
+        """Return whether the caller can receive a new outcome immediately, without waiting for its turn.
 
-        It cannot while another coroutine could run first, or while a call that an operator has allowed is running.
+        The caller must wait if another coroutine could run first. It must also wait while an operator-allowed call is
+        running. That is a call which the history lacks, and which an operator has allowed in order to resume a paused
+        task.
         """
         with self._lock:
             loop = self._own_loop()
@@ -253,8 +265,8 @@ class Sequencer:
     @property
     def has_waiting_calls(self) -> bool:
         """Whether a call is waiting to start or to receive its outcome, which prevents suspension."""
-        # The replay waits for the calls that an operator has allowed, however long they take. Only new outcomes count
-        # then.
+        # An operator has allowed a call that the history lacks, and that call is in progress. The replay waits for it
+        # however long it takes, so the calls that wait for the replay must not prevent suspension.
         if self.operator_allowed_calls:
             return bool(self._new_outcomes)
         return bool(
@@ -280,11 +292,21 @@ class Sequencer:
                 self._wake_all()
 
     def _wake_all(self) -> None:
-        """Wake every waiting call after ``stop``. Coroutines are woken only if the caller is on their event loop."""
+        """Wake every waiting call, so that none stays blocked after the sequencer has stopped.
+
+        Coroutines can be woken only from their own event loop, so they are skipped if this runs elsewhere.
+        """
         with self._lock:
             is_on_loop = self._loop is not None and self._loop.is_current()
-            heaps = [waiter for _order, _number, waiter in (*self._recorded_outcomes, *self._reused_outcomes)]
-            for waiter in (*heaps, *self._new_outcomes, *self._held_new_calls.values(), *self._idle_waiters):
+            waiters_with_stored_outcomes = [
+                waiter for _order, _number, waiter in (*self._recorded_outcomes, *self._reused_outcomes)
+            ]
+            for waiter in (
+                *waiters_with_stored_outcomes,
+                *self._new_outcomes,
+                *self._held_new_calls.values(),
+                *self._idle_waiters,
+            ):
                 if waiter.is_waiting and (is_on_loop or waiter.task is None):
                     self._resume(waiter)
             self._new_outcomes.clear()
@@ -296,20 +318,25 @@ class Sequencer:
     def wait(self, waiter: Waiter) -> None:
         """Block the calling thread until the waiter is resumed, the sequencer stops or the task is cancelled.
 
-        ``polls`` counts consecutive polls in which neither the clock nor the replay advanced. It stands in for elapsed
-        time when a test's virtual clock is standing still.
+        In a test, the virtual clock may stand still, and a stalled replay would never time out. The loop therefore
+        counts the consecutive polls in which neither the clock nor the replay advanced, and ``_poll`` treats them as
+        elapsed time.
         """
-        polls, state = 0, None
-        while self._poll(waiter, polls):
-            previous, state = (
-                state,
+        frozen_polls, progress = 0, None
+        while self._poll(waiter, frozen_polls):
+            previous_progress, progress = (
+                progress,
                 (self._step_log.now_ms, len(self.matcher.unmatched), len(self.operator_allowed_calls)),
             )
-            polls = polls + 1 if state == previous else 0
+            frozen_polls = frozen_polls + 1 if progress == previous_progress else 0
             waiter.event.wait(POLL_S)
 
     async def wait_on_loop(self, waiter: Waiter) -> None:
-        """Block the calling coroutine until the waiter is resumed. An already cancelled call is shielded meanwhile."""
+        """Block the calling coroutine until the waiter is resumed.
+
+        A call that was already cancelled must still wait for its turn to raise the cancellation, so its wait is
+        shielded.
+        """
         if waiter.task is not None:
             await (shielded(waiter.event) if waiter.is_cancelled else waiter.event.wait())
             return
@@ -318,11 +345,13 @@ class Sequencer:
             await sys.modules[current_loop_library() or "asyncio"].sleep(POLL_S)
 
     def _poll(self, waiter: Waiter, frozen_polls: int) -> bool:
-        """Resume the calls that are due, and return whether the caller must keep waiting.
+        """Resume the calls that are due, and return whether the caller must keep waiting for ``waiter``.
 
-        Threads call this repeatedly, because no event loop wakes them. While coroutines are waiting too, their event
-        loop resumes all calls, and this method only checks ``waiter``. ``frozen_polls`` is the number of polls during
-        which a test's virtual clock stood still. Those polls count as elapsed time, so that a stall is still detected.
+        A waiting thread calls this repeatedly, because no event loop wakes it. If coroutines are waiting too, their
+        event loop resumes the calls, so this method only checks ``waiter``.
+
+        In a test, the virtual clock may stand still, and a stalled replay would never time out. ``frozen_polls`` is the
+        number of polls without any change, and is converted into elapsed time to prevent that.
         """
         with self._lock:
             while waiter.is_waiting and not self._waiting_coroutine_count and not self.is_stopped:
@@ -344,6 +373,7 @@ class Sequencer:
             return loop
         if self._waiting_coroutine_count or current_loop_library() is None:
             return None
+        # A callback that was scheduled on the previous loop does not count for the new loop.
         self._is_resume_scheduled = False
         self._loop = open_loop(self._step_log.context)
         return self._loop
@@ -408,12 +438,19 @@ class Sequencer:
     # ---- Decisions -----------------------------------------------------------------------------------
 
     def _resume_next(self, waited_ms: int = 0) -> bool:
-        """Resume the next waiting call, and return whether anything changed. No coroutine may be ready to run.
+        """Resume the next waiting call, and return whether anything changed.
 
-        Stored outcomes go first, in their stored order, followed by new outcomes. If the function has not made all the
-        recorded calls, a durable task then tries looser matches or waits for the missing call. Otherwise, outcomes
-        reused from a failed attempt are delivered, and then the new calls that were held back start. Callers that only
-        wait until nothing else can run come last. ``waited_ms`` is time that the caller has already waited.
+        Call this only when none of the function's coroutines is ready to run. The order of preference is:
+
+        1. A call whose outcome an earlier run stored, in the stored order.
+        2. A call whose outcome this run has just stored.
+        3. A call that reuses the outcome of a failed attempt.
+        4. The new calls that were held back until the end of the replay.
+        5. The callers that only wait until nothing else can run.
+
+        A durable task reaches items 3 and 4 only after it has made every call in its history. Until then, it tries to
+        match a held call to the missing one, or waits for the missing one. ``waited_ms`` is the time that a polling
+        thread has already waited.
         """
         matcher, requires_full_replay = self.matcher, self._step_log.requires_full_replay
         if self.is_verifying_code and not matcher.unmatched:  # The code has made all the calls of the failed attempt.
@@ -448,8 +485,10 @@ class Sequencer:
     def _deliver_recorded(self, waiter: Waiter) -> bool:
         """Let a call receive the outcome that an earlier run stored, and return whether anything changed.
 
-        If that outcome is a cancellation, the timeout that caused it is made to fire now, so that the call is cancelled
-        again. If the timeout no longer exists, or no cancellation arrives in time, the call continues without one.
+        ``Kind.CUT`` means that a timeout cancelled the call in the earlier run. That timeout is made to fire now, so
+        that the call is cancelled again. ``waiter.expiry`` records whether the timeout was fired (EXPIRED), no longer
+        exists in the code (REMOVED), or could not be identified (UNKNOWN). The call continues without a cancellation if
+        the timeout was removed, or if no cancellation arrives in time.
         """
         entry = waiter.call.entry
         assert entry is not None
@@ -470,25 +509,29 @@ class Sequencer:
         return True
 
     def _record_reuse(self, call: Call) -> None:
-        """Note in the history that a call reuses a failed attempt's result now, so that replays keep this order.
+        """Record when a call receives a result that it reuses from a failed attempt.
 
-        Nothing is noted while the function runs only to verify its code against that attempt.
+        Such a call writes no record of its own. Its key is therefore attached to the next record, so that later replays
+        deliver the result at the same point. Nothing is recorded during a replay that only checks the code against the
+        failed attempt (``is_verifying_code``).
         """
         if not self.is_verifying_code and call.entry is not None and call.entry.failed_attempt is not None:
             self._step_log.note_end_in_next_record(call.key)
 
     def _match_held(self) -> bool:
-        """Try to resume one call that matched no history entry exactly, and return whether one was resumed.
+        """Try to resume one of the calls that are waiting because they match no history entry exactly.
 
-        An operator's decision about the paused task applies first. Otherwise the call may match an entry that was
-        recorded at the same place in the code with other arguments.
+        If the mismatch has paused the task before, an operator's decision about it (a resolution) applies first.
+        Otherwise, a call may match an entry that was recorded at the same place in the code with other arguments.
+        Return whether a call was resumed.
         """
         call = self.matcher.apply_resolution(self._held_new_calls)
         call = call or next((call for call in self._held_new_calls if self.matcher.match_same_place(call)), None)
         if call is None:
             return False
         if call.resolution is not None:
-            # A dry run cannot execute the call that the operator has allowed, so it cannot check any further.
+            # The operator has allowed this call to run. A dry run, which only checks the code against the history,
+            # cannot execute the call and therefore stops here.
             if self._step_log.is_dry_run:
                 self.stop()
                 return False
@@ -497,14 +540,18 @@ class Sequencer:
         return True
 
     def _handle_stall(self, waiter: Waiter | None, waited_ms: int) -> bool:
-        """Handle a replay that is blocked before its next recorded call. Return whether a waiting call was resumed.
+        """Handle a replay in which the function has not made the next call in its history. Return whether a waiting
+        call was resumed.
 
-        The function may only be slow, so nothing happens until the stall timeout. After that, the stored order is no
-        longer enforced, and the first of these that is possible happens:
+        ``waiter`` is the first call whose stored outcome is waiting for that missing call, if any. ``waited_ms`` is the
+        time that a polling thread has already waited.
 
-        1. A new call is matched to an equal recorded call that followed a different step.
-        2. A call receives its stored outcome early: ``waiter``, or else a call that reuses a failed attempt's result.
-        3. After twice the timeout, the task pauses, because its code no longer matches its history.
+        The function may only be slow, so nothing happens until the stall timeout. After that, the code has probably
+        changed, and the stored order is no longer enforced. The first possible action in this list is taken:
+
+        1. Match a new call to the missing call, if the two differ only in the step that preceded them.
+        2. Deliver a stored outcome early, either to ``waiter`` or to a call that reuses a failed attempt's result.
+        3. After twice the timeout, pause the task, because its code no longer matches its history.
         """
         reusing_waiter = _first_waiting(self._reused_outcomes)
         if waiter is None and reusing_waiter is None and not self._held_new_calls:
@@ -525,24 +572,29 @@ class Sequencer:
         return False
 
     def _has_waited(self, limit_ms: int, waited_ms: int = 0) -> bool:
-        """Return whether the replay has made no progress for ``limit_ms``. If not, set a timer to check again then.
+        """Return whether the replay has made no progress for ``limit_ms``.
 
-        ``waited_ms`` is a lower bound on the elapsed time, for when a test's virtual clock is standing still.
+        If the limit has not been reached, set a timer on the event loop that checks again at the limit. ``waited_ms``
+        is a lower bound on the elapsed time. It is needed in tests, whose virtual clock may stand still.
         """
         now_ms = self._step_log.now_ms
         if self._stalled_since_ms is None:
             self._stalled_since_ms = now_ms
         left_ms = limit_ms - max(waited_ms, now_ms - self._stalled_since_ms)
         if left_ms > 0 and self._loop is not None and self._waiting_coroutine_count:
-            # The extra millisecond keeps the timer from firing just too early. Waiters that poll need no timer.
+            # The extra millisecond keeps the timer from firing just too early. Only coroutines need the timer, because
+            # waiting threads call this method repeatedly.
             self._loop.set_timer((left_ms + 1) / 1000, self._schedule_resume)
         return left_ms <= 0
 
     def _start_held_calls(self) -> bool:
         """Start the new calls that were held back during the replay, and return whether they were started.
 
-        If one of them resembles a failed attempt's unused result, it might repeat that work, so the task pauses
-        instead. A dry run starts nothing, and ends here.
+        A failed attempt may have left a result that no call has reused. If a new call resembles the step behind that
+        result, it may be the same step in changed code. The task then pauses, so that the step's side effect is not
+        repeated.
+
+        A dry run only checks the code against the history, so it stops here instead of starting anything.
         """
         if self.matcher.unused_reusable:
             for call in self._held_new_calls:
@@ -558,7 +610,12 @@ class Sequencer:
         return True
 
     def _end_verification(self) -> None:
-        """Stop a function that ran only to verify its code against a failed attempt, and has made all its calls."""
+        """Stop a task function that has passed the check of its code.
+
+        Before a retry, the function can be replayed against the history of a failed attempt, only to check that it
+        still makes the same calls. Once it has made them all, it must not continue. ``on_stop`` cancels its coroutines,
+        which is possible only from their own event loop.
+        """
         self.stop()
         if self.on_stop is not None and self._loop is not None and self._loop.is_current():
             self.on_stop()
