@@ -29,55 +29,95 @@ VARIABLE: Final = "PROMETHEUS_MULTIPROC_DIR"
 PREFIX: Final = "tq-worker-metrics-"
 
 
+class MetricsDirectory:
+    """A new temporary directory that this process has locked.
+
+    Attributes:
+        path: The directory's location.
+    """
+
+    def __init__(self) -> None:
+        """Create the directory. Raises OSError.
+
+        It gets its final name only after it is locked, so that another worker never considers it abandoned.
+        """
+        unlocked = Path(tempfile.mkdtemp(prefix=f".{PREFIX}"))
+        self._lock = _lock_own_directory(unlocked)
+        self.path = unlocked.rename(unlocked.with_name(unlocked.name.removeprefix(".")))
+
+    def restore(self) -> None:
+        """Create and lock the directory again if another program has deleted it. Raises OSError.
+
+        Without the directory, every new child process would fail to import an app that defines a metric.
+        """
+        self.path.mkdir(0o700, parents=True, exist_ok=True)
+        if not os.path.samestat(self.path.lstat(), os.fstat(self._lock)):
+            stale_lock, self._lock = self._lock, _lock_own_directory(self.path)
+            os.close(stale_lock)
+            get_log().warning(
+                "the metrics directory was deleted, so the application's metrics are incomplete",
+                directory=str(self.path),
+                hint="set TMPDIR to a directory that no other program cleans, and restart the worker",
+            )
+
+    def delete(self) -> None:
+        """Delete the directory and release its lock. The next worker deletes anything that remains."""
+        shutil.rmtree(self.path, ignore_errors=True)
+        os.close(self._lock)
+
+
 @contextmanager
-def multiprocess_directory() -> Iterator[Path]:
+def multiprocess_directory() -> Iterator[MetricsDirectory]:
     """Create the directory, and make this process and its children use it. Delete it on exit.
 
     Raises:
         ConfigError: The directory cannot be created.
     """
     try:
-        directory, lock = _create_locked()
+        directory = MetricsDirectory()
     except OSError as error:
         raise ConfigError(
             f"--metrics needs a temporary directory, but cannot create one: {error}. Set TMPDIR to a writable directory"
         ) from error
     owner = os.getpid()
     try:
-        _delete_abandoned(directory.parent)
+        _delete_abandoned(directory.path.parent)
         configured = os.environ.get(VARIABLE)
         if configured and not Path(configured).name.startswith(PREFIX):  # A restarted worker inherits its old value.
             get_log().info(f"ignoring {VARIABLE}, because --metrics uses a private directory", ignored=configured)
-        os.environ[VARIABLE] = str(directory)
+        os.environ[VARIABLE] = str(directory.path)
         values = sys.modules.get("prometheus_client.values")
         if values is not None:  # Automatic instrumentation has imported the library before tq started.
             vars(values)["ValueClass"] = values.get_value_class()
         yield directory
     finally:
         if os.getpid() == owner:  # A process that the app forked during its import may exit through here too.
-            shutil.rmtree(directory, ignore_errors=True)  # The next worker deletes anything that remains.
-            os.close(lock)
+            directory.delete()
 
 
-def _create_locked() -> tuple[Path, int]:
-    """Create a directory, and return it with the descriptor that holds its lock.
+def _lock_own_directory(path: Path) -> int:
+    """Lock a directory, and return the descriptor that holds the lock.
 
-    The directory gets its final name only after it is locked, so that another worker never considers it abandoned.
+    Raises:
+        OSError: The directory is already locked, belongs to another user or is a symbolic link.
     """
-    unlocked = Path(tempfile.mkdtemp(prefix=f".{PREFIX}"))
-    lock = os.open(unlocked, os.O_RDONLY)
-    portability.lock_exclusively(lock)
-    return unlocked.rename(unlocked.with_name(unlocked.name.removeprefix("."))), lock
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        if os.fstat(descriptor).st_uid != os.geteuid():
+            raise PermissionError(f"{path} belongs to another user")
+        portability.lock_exclusively(descriptor)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
 
 
 def _delete_abandoned(parent: Path) -> None:
     """Delete this user's metrics directories that no process has locked."""
     for directory in parent.glob(f"{PREFIX}*"):
-        with suppress(OSError):  # The directory is locked, or another worker is deleting it.
-            if directory.lstat().st_uid == os.getuid():
-                descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-                try:
-                    portability.lock_exclusively(descriptor)
-                    shutil.rmtree(directory)
-                finally:
-                    os.close(descriptor)
+        with suppress(OSError):  # The directory is locked or another user's, or another worker is deleting it.
+            lock = _lock_own_directory(directory)
+            try:
+                shutil.rmtree(directory)
+            finally:
+                os.close(lock)

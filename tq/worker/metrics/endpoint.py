@@ -47,7 +47,8 @@ def _listen(address: str) -> socket.socket:
         candidates = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
         # Prefer IPv4, so that `localhost` is reachable as 127.0.0.1.
         family, _type, _protocol, _name, location = min(candidates, key=lambda found: found[0] != socket.AF_INET)
-        return socket.create_server(location, family=family)
+        is_dual_stack = family == socket.AF_INET6 and socket.has_dualstack_ipv6()  # `[::]` then accepts IPv4 too.
+        return socket.create_server(location, family=family, dualstack_ipv6=is_dual_stack)
     except (OSError, UnicodeError) as error:
         if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
             reason = "the address is in use. Give each worker its own port, or use port 0 for any free port"

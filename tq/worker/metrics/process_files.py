@@ -19,6 +19,8 @@ from prometheus_client import Metric
 from prometheus_client.mmap_dict import MmapedDict
 from prometheus_client.multiprocess import MultiProcessCollector
 
+from tq.worker.log import get_log
+
 EXITED: Final = "exited"
 MOST_RECENT: Final = "gauge_mostrecent"
 COMBINE_BY_KIND: Final[dict[str, Callable[[float, float], float]]] = {
@@ -41,11 +43,14 @@ class ProcessFiles:
         self._lock = threading.Lock()  # A scrape must not see a value both in its old file and in the combined one.
 
     def collect(self) -> Iterable[Metric]:
-        """Return the metrics of all running and exited processes, combined."""
+        """Return the metrics of all running and exited processes, combined. Corrupt files are left out."""
         self.compact()
         with self._lock:
-            paths = [str(path) for path in self._directory.glob("*.db") if _has_content(path)]
-            return list(MultiProcessCollector.merge(paths))  # type: ignore[no-untyped-call]
+            paths = [path for path in self._directory.glob("*.db") if _has_content(path)]
+            try:
+                return _merge(paths)
+            except Exception:  # noqa: BLE001 - `_is_intact` reports the error
+                return _merge(filter(_is_intact, paths))
 
     def compact(self) -> None:
         """Move the values of exited processes into the combined files, and delete those processes' files."""
@@ -53,13 +58,30 @@ class ProcessFiles:
             for path in list(self._directory.glob("*.db")):
                 kind, _, pid = path.stem.rpartition("_")
                 if pid.isdigit() and not psutil.pid_exists(int(pid)):
-                    if kind in COMBINE_BY_KIND and _has_content(path):
+                    if kind in COMBINE_BY_KIND and _has_content(path) and _is_intact(path):
                         _add_values(path, self._directory / f"{kind}_{EXITED}.db", kind)
                     path.unlink(missing_ok=True)
 
 
+def _merge(paths: Iterable[Path]) -> list[Metric]:
+    """Parse metric files, and combine their values."""
+    return list(MultiProcessCollector.merge([str(path) for path in paths]))  # type: ignore[no-untyped-call]
+
+
+def _is_intact(path: Path) -> bool:
+    """Return whether a file can be parsed, and log a warning if it is corrupt. Raises OSError if it cannot be read."""
+    try:
+        _merge([path])
+    except OSError:
+        raise
+    except Exception as error:  # noqa: BLE001 - a corrupt file raises various errors
+        get_log().warning("ignoring a corrupt metrics file", file=str(path), error=repr(error))
+        return False
+    return True
+
+
 def _has_content(path: Path) -> bool:
-    """Return whether a file can be parsed. A new file is briefly empty, and stays empty if its process is killed."""
+    """Return whether a file is not empty. A new file is briefly empty, and stays empty if its process is killed."""
     try:
         return path.stat().st_size > 0
     except FileNotFoundError:  # The application has called ``mark_process_dead``.

@@ -10,22 +10,23 @@ import socket
 import socketserver
 import sys
 import threading
-from collections.abc import Iterable, Iterator
-from pathlib import Path
+from contextlib import suppress
 from typing import Any, Final
 
-from prometheus_client import REGISTRY, CollectorRegistry, Metric, MetricsHandler
+from prometheus_client import REGISTRY, MetricsHandler
 
 from tq.protocol.addresses import format_address
 from tq.worker.core import WorkerCore
 from tq.worker.log import get_log
-from tq.worker.metrics.directory import VARIABLE
+from tq.worker.metrics.directory import VARIABLE, MetricsDirectory
 from tq.worker.metrics.process_files import ProcessFiles
+from tq.worker.metrics.scrape import Scrape
 from tq.worker.metrics.task_metrics import TaskMetrics
 
 CONNECTIONS_MAX: Final = 8
 IO_TIMEOUT_S: Final = 5
-COMPACT_INTERVAL_S: Final = 5.0
+EVICTION_WAIT_S: Final = 1.0
+MAINTENANCE_INTERVAL_S: Final = 1.0
 POLL_S: Final = 0.25  # How long `stop` may wait for the server's thread.
 
 
@@ -38,18 +39,17 @@ class MetricsServer(socketserver.ThreadingTCPServer):
 
     daemon_threads = True
 
-    def __init__(self, listener: socket.socket, directory: Path) -> None:
+    def __init__(self, listener: socket.socket, directory: MetricsDirectory) -> None:
         """``directory`` is the one in which the worker's processes store the application's metrics."""
         self._directory = directory
-        self._files = ProcessFiles(directory)
-        self._tasks: TaskMetrics | None = None
+        self._files = ProcessFiles(directory.path)
+        self._connections: list[socket.socket] = []  # The open connections, oldest first.
+        self._connections_lock = threading.Lock()
         self._free_connections = threading.BoundedSemaphore(CONNECTIONS_MAX)
         self._is_stopped = threading.Event()
         self._thread = threading.Thread(target=self.serve_forever, args=[POLL_S], name="tq-metrics", daemon=True)
-        registry = CollectorRegistry()
-        registry.register(self)
-        handler = type("Handler", (MetricsHandler,), {"registry": registry, "timeout": IO_TIMEOUT_S})
-        super().__init__(listener.getsockname(), handler, bind_and_activate=False)
+        self._file_thread = threading.Thread(target=self._maintain_files, name="tq-metrics-files", daemon=True)
+        super().__init__(listener.getsockname(), MetricsHandler, bind_and_activate=False)
         self.socket.close()
         self.socket = listener
         listener.setblocking(False)  # A connection can disappear between `select` and `accept`.
@@ -60,14 +60,16 @@ class MetricsServer(socketserver.ThreadingTCPServer):
 
         Call this after the app has loaded, because a Celery app forks while it loads, which is unsafe with threads.
         """
-        if os.environ.get(VARIABLE) != str(self._directory):
+        if os.environ.get(VARIABLE) != str(self._directory.path):
             get_log().warning(
                 f"the app changed {VARIABLE}, so the metrics of child processes are not exported",
                 hint="set the variable with `os.environ.setdefault`",
             )
-        core.attempts.observer = self._tasks = TaskMetrics(core, slots)
+        core.attempts.observer = tasks = TaskMetrics(core, slots)
+        attributes = {"registry": Scrape([tasks, self._files], REGISTRY), "timeout": IO_TIMEOUT_S}
+        self.RequestHandlerClass = type("Handler", (MetricsHandler,), attributes)
         self._thread.start()
-        threading.Thread(target=self._compact_regularly, name="tq-metrics-files", daemon=True).start()
+        self._file_thread.start()
         get_log().info("serving metrics", url=f"http://{self.address}/metrics")
 
     def stop(self) -> None:
@@ -75,28 +77,23 @@ class MetricsServer(socketserver.ThreadingTCPServer):
         self._is_stopped.set()
         if self._thread.is_alive():
             self.shutdown()
+        if self._file_thread.is_alive():
+            self._file_thread.join()  # It would otherwise restore the directory that the caller is about to delete.
 
-    def collect(self) -> Iterator[Metric]:
-        """Yield each metric family once.
-
-        The default registry also has the application's counters, but only with the values of the main process. It comes
-        last, and contributes what is not stored in files: process metrics, ``Info``, ``Enum`` and custom collectors.
-        """
-        assert self._tasks is not None
-        names: set[str] = set()
-        for collector in (self._tasks, self._files, REGISTRY):
-            for family in _collect_or_warn(collector):
-                if family.name not in names:
-                    names.add(family.name)
-                    yield family
-
-    def _compact_regularly(self) -> None:
-        """Limit the number of metric files, even if nothing scrapes this worker."""
-        while not self._is_stopped.wait(COMPACT_INTERVAL_S):
+    def _maintain_files(self) -> None:
+        """Keep the directory in place, and limit the number of files in it even if nothing scrapes this worker."""
+        while not self._is_stopped.wait(MAINTENANCE_INTERVAL_S):
             try:
+                self._directory.restore()
                 self._files.compact()
-            except Exception as error:  # noqa: BLE001 - a corrupt file raises various errors, and must not end the thread
-                get_log().warning("could not combine the metrics of exited processes", error=repr(error))
+            except Exception as error:  # noqa: BLE001 - no error may end the thread
+                get_log().warning("could not maintain the application's metric files", error=repr(error))
+
+    def _evict_oldest_connection(self) -> None:
+        """Disconnect the oldest client, which ends its thread if that thread is waiting for the client."""
+        with self._connections_lock, suppress(OSError):  # The client may have disconnected already.
+            if self._connections:
+                self._connections.pop(0).shutdown(socket.SHUT_RDWR)
 
     # ---- overrides of socketserver's hooks ------------------------------------------------------------
 
@@ -109,10 +106,17 @@ class MetricsServer(socketserver.ThreadingTCPServer):
             raise
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Serve a connection on a new thread, or close it if ``CONNECTIONS_MAX`` are open."""
+        """Serve a connection on a new thread.
+
+        If ``CONNECTIONS_MAX`` are open, the oldest one is closed, so that idle clients cannot keep a scraper out.
+        """
         if not self._free_connections.acquire(blocking=False):
-            self.shutdown_request(request)
-            return
+            self._evict_oldest_connection()
+            if not self._free_connections.acquire(timeout=EVICTION_WAIT_S):
+                self.shutdown_request(request)
+                return
+        with self._connections_lock:
+            self._connections.append(request)
         try:
             super().process_request(request, client_address)
         except RuntimeError:  # The system has no threads left.
@@ -125,16 +129,14 @@ class MetricsServer(socketserver.ThreadingTCPServer):
         finally:
             self._free_connections.release()
 
+    def shutdown_request(self, request: Any) -> None:
+        with self._connections_lock:
+            if request in self._connections:
+                self._connections.remove(request)
+        super().shutdown_request(request)
+
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Log the exception that a request raised, unless the scraper merely disconnected."""
         error = sys.exception()
         if not isinstance(error, (ConnectionError, TimeoutError)):
             get_log().warning("could not serve metrics", error=repr(error))
-
-
-def _collect_or_warn(collector: Any) -> Iterable[Metric]:
-    """Yield a collector's metrics until it fails. A broken application collector must not hide the other metrics."""
-    try:
-        yield from collector.collect()
-    except Exception as error:  # noqa: BLE001 - collectors are the application's code
-        get_log().warning("could not collect some of the application's metrics", error=repr(error))

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tq.errors import ConfigError
-from tq.worker.metrics.endpoint import open_endpoint
+from tq.worker.metrics.endpoint import _listen, open_endpoint
 
 
 @pytest.mark.parametrize("address", ["9191", ":9191", "localhost", "127.0.0.1:http", "127.0.0.1:65536"])
@@ -23,6 +23,12 @@ def test_busy_port_is_reported() -> None:
         address = f"127.0.0.1:{other.getsockname()[1]}"
         with pytest.raises(ConfigError, match=f"{address}.*in use"), open_endpoint(address):
             pass
+
+
+@pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
+def test_ipv6_listener_accepts_ipv4() -> None:
+    with _listen("[::ffff:127.0.0.1]:0") as listener:  # Unlike `[::]`, this address is not reachable from outside.
+        socket.create_connection(("127.0.0.1", listener.getsockname()[1])).close()
 
 
 def test_prometheus_client_is_not_imported_before_the_directory_exists() -> None:

@@ -51,3 +51,12 @@ def test_empty_files_are_ignored(tmp_path: Path) -> None:
         (tmp_path / f"counter_{pid}.db").touch()
     assert read(ProcessFiles(tmp_path)) == []
     assert len(list(tmp_path.iterdir())) == 1
+
+
+@pytest.mark.parametrize("content", [b"\x40", b"\x40" + bytes(7) + b"\x7f" * 100, b"\x20" + bytes(100)])
+def test_corrupt_file_does_not_hide_other_values(tmp_path: Path, content: bytes) -> None:
+    write(tmp_path, "counter", UNUSED_PID, 5)
+    for pid in (os.getpid(), UNUSED_PID + 1):
+        (tmp_path / f"counter_{pid}.db").write_bytes(content)
+    assert read(ProcessFiles(tmp_path)) == [5]
+    assert {path.stem for path in tmp_path.iterdir()} == {f"counter_{os.getpid()}", "counter_exited"}
