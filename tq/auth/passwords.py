@@ -38,13 +38,17 @@ def hash_password(secret: str) -> bytes:
     """Hash a password with a new salt.
 
     Raises:
-        InvalidRequest: The password is too short or too long.
+        InvalidRequest: The password is too short, too long or not valid Unicode.
         Unsupported: passlib or bcrypt is not installed.
     """
     if not SECRET_CHARS_MIN <= len(secret) <= SECRET_CHARS_MAX:
         bound = f"{SECRET_CHARS_MIN} to {SECRET_CHARS_MAX} characters"
         raise InvalidRequest(f"a password must have {bound}", detail={"field": "secret"})
-    return _load_context().hash(secret).encode("ascii")
+    try:
+        encoded = secret.encode()
+    except UnicodeEncodeError:  # This exception contains the secret, so it is not chained.
+        raise InvalidRequest("a password must be valid UTF-8 text", detail={"field": "secret"}) from None
+    return _load_context().hash(encoded).encode("ascii")
 
 
 def verify(secret: str, hash_: bytes) -> bool:

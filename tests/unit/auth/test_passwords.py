@@ -75,3 +75,8 @@ def test_parse_splits_name_and_password() -> None:
     assert "a:b" not in repr(passwords.parse("ana:a:b"))
     for text in ("", "ana", "ana:", ":secret", "tq_0123456789ab_" + "0" * 49):
         assert passwords.parse(text) is None
+
+
+def test_password_with_a_lone_surrogate_is_rejected() -> None:
+    with pytest.raises(InvalidRequest):
+        passwords.hash_password("correct horse \udce9")
