@@ -26,6 +26,7 @@ import tomli
 from tq import limits, portability
 from tq.errors import ConfigError
 from tq.util import user_files
+from tq.util.confusables import find_confusable
 from tq.util.shell_quote import command
 from tq.util.suggest import find_closest
 
@@ -872,15 +873,6 @@ def expand_home(path: str, directory: Path) -> str:
     if not path.startswith(("~", "$")) or os.path.exists(directory / path):
         return path
     return os.path.expanduser(os.path.expandvars(path))
-
-
-CONFUSABLE_CHARACTERS = {"\xa0": "a no-break space", "“": "a typographic quote", "”": "a typographic quote", "„": "a typographic quote", "’": "a typographic quote", "–": "an en dash"}  # fmt: skip
-"""Characters that look like ASCII, and that get copied from web pages and word processors."""
-
-
-def find_confusable(line: str) -> str:
-    """Return the description of a confusable character in the line, or an empty string."""
-    return next((name for character, name in CONFUSABLE_CHARACTERS.items() if character in line), "")
 
 
 def _parse_toml(text: str) -> dict[str, Any]:

@@ -63,3 +63,13 @@ def test_command_names_the_missing_package() -> None:
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr.startswith("tq: typer is not installed")
     assert "./deploy/client[worker]" in done.stderr
+
+
+def test_invalid_payload_is_described_with_worker_dependencies_only() -> None:
+    program = """
+import sys
+sys.modules.update(cattrs=None, tomli=None)
+from tq.cli.options.payload import read_payload
+assert "typographic quote" in read_payload("{\\u201ca", "shop.order", None).warning
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

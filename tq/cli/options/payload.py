@@ -15,6 +15,7 @@ import attrs
 
 from tq.cli.base import EXIT_USAGE, fail
 from tq.cli.console import print_message
+from tq.util.confusables import find_confusable
 
 JSON = "application/json"
 BYTE_ORDER_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
@@ -122,8 +123,6 @@ def _describe_json_error(data: bytes) -> str:
     except UnicodeDecodeError as error:
         return f"is not valid UTF-8 (at byte {error.start + 1})"
     except json.JSONDecodeError as error:
-        from tq.config import find_confusable
-
         if character := find_confusable(data.decode()[error.pos : error.pos + 1]):
             return f"is not valid JSON (it contains {character})"
         return f"is not valid JSON ({error.msg}, line {error.lineno}, column {error.colno})"
