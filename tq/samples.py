@@ -32,6 +32,7 @@ async def echo(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("sleep", content_type="text/plain")
 def sleep(payload: bytes, ctx: Context) -> bytes:
+    """Wait for the number of seconds in the payload (default 1) unless cancelled, and return that number."""
     seconds = float(payload or b"1")
     if not 0 <= seconds <= SLEEP_SECONDS_MAX:
         raise Fatal(f"cannot sleep for {seconds:g} s: the duration must be between 0 and {SLEEP_SECONDS_MAX:g}")
@@ -42,6 +43,7 @@ def sleep(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("compute", executor="process", content_type="text/plain")
 def compute(payload: bytes, ctx: Context) -> bytes:
+    """Return the number of primes below the number in the payload (default 100,000). This is CPU-bound work."""
     below = int(payload or b"100000")
     if not 0 <= below <= COMPUTE_BELOW_MAX:
         raise Fatal(f"cannot count primes below {below}: the number must be between 0 and {COMPUTE_BELOW_MAX}")
@@ -50,6 +52,10 @@ def compute(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("fail")
 def fail(payload: bytes, ctx: Context) -> bytes:
+    """Fail with the payload as the error message.
+
+    The prefix "fatal:" fails the task permanently, and "retry:" retries it after a second.
+    """
     text = payload.decode(errors="replace") or "intentional failure"
     prefix, colon, rest = text.partition(":")
     if colon and prefix == "fatal":

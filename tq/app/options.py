@@ -212,7 +212,11 @@ def _check_matchers(field: str, value: Any) -> tuple[Any, ...] | None:
 
 
 def _matcher_reason(matchers: tuple[Any, ...], error: BaseException) -> str | None:
-    """Return the reason that a predicate gave by returning a string instead of True, or None."""
+    """Return the explanation that a predicate in ``give_up_on`` gives for ``error``, or None if none gives one.
+
+    ``matchers`` contains exception classes and predicates. A predicate can return a string instead of True, to explain
+    why the task should not be retried.
+    """
     results = [matcher(error) for matcher in matchers if not isinstance(matcher, type)]
     return next((result for result in results if result and isinstance(result, str)), None)
 

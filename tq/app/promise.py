@@ -86,7 +86,11 @@ class Promise(CopiedByReference, Generic[R]):
         return f"<Promise {self.name}>"
 
     def __reduce__(self) -> str:
-        """Pickle the promise as a reference to its module-level name, which is cached in ``stands_as``."""
+        """Pickle the promise by reference, as pickle does for a function.
+
+        The result is the name of the module-level variable that holds the promise. The search for that variable starts
+        with the previous result, which is cached in ``stands_as``.
+        """
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 
@@ -112,6 +116,7 @@ class Promise(CopiedByReference, Generic[R]):
         if context is not None:
             check_submitted(context, self.name, sys._getframe(1))  # Warn if the caller discards the request.
             is_in_worker = context.channel is not None
+            # Without a key, the request belongs to the running task, so the broker cancels it when that task finishes.
             if key is None and is_in_worker:
                 task = self._task.owned_by(context.id)
         return _PromiseRequest(task.task(**arguments).nodes)
@@ -148,6 +153,7 @@ class Promise(CopiedByReference, Generic[R]):
     async def acomplete(self, key: str, result: R) -> bool:
         """Supply the value for this key from a coroutine. See ``complete``."""
         spec, data, content_type = self._prepare_completion(key, result)
+        # ``ask`` calls the client's ``complete`` method without blocking the event loop.
         is_new: bool = await self._app.ask("complete", spec, data, content_type=content_type)
         return is_new
 
@@ -171,13 +177,15 @@ class Promise(CopiedByReference, Generic[R]):
     async def asettle(self, key: str, result: R) -> Settled:
         """Supply the value for this key from a coroutine. See ``settle``."""
         spec, data, content_type = self._prepare_completion(key, result)
+        # ``ask`` calls the client's ``settle`` method without blocking the event loop.
         settled: Settled = await self._app.ask("settle", spec, data, content_type=content_type)
         return settled
 
     def _prepare_completion(self, key: str, result: R) -> tuple[TaskSpec, bytes, str]:
-        """Return the promise's spec and serialized value.
+        """Return the promise's task spec, and the serialized ``result`` with its content type.
 
-        The spec is sent too, because the promise may not exist yet.
+        The broker stores a promise as a task. The value may arrive before that task was submitted, so the request
+        includes the spec from which the broker can create it.
         """
         content_type, data = self.encoded(result)
         return self.question(key).spec(), data, content_type
@@ -220,6 +228,7 @@ class _PromiseTask(BoundTask[..., Any]):
     def with_key(self, key: str) -> _PromiseTask:
         """Return a copy whose ID is derived from ``key``, so that all callers with that key share one promise."""
         id = promise_id(self.queue, self.name, key)
+        # ``chosen`` holds the task's options. The ID is only a hash, so a header preserves the key itself.
         headers = {**self.chosen["headers"], PROMISE_KEY_HEADER: key}
         return _PromiseTask(
             self.app, self.definition, {**self.chosen, "id": to_text(id), "headers": headers}, self._promise

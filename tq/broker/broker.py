@@ -172,20 +172,24 @@ class Broker:
 
     def on_committed(self, entries: Sequence[LogEntry]) -> None:
         """Apply committed entries and send the resulting responses."""
+        # An idle node ticks rarely, so wake it in case the entries create periodic work.
         self.request_tick()
         self.replica.applier.apply(entries)
         if self.is_serving:
             self.dispatcher.redispatch_held()  # Handle requests that arrived before this leader was ready.
+        # Respond to the requests to add or rebuild a node whose log entry is now committed.
         self.leadership.node_replacement.run_once()
         self.flush()
 
     def on_role(self, is_leader: bool) -> None:
-        """Start or stop the leader's duties."""
+        """Start or stop the leader's duties after this node has gained or lost leadership."""
+        # An idle node ticks rarely, so wake it for the periodic work of its new role.
         self.request_tick()
         if is_leader:
             self.leadership.on_elected()
         else:
             self.leadership.on_stepped_down()
+            # Only the leader holds subscriptions and the partial results of tasks, so respond to their waiting clients.
             self.dispatcher.pubsub.clear()
             self.dispatcher.streams.clear()
             self.flush()
@@ -214,6 +218,7 @@ class Broker:
 
     def on_peer_message(self, peer: str, channel: int, message: bytes) -> None:
         """Route a message from another node, other than a Raft message, to its component."""
+        # This channel carries the client requests that a follower forwards to the leader, and their responses.
         if channel == CHANNEL_FORWARD:
             connection = self.remote_nodes.relay.on_message(peer, message)
             if connection is not None:
@@ -226,18 +231,25 @@ class Broker:
         elif notices.is_notice(Notice.REACHABILITY, message):
             self.leadership.membership.join_requests.on_reachability(peer, message)
         else:
+            # Any other message is a request for status or statistics, or the response to one.
             self.remote_nodes.status_fanout.on_message(peer, message)
+            # The peer is evidently running, so ask again which log formats it can read if it has not reported that.
             self.remote_nodes.format_gate.on_peer_message(peer)
         self.flush()
 
     def tick(self) -> None:
-        """Run everything that is due: deadlines, monitors, the leader's services and the checkpoint."""
+        """Do the node's periodic work, and send the resulting responses.
+
+        Each ``run_once`` or ``tick`` call lets one component do whatever is due.
+        """
         self.deadlines.run_due()
         self._check_removal()
+        # The relay forwards clients' requests to the leader. Retry its unsent notices about closed connections.
         self.remote_nodes.relay.resend_closes()
         self.remote_nodes.address_announcer.run_once()
         self.leadership.node_replacement.run_once()
         self.leadership.membership.tick()
+        # Fail the requests that have waited too long for a leader.
         self.dispatcher.held.reject_expired()
         if self.router.leader_state is LeaderState.LOST:
             # This node may be partitioned, so let its clients try another one.
@@ -261,16 +273,17 @@ class Broker:
         """Fire the stored timers that are due, so that tasks that a rate limit has blocked can start on time.
 
         ``tick`` normally fires the timers, but only every ``TICK_MS``. That is too slow for a rate limit that allows a
-        task every 10 ms, so the driver also calls this method between ticks.
+        task every 10 ms, so the server also calls this method between ticks.
         """
         if self.is_serving and not self.dispatcher.is_stopping:
             self.leadership.timers.run_once()
             self.flush()
 
     def tick_delay_ms(self) -> float:
-        """Return the time until the next tick, unless ``request_tick`` is called earlier.
+        """Return how long to wait before the next call of ``tick``, unless ``request_tick`` is called earlier.
 
-        Wakeups are the main cost of an idle node, so it ticks less often.
+        A busy node ticks every ``TICK_MS``. Wakeups are the main cost of an idle node, so it waits until its next
+        deadline or timer, for at most ``IDLE_TICK_MS``.
         """
         is_idle = (
             self.replica.is_idle
@@ -308,6 +321,7 @@ class Broker:
         them.
 
         This happens when the connection closes before the reply is sent, or when the worker abandons its claim.
+        ``grants`` are the items of that reply, one for each task.
         """
         self.leadership.claims.release_undelivered(session, grants)
 
@@ -403,7 +417,10 @@ class Broker:
                 self.deadlines.call_later(REMOVED_DRAIN_MS, partial(connection.close_with_error, rejection))
 
     def _own_status(self) -> dict[str, Any]:
-        """Build the status report that this node sends to other nodes."""
+        """Build the status report that this node sends to other nodes.
+
+        The report also contains the log format versions that this node can read, and when each API key was last used.
+        """
         return {
             **self.status.node_status(),
             FORMATS_FIELD: self.remote_nodes.format_gate.supported_range(),
@@ -419,9 +436,10 @@ class Broker:
         self.leadership.disk_watch.on_peer_report(peer, bool(status["disk_is_low"]), status["disk_free_bytes"])
 
     def _on_state_replaced(self) -> None:
-        """Reset everything that was derived from the state that a snapshot has replaced."""
+        """Refresh the components' in-memory data after a snapshot from the leader has replaced this node's state."""
         self.replica.on_state_replaced()
         self.statistics.on_state_replaced()
+        # The snapshot may have changed any key in the key-value store, so respond to all reads that wait for a change.
         self.dispatcher.key_values.wake_all()
         self.authenticator.on_state_replaced()
 
@@ -452,12 +470,17 @@ class Broker:
             self.leadership.notify_workers(applied)
 
     def _open_relayed(self, sink: RelaySink, peer: str, relayed_id: PrincipalId | None) -> Connection:
-        """Create this node's end of a connection that another node relays."""
+        """Create a connection object for a client whose requests another node forwards to this one.
+
+        The forwarding node has already greeted and authenticated the client, so no HELLO is expected. ``relayed_id``
+        identifies the client's API key, and ``sink`` sends the responses back through that node.
+        """
         connection = Connection(sink, peer, self.unflushed, self.release_undelivered)
         connection.is_relayed = True
         connection.now_s = self.clock.monotonic_s
         self.authenticator.authenticate_relayed(connection, relayed_id or ANONYMOUS_ID)
         connection.protocol.skip_hello()
+        # The dict serves as an ordered set.
         self.connections[connection] = None
         connection.on_close[self] = lambda: self.connections.pop(connection, None)
         return connection

@@ -292,6 +292,7 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
         """
         operations = self._new_session(types, queues, name, on_cancel)
         opening = operations.open(info or {}, timeout)
+        # Pass the registration request through the client's middleware, if it has any.
         if self._chain is not None:
             opening = self._chain.around("register_worker", opening)
         return SessionOpener(AsyncSession(operations, self._chain, self._driver), opening, self._driver)
@@ -375,7 +376,9 @@ class SessionOpener(Awaitable[AsyncSession]):
 
     def __init__(self, session: AsyncSession, opening: Operation[None], driver: AsyncDriver) -> None:
         self._session = session
+        # The request that registers the session with the broker. It has not been sent yet.
         self._open_operation = opening
+        # Performs the network I/O.
         self._driver = driver
 
     def __await__(self) -> Generator[Any, Any, AsyncSession]:
@@ -456,7 +459,8 @@ class AsyncEvents(EventsBase):
         return self._to_event(row)
 
     async def _wait_for_row(self) -> bool:
-        """Wait until an item arrives or the subscription closes. Return False on timeout."""
+        """Wait until an event or error is buffered, or the subscription closes. Return False if the wait times out."""
+        # An anyio event cannot be cleared, so it is replaced.
         if self._row_arrived.is_set():
             self._row_arrived = anyio.Event()
         with anyio.move_on_after(self._timeout) as scope:

@@ -78,6 +78,7 @@ def add_error_handlers(api: Starlette) -> None:
 
 
 async def _handle_error(_request: Request, error: Exception) -> JSONResponse:
+    """Convert a ``TqError`` to an RFC 9457 problem response, with ``Retry-After`` if the caller should wait."""
     assert isinstance(error, TqError)
     status = STATUS.get(error.code, 500)
     retry_after_s = RETRY_AFTER_S if error.retry_after is None and status in (429, 503) else error.retry_after

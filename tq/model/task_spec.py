@@ -189,11 +189,12 @@ def _plain_rows(encoded_tasks: Sequence[bytes]) -> list[list[Any]] | None:
     Returns None if any task is invalid or has options other than the JSON content type. The caller must then parse the
     tasks individually.
 
-    Almost every task takes this path, so it is optimized: it uses one decoder for the whole batch, and validates names
-    only when they change. Slicing out the ID and payload by hand and caching the rest by its bytes is slower.
+    Almost every task takes this path, so it is optimized. It decodes all tasks as one concatenated array, and validates
+    names only when they change. Slicing out the ID and payload by hand and caching the rest by its bytes is slower.
 
-    The task boundaries are verified by length. Each task must have exactly the size of its shortest encoding. If one
-    task consumed bytes of its neighbour, another would have to be shorter than that, which is impossible.
+    In the concatenation, a malformed task could consume bytes of its neighbour. To rule that out, each task's length
+    must equal the length of the shortest encoding of its decoded row. No row can use fewer bytes than that, and the
+    lengths add up to the whole input, so no row can have used more.
     """
     if len(encoded_tasks) > _ROWS_MAX or max(map(len, encoded_tasks)) > limits.SPEC_BYTES_MAX:
         return None
@@ -447,6 +448,11 @@ def _split_key_and_limit(field: str, value: Any) -> tuple[str, Any]:
 
 
 def _check_debounce(value: Any) -> tuple[str, int, int]:
+    """Validate a task's ``debounce`` option, and return ``(key, wait_ms, at_most_ms)``.
+
+    Of the tasks that are submitted with the same key in quick succession, only the last one runs. ``wait_ms`` is the
+    delay before it runs. ``at_most_ms`` limits the total delay, and 0 means no limit.
+    """
     if type(value) is not list or len(value) != 3:
         raise InvalidRequest.of("debounce", value, "must be [key, wait_ms, at_most_ms]")
     key, wait_ms, at_most_ms = value
@@ -464,7 +470,10 @@ def _check_promise(value: Any) -> bool:
 
 
 def _check_id(value: Any) -> bytes:
-    """Validate the ID in a task's ``kept_for`` option. Raises InvalidRequest."""
+    """Validate a task's ``kept_for`` option. Raises InvalidRequest.
+
+    The option is the ID of another task. This task and its result are kept until that task has finished.
+    """
     if type(value) is not bytes or len(value) != limits.ID_BYTES:
         raise InvalidRequest.of("kept_for", value, f"must be {limits.ID_BYTES} bytes")
     return value
@@ -669,9 +678,11 @@ def _check_options_cached(options: bytes, format_: int | None) -> tuple[Any, ...
 
 
 def _flatten_options(options: bytes) -> list[Any]:
-    """Decode an options map, or ``b""``, into a flat list of alternating numbers and values.
+    """Decode a task's CBOR map of options into the list ``[number, value, number, value, ...]``. Empty bytes give
+    ``[]``.
 
-    The map's header is replaced with an array header (0x98), so the decoder never builds a map with integer keys.
+    In CBOR, a map of N pairs has the same content as an array of 2N items. The map's header is therefore replaced with
+    an array header (0x98 and the count), so that the decoder never builds a map with integer keys.
     """
     if not options:
         return []
@@ -705,10 +716,11 @@ def _format_of(raw: bytes, format_by_option: Mapping[int, int]) -> int:
 
 
 def _encoded_suffixes(number: int) -> list[bytes]:
-    """Return byte strings to search for, one of which ends every CBOR encoding of the option number ``number``.
+    """Return byte strings that reveal, without decoding, whether an encoded task may contain the option ``number``.
 
-    A number below 24 can be a single byte. A larger one always follows the header byte 0x18, or a zero in a wider
-    encoding. Including that byte avoids false matches: 24 is itself 0x18, which occurs in most encoded priorities.
+    Every CBOR encoding of the number ends with one of these strings. A number below 24 can be a single byte. A larger
+    number follows the header byte 0x18, or a zero in a wider encoding. That preceding byte is included to avoid false
+    matches. For example, the number 24 alone is the byte 0x18, which occurs in most encoded priorities.
     """
     last = bytes((number,))
     return [last] if number < 24 else [b"\x18" + last, b"\0" + last]
@@ -728,10 +740,13 @@ def _options_at(raw: bytes) -> int:
 
 
 def _split_options_fast(raw: bytes) -> tuple[list[Any], bytes] | None:
-    """Decode a spec's five leading fields by hand, and return them with the still encoded options.
+    """Decode a task's ID, type, payload, queue and priority by hand, and return them with the still encoded options.
 
-    This is four times faster than ``_split_options``, but returns None for a large or unusually encoded spec. In a CBOR
-    header, a size below 24 is stored inline, 24 means that one size byte follows, and 25 means two.
+    This is four times faster than ``_split_options``, but returns None for a large or unusually encoded task.
+
+    The loop reads the type, the payload and the queue. Each starts with a CBOR header byte, which is the sum of a type
+    code (``major``) and a size. A size below 24 is the length itself. 24 means that the length follows in one byte, and
+    25 in two.
     """
     if raw[:2] != _ARRAY_OF_SIX_AND_ID_HEADERS:
         return None

@@ -29,8 +29,10 @@ class ProposalQueue:
         self._uncommitted_bytes = 0
 
     def add(self, term: int, data: bytes, prefix: bytes) -> tuple[int, int]:
-        """Queue ``prefix + data``, and return its future (term, index). Raises Backpressure or InvalidRequest without
-        queuing it.
+        """Queue ``prefix + data`` for the log, and return the (term, index) that the entry will have.
+
+        ``prefix`` is the type byte that the Raft library, PySyncObj, expects at the start of an entry. It does not
+        count against the size limits. Raises Backpressure or InvalidRequest without queuing anything.
         """
         if is_membership_entry(prefix + data[:1]):
             raise InvalidRequest.of(
@@ -49,7 +51,10 @@ class ProposalQueue:
 
     @property
     def is_full(self) -> bool:
-        """Whether the limits on uncommitted proposals may leave no capacity for another membership entry."""
+        """Whether so many proposals are uncommitted that a log entry for a membership change might be rejected.
+
+        The leader then postpones the change.
+        """
         return (
             len(self._uncommitted) >= limits.RAFT_PROPOSALS_MAX
             or self._uncommitted_bytes + _MEMBERSHIP_ENTRY_BYTES > limits.RAFT_PROPOSALS_BYTES_MAX

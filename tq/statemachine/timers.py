@@ -29,8 +29,8 @@ _TIMED_OUT_ERROR: Final = ["TimedOut", stored_text.TIMED_OUT, ""]
 def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
     """Fire up to ``command.limit`` due timers of the kind ``command.kind``, and return how many were fired.
 
-    A timer's key is its kind (1 byte), its time (8 bytes) and the ID of its subject. Retention has no timer rows, so
-    that kind purges expired tasks instead.
+    A timer's key is its kind (1 byte), its time (8 bytes) and the ID of the task or other item that it belongs to. The
+    kind RETENTION has no stored timers. It purges the finished tasks that have been kept long enough.
     """
     if not 1 <= command.limit <= limits.ENTRY_OPERATIONS_MAX:
         return InvalidRequest.of("limit", command.limit, f"must be between 1 and {limits.ENTRY_OPERATIONS_MAX}")
@@ -39,13 +39,13 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
     if kind == Timer.RETENTION:
         return retention.enforce_retention(ctx, command.limit)
     if kind == Timer.CRON:
-        return 0  # CRON_TICK and CRON_MOVE handle these timers.
+        return 0  # Schedules are fired by their own commands, CRON_TICK and CRON_MOVE.
     txn = ctx.txn
     start, stop = keys.timers_until(kind, ctx.time_ms)
     rows = txn.scan(Table.TIMERS, start, stop, command.limit)
     for fired, (key, _) in enumerate(rows):
         if ctx.is_read_budget_spent:
-            return fired  # A later entry continues.
+            return fired  # This log entry has read as much as it may. A later entry fires the remaining timers.
         id = key[9:]
         # Only one-shot timers are deleted here. All other handlers delete or move their own timer.
         if kind in _ONE_SHOT_HANDLERS:
@@ -77,9 +77,10 @@ def _on_grace_over(ctx: ApplyContext, task: Task) -> None:
 
 
 def _on_result_ttl(ctx: ApplyContext, task: Task) -> None:
-    """Delete a task's result when its time to live ends, unless the task's workflow may still need the result.
+    """Delete a task's result when its time to live ends, unless another task or group may still need the result.
 
-    Older state formats keep the result only for a group member whose result another task needs.
+    Old log entries must produce the same state as before. Until the cluster reaches ``WORKFLOW_RULES_FORMAT``, the
+    older rule therefore applies, which keeps a needed result only for the member of a group.
     """
     stop_result_ttl(ctx, task)
     if ctx.state_format >= WORKFLOW_RULES_FORMAT:

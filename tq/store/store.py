@@ -146,8 +146,10 @@ class Store(Protocol):
         ...
 
     def copy(self, limit_ms: int) -> StoreCopy:
-        """Start a copy of the last checkpoint, which the caller must close. Raises Backpressure if ``READERS_MAX`` are
-        open.
+        """Start a copy of the last checkpoint, for a snapshot or a backup. The caller reads the copy and must close it.
+
+        The store may abort a copy that takes longer than ``limit_ms``. Raises Backpressure if ``READERS_MAX`` copies
+        are already open.
         """
         ...
 

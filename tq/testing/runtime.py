@@ -135,12 +135,14 @@ class SimRuntime(SimCluster):
         super().__init__(seed, size, leases=leases)
         self.start_wall_ms = start_wall_ms
         self.clock = RuntimeClock(self)
+        # The simulated clients and workers.
         self.actors: list[Actor] = []
         self.loops: dict[str, Loop] = {}
         self.contexts: set[Context | None] = set()
         self.streamed_parts: defaultdict[bytes, StreamBuffer] = defaultdict(lambda: StreamBuffer(0))
         self.errors: deque[tuple[str, BaseException]] = deque(maxlen=ERRORS_MAX)
         self.partitions: list[set[str]] = []  # Groups that can reach only each other. Empty without a partition.
+        # Runs the ``def`` task handlers. A handler that waits keeps the simulation running, so handlers can nest.
         self.sync_handlers = SyncHandlers(
             lambda timeout, is_set: self.drive(is_set, timeout),
             self._sleep_in_handler,
@@ -152,7 +154,7 @@ class SimRuntime(SimCluster):
         self._handler_depths_at_sleep: dict[int, int] = {}
         self._sleeps_past_deadline = 0  # How often in a row a handler has slept after the test's deadline.
         self.scheduler = ThreadScheduler(lambda: len(self.sync_handlers.stack))
-        # The state from which ``_timer_ms`` was computed.
+        # The broker and its applied log index when ``_timer_ms``, the time of its next timer, was computed.
         self._timers_checked_at: tuple[Broker | None, int] = (None, 0)
         self._timer_ms: int | None = None
         self._has_incremental_work = False  # Whether a bulk operation or workflow has work left.
@@ -205,6 +207,9 @@ class SimRuntime(SimCluster):
             super()._watch_broker(host, broker)
 
     def _serve(self, host: Host) -> None:
+        """Run the work that is due on a host. A single node has no peers, so it skips the checks of Raft's safety
+        rules.
+        """
         if self.is_single_node:
             host.serve()  # Skip the comparison of logs.
         else:
@@ -219,8 +224,9 @@ class SimRuntime(SimCluster):
     def drive_until(self, is_done: Callable[[], bool], end_ms: int | None) -> bool:
         """Run the simulation until ``is_done`` or the virtual time ``end_ms``, and return whether it is done.
 
-        If the test itself makes this call, rather than a handler inside another call, its deadline is recorded. That
-        reveals a sleeping handler that advances time further than the test asked for.
+        A ``def`` task handler runs in the test's thread, and calls this method again when it sleeps. It can thus
+        advance time further than the test asked for. To detect that, the ``end_ms`` of the test's own outermost call is
+        recorded.
         """
         thread_id = threading.get_ident()
         is_tests_own_deadline = (
@@ -261,7 +267,10 @@ class SimRuntime(SimCluster):
             self._handler_depths_at_sleep[thread_id] = previous_depth
 
     def is_past_tests_deadline(self) -> bool:
-        """Return whether a running handler has advanced time beyond what the test asked for."""
+        """Return whether virtual time is beyond the time up to which the test in this thread asked to run.
+
+        That happens when a ``def`` task handler sleeps, because its sleep advances the clock too.
+        """
         end_ms = self._test_deadlines_ms.get(threading.get_ident())
         return end_ms is not None and self.now_ms > end_ms
 
@@ -286,6 +295,7 @@ class SimRuntime(SimCluster):
             return end_ms is not None and self.now_ms >= end_ms
 
         while True:
+            # Other threads may be waiting for the simulation too. Let those go first whose wait is over.
             self.scheduler.yield_control(lambda: is_done() or is_over(), end_ms)
             if self._run_without_time(is_done):
                 return True
@@ -376,13 +386,15 @@ class SimRuntime(SimCluster):
             self._schedule_next_tick()
 
     def _run_handler(self) -> bool:
-        """Run one ``def`` handler, or let an event loop run its coroutines. Return False if there is nothing to run.
+        """Run one ``def`` task handler, or let an event loop run its coroutines. Return False if there is nothing to
+        run.
 
-        A sleeping ``def`` handler can advance the clock beyond the time that the test asked for. From then on, no new
-        ``def`` handler starts during that sleep. One still starts if the running handler is waiting for something else,
-        such as a child task's result.
+        A ``def`` handler that sleeps or waits keeps the simulation running, so this method can be called from inside
+        it. Its sleep can advance the clock beyond the time that the test asked for, and no further ``def`` handler
+        starts then. A handler that waits for something else, such as a child task's result, still lets others start.
         """
         thread_id = threading.get_ident()
+        # The innermost handler is asleep if no other handler has been nested since its sleep began.
         is_sleeping_past_deadline = self.is_past_tests_deadline() and self._handler_depths_at_sleep.get(
             thread_id, 0
         ) == len(self.sync_handlers.stack)
@@ -429,8 +441,8 @@ class SimRuntime(SimCluster):
             if self._has_incremental_work:  # Each tick does a part of this work.
                 host.tick_ms = min(host.tick_ms, self.now_ms + periodic.TICK_MS)
                 continue
-            # Leases age only while the node ticks, which is unnecessary for those of live simulated workers. Their
-            # claims may therefore wait at the broker for longer than they requested.
+            # Leases age only while the node ticks. Running simulated workers renew their leases, so those need no
+            # ticks. As a side effect, a worker's request for tasks may wait at the broker for longer than it asked.
             has_unrenewed_leases = self._has_unrenewed_leases(broker.leadership.leases)
             wait_ms = LEASE_TICK_MS if has_unrenewed_leases else IDLE_TICK_MS
             if self._timer_ms is not None:
@@ -466,10 +478,11 @@ class SimRuntime(SimCluster):
     def driving(self) -> Iterator[None]:
         """Give the calling thread exclusive access to the simulation for the duration of the block.
 
-        Other threads can use the simulation only while this thread waits. Raises ``InvalidState`` if the simulation
-        ends.
+        Other threads can use the simulation only while this thread waits inside the block. Raises ``InvalidState`` if
+        the simulation ends in the meantime.
         """
-        # A thread that has a handler's context, but does not run the handler itself, was started by that handler.
+        # A thread that has a task handler's context variables, but is not the handler's own thread, was started by that
+        # handler.
         is_started_by_handler = self.is_in_handler and not self._is_handler_thread
         with self.scheduler.call(is_started_by_handler):
             yield

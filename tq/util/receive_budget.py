@@ -142,11 +142,15 @@ class ReceiveBudget:
             self._resume_waiters()
 
     async def watch(self, sleep: Callable[[float], Awaitable[object]]) -> None:
-        """Run until cancelled, aborting stalled uploads while other uploads are waiting for the budget."""
+        """Run until cancelled, and disconnect senders that have stalled in the middle of a message.
+
+        This happens only while other senders are paused, because those need the memory that the stalled messages
+        occupy.
+        """
         while True:
             await self._has_waiters.wait()
             await sleep(POLL_S)
-            if any(self._waiting):  # A large or another upload is paused.
+            if any(self._waiting):  # Some upload is still paused.
                 self.abort_stalled()
             else:
                 self._has_waiters = self._new_event()  # An event cannot be cleared, so it is replaced.
@@ -164,7 +168,10 @@ class ReceiveBudget:
             upload.abort()
 
     def _charge(self, upload: Upload, size: int) -> None:
-        """Set the upload's share of the budget to ``size`` bytes, and update the total for its size class."""
+        """Set the upload's share of the budget to ``size`` bytes.
+
+        ``_sizes`` has separate totals for small and large messages, and is indexed by ``is_large``.
+        """
         self._sizes[upload.is_large] += size - upload.charged_bytes
         upload.charged_bytes = size
 
@@ -183,10 +190,11 @@ class ReceiveBudget:
         return fits or next(iter(self._uploads)) is sender
 
     def _resume_waiters(self) -> None:
-        """Resume paused uploads while the budget allows, first those that are not large and then the large ones.
+        """Resume paused uploads while the budget allows. Small messages go before large ones.
 
-        In each class, the oldest of all uploads is tried first, because it may continue even if the budget is
-        exhausted. A resumed upload's share includes its next read, and its stall timer restarts.
+        The upload that began first may continue even if the budget is exhausted, so it is tried first if it is paused.
+        A resumed upload is charged for its next read in advance. Its pause was not the sender's fault, so its timer for
+        detecting a stall restarts.
         """
         for waiting in self._waiting:
             while waiting:

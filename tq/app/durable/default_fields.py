@@ -42,7 +42,11 @@ def without_default_fields(value: Any, data: Any) -> Any:
 
 @lru_cache(maxsize=1024)
 def _fields_of(cls: Any) -> dict[str, tuple[str, Any]]:
-    """Return the attribute name and the default of each field, by the names under which it may be serialized."""
+    """Return ``{serialized name: (attribute name, default)}`` for the fields of a class.
+
+    Dataclasses, attrs classes, Pydantic models and named tuples are supported. A field with an alias is listed under
+    each of its names.
+    """
     if dataclasses.is_dataclass(cls):
         return {
             field.name: (field.name, _default(field.default, field.default_factory))

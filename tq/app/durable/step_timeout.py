@@ -78,8 +78,8 @@ class _StepThread(threading.Thread):
         self._function = function
         self._now_ms = now_ms
         self._variables = copy_context()
-        # This keeps the thread alive while it is being interrupted. Otherwise a new thread could get its thread ID, and
-        # receive the interrupt.
+        # The thread must take this lock before it exits, and ``abandon`` holds it while interrupting the thread.
+        # Otherwise the thread could exit first, and a new thread with the same ID could receive the interrupt.
         self._exit_lock = threading.Lock()
         self._has_returned = False
 
@@ -105,6 +105,7 @@ class _StepThread(threading.Thread):
         self.elapsed_ms = self._now_ms() - started_ms
 
     def _finish(self) -> None:
+        """Record that the function has ended, which prevents any further interrupt, and wake the caller."""
         with self._exit_lock:
             self._has_returned = True
             _abandoned.discard(self)

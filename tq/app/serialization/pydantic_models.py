@@ -48,7 +48,11 @@ def root_model_type(cls: Any) -> Any:
 
 
 def iter_dumps(model: Any) -> Any:
-    """Yield candidate JSON values for a model, the preferred one first. Raises ``ConversionError``."""
+    """Yield several JSON forms of a model, the preferred one first. Raises ``ConversionError``.
+
+    The forms differ in whether they use field aliases and include unset fields. Not every model can read every form, so
+    the caller takes the first one that reads back unchanged.
+    """
     for options in _DUMP_OPTIONS:
         try:
             data = model.model_dump(mode="json", round_trip=True, warnings=False, **options)

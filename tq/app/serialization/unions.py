@@ -168,10 +168,11 @@ def memoize_conversions() -> Iterator[None]:
 
 
 def _is_equivalent(value: Any, candidate: Any) -> bool:
-    """Return whether the deserialized ``candidate`` is an acceptable substitute for ``value``.
+    """Return whether ``candidate``, the result of serializing and deserializing ``value``, is close enough to
+    ``value``.
 
-    Their contents must be equal. Their classes must also match if ``value`` is a set, or a string that was read as an
-    enum member.
+    Their contents must be equal, but their classes may usually differ, as a tuple and a list do. There are two
+    exceptions: a set must keep its class, and a string must not become an enum member.
     """
     is_strict = isinstance(value, Set) or (isinstance(value, str) and isinstance(candidate, enum.Enum))
     return find_difference(value, candidate) is None and (candidate.__class__ is value.__class__ or not is_strict)

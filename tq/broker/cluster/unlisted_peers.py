@@ -27,9 +27,12 @@ class UnlistedPeers:
     """
 
     def __init__(self, config: Config, deadlines: Deadlines, on_change: Callable[[], None]) -> None:
+        # The addresses of the peers that send messages although this node's member list lacks them, by node ID.
         self.entries: dict[str, PeerEntry] = {}
+        # The configured addresses, for peers that have not announced one.
         self._configured = {entry.id: entry for entry in config.cluster.peers}
         self._deadlines = deadlines
+        # Called when ``entries`` changes, to update this node's connections.
         self._on_change = on_change
         self._active: set[str] = set()  # Peers that sent a message since their last check.
 

@@ -119,10 +119,11 @@ class Leadership:
         )  # A dead node must not block its own replacement.
 
     def on_elected(self) -> None:
-        """Propose the first commands of a new term.
+        """Propose the first commands of this node's term as leader.
 
-        They include this node's settings. All nodes must apply the log with the same settings, so the leader's are
-        replicated.
+        ``ClusterForm`` stores the cluster's ID, unless it is stored already. Once that command is applied, so are all
+        earlier entries, and the leader starts serving. All nodes must apply the log with the same settings, so the
+        leader also replicates its own. Finally, it upgrades the log's format version if an upgrade is due.
         """
         context, propose = self._context, self.proposer.propose
         context.log.info("became leader", term=context.node.term)
@@ -147,7 +148,8 @@ class Leadership:
         self.replication_progress.clear()
         self.node_replacement.on_leadership_lost()
         self._context.log.info("became follower", term=node.term, leader=node.leader_id)
-        # This node will free no more queue or task type names, so fail the commands that were waiting for that.
+        # The number of queue and task type names is limited, so a command that needs a new name may be waiting for the
+        # leader to delete unused ones. This node no longer does that, so end the wait, which fails those commands.
         self.name_admission.on_sweep_finished(is_final_attempt=True)
 
     @property
@@ -155,6 +157,11 @@ class Leadership:
         return self._context.router.is_serving
 
     def run_once(self) -> None:
+        """Do one round of the leader's periodic work.
+
+        This transfers leadership if this node's clock is too far off, measures the progress of lagging followers, and
+        runs the background services, such as lease expiry and timers.
+        """
         self.transfer.run_once()
         self.replication_progress.run_once()
         for service in self.services:
@@ -170,9 +177,10 @@ class Leadership:
         return disk_watch.is_low or disk_watch.are_followers_low(context.peer_voter_ids, context.router.reachable)
 
     def update_leases(self, applied: ApplyResult) -> None:
-        """Update the sessions and leases from an applied entry, before its responses are sent.
+        """Update the leader's in-memory table of worker sessions and leases after a log entry was applied.
 
-        One entry can both end and reopen a session, in either order, so the store determines the final state.
+        This runs before the entry's responses are sent. One entry can both end and reopen a session, in either order.
+        Ended sessions are therefore closed first, and an opened session is added only if the store still has it.
         """
         leases = self.leases
         for session in applied.sessions_ended:
@@ -183,8 +191,8 @@ class Leadership:
             record = queries.session_record(self._replica.applier.txn, session)
             if record is not None:
                 leases.open_session(session, *record)
-        for run in applied.grant_runs:
-            leases.add_leases(*run)
+        for leased_batch in applied.grant_runs:
+            leases.add_leases(*leased_batch)
         leases.remove_leases(applied.released)
 
     def notify_workers(self, applied: ApplyResult) -> None:
@@ -197,6 +205,7 @@ class Leadership:
             self.lease_holders.push_cancels(applied.cancels)
         if applied.ready:
             self.claims.on_tasks_ready(applied.ready)
+        # The workers that claimed tasks in this entry may have left some, so offer those to other waiting workers.
         self.claims.wake_for_remaining()
         purged = [id for run in applied.events.runs if run.kind == EventKind.PURGED for id in run.ids]
         task_output_cleanup.remove_purged_lines(self._replica.applier.txn, purged, self.proposer.propose)

@@ -146,11 +146,14 @@ class PubSub:
     # ---- publishing -----------------------------------------------------------------------------
 
     def _drain_publish_queue(self, requester: Requester) -> Iterator[None]:
-        """Publish one client's queued requests in order."""
+        """Handle one client's queued publish requests in order, and reply to each with the number of deliveries.
+
+        A request's ``words`` are the messages to publish. This generator yields regularly, so that other work can run.
+        """
         queue = self._publish_queues[requester]
         while queue:
-            reached = yield from self._publish(queue[0].words)
-            requester.send(m.TellReply(queue[0].rid, reached))
+            delivery_count = yield from self._publish(queue[0].words)
+            requester.send(m.TellReply(queue[0].rid, delivery_count))
             self._queued_bytes -= sum(map(_message_size, queue.popleft().words))
         del self._publish_queues[requester]
 
@@ -210,6 +213,7 @@ class PubSub:
         return subscriber
 
     def _remove_subscriber(self, subscriber: Subscriber) -> None:
+        """Remove a subscriber, together with its timer, its buffered messages and its subscriptions."""
         if subscriber.deadline is not None:
             subscriber.deadline.cancel()
         del self._subscribers[subscriber.id]
@@ -282,6 +286,7 @@ class PubSub:
 
 
 def _message_size(item: PubSubMessage) -> int:
+    """Return the bytes that a message counts against the buffer limits: its data plus a fixed overhead."""
     _topic, _key, data = item
     assert isinstance(data, bytes)
     return limits.PUBSUB_MESSAGE_OVERHEAD_BYTES + len(data)

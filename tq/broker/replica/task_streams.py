@@ -135,8 +135,9 @@ class TaskStreams:
         """Add a partial result to a task's buffer, and evict the oldest data if a size limit is exceeded."""
         buffer = self._buffers.pop(key, None)
         if buffer is None:
-            # Start above all earlier offsets, so that an offset from an evicted buffer or an earlier leader shows as a
-            # gap.
+            # A listener may still have an offset from an evicted buffer or an earlier leader. New offsets start at the
+            # current time in microseconds, above all earlier ones, so that such a listener learns that it missed
+            # results.
             buffer = StreamBuffer(max(self._clock.wall_ms() * 1000, self._highest_offset + 1))
         else:
             self._size -= buffer.size

@@ -17,10 +17,13 @@ class SocketStream:
     def __init__(self, core: ClientCore) -> None:
         self.socket: socket.socket | None = None
         self.unsent: bytes | memoryview = b""
+        # The client's protocol state machine, which produces the bytes to send.
         self._core = core
 
     def open(self, connection: ConnectedSocket) -> None:
-        """Adopt a newly connected socket, and let the core start the handshake."""
+        """Use a newly connected socket, and let the client's protocol state machine (``_core``) queue its HELLO
+        message.
+        """
         self.socket = connection.socket
         self._core.on_connected(connection.auth)
 
@@ -36,9 +39,10 @@ class SocketStream:
         return sock
 
     def resume_write(self, call: Call, written: int) -> None:
-        """Take over a call whose calling thread has already written the first ``written`` bytes directly to the socket.
+        """Finish sending a request whose first ``written`` bytes the calling thread has written directly to the socket.
 
-        The call is registered as in flight, and the rest of its request is buffered for sending.
+        The client's protocol state machine (``_core``) registers the call as awaiting a reply, and produces the whole
+        frame. Only the unwritten rest of that frame is buffered.
         """
         self._core.write(call)
         frame = self._core.take_output()

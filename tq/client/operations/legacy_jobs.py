@@ -25,7 +25,11 @@ WireFilter = dict[str, Any]
 
 
 def apply_cutoff(wire_filter: WireFilter, action: str, as_of_ms: int) -> WireFilter:
-    """Return the filter restricted to tasks that were submitted (for a cancellation) or finished by ``as_of_ms``."""
+    """Restrict a bulk operation's filter, so that it ignores tasks that only start to match after ``as_of_ms``.
+
+    A cancellation is limited to the tasks that were submitted by then. A retry or purge is limited to those that had
+    finished by then. An earlier cutoff in the filter is kept.
+    """
     field = "created_before_ms" if action == "cancel" else "ended_before_ms"
     return {**wire_filter, field: min(as_of_ms + 1, wire_filter.get(field, as_of_ms + 1))}
 
@@ -33,7 +37,11 @@ def apply_cutoff(wire_filter: WireFilter, action: str, as_of_ms: int) -> WireFil
 def job_request(
     operation: bytes, action: str, wire_filter: WireFilter, limit: int | None, delay_ms: int
 ) -> RequestFactory:
-    """Return the request that starts a bulk retry or purge. Resending it returns the operation's progress."""
+    """Return a function that builds the request for a bulk retry or purge, given a request ID.
+
+    ``action`` is "retry" or "purge". ``operation`` is the bulk operation's ID. The first request with that ID starts
+    the operation, and later ones return its progress.
+    """
     if action == "retry":
         return lambda rid: m.RetryTasks(rid, operation, None, wire_filter, limit, delay_ms)
     return lambda rid: m.PurgeTasks(rid, operation, None, wire_filter, limit)
@@ -58,7 +66,10 @@ def cancel_matching(
     """Cancel the matching tasks page by page from the client, and return the final status of this bulk operation.
 
     ``operations`` sends the client's requests. The newest tasks come first, so that tasks submitted meanwhile cannot
-    keep the loop running forever.
+    keep the loop running forever. The filter state "live" selects unfinished tasks.
+
+    In the status, ``done`` counts the tasks that were cancelled or asked to stop, and ``finished`` is true once the
+    whole operation has ended.
     """
     job = Job(to_text(job_id), "cancel", done=0, matched=0, finished=False)
     cursor: bytes | None = None
@@ -71,13 +82,13 @@ def cancel_matching(
             operations, [bytes.fromhex(id.replace("-", "")) for id in unfinished_ids], grace_ms
         )
         stopping, cancelled = states.count(State.RUNNING), states.count(State.CANCELLED)
-        done = job.done + stopping + cancelled
+        cancelled_count = job.done + stopping + cancelled
         job = Job(
             job.operation,
             "cancel",
-            done=done,
+            done=cancelled_count,
             matched=job.matched + len(unfinished_ids),
-            finished=cursor is None or done == limit,
+            finished=cursor is None or cancelled_count == limit,
             asked=job.asked + stopping,  # The running tasks that were asked to stop.
         )
         if progress is not None:
@@ -93,8 +104,13 @@ def cancel_matching(
 def count_matching(
     operations: BaseOperations, action: str, wire_filter: WireFilter, limit: int | None
 ) -> Operation[DryRun]:
-    """Emulate a dry run by listing the tasks that the action would change, for at most ``DRY_RUN_MS``."""
+    """Count the tasks that a bulk cancellation, retry or purge (``action``) would change, without changing them.
+
+    Old nodes cannot do such a dry run, so the client lists the matching tasks instead. It stops after ``DRY_RUN_MS``,
+    and the result then shows that the count is incomplete.
+    """
     deadline_ms = operations.clock.monotonic_ms() + limits.DRY_RUN_MS
+    # A cancellation affects unfinished tasks. A retry or purge affects finished ones.
     states = {name for name in STATE_NAMES if (name in FINAL_STATE_NAMES) is (action != "cancel")}
     if action == "retry":
         states.discard("completed")

@@ -19,10 +19,11 @@ _METHODS: Final = ("retry", "replace", "add_to_chord")
 
 
 def exempt_continuations() -> None:
-    """Make the messages that continue a running Celery task bypass the transactional outbox.
+    """Make Celery's ``retry``, ``replace`` and ``add_to_chord`` publish directly, bypassing the transactional outbox.
 
-    This wraps the ``Task`` methods listed in ``_METHODS`` so that they publish directly. It has no effect outside a
-    Celery worker, or if the methods are already wrapped.
+    The outbox stores messages in the application's database transaction. If that transaction rolled back, the message
+    would be lost, and the task or chord would never finish. This function has no effect outside a Celery worker, or if
+    the methods are already wrapped.
     """
     if "celery.worker" not in sys.modules:
         return
@@ -35,16 +36,20 @@ def exempt_continuations() -> None:
 
 
 def _wrap_to_bypass_outbox(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method of Celery's ``Task`` so that it publishes directly instead of writing to an outbox."""
+    """Wrap a method of Celery's ``Task`` so that it publishes directly to the broker.
+
+    Without the wrapper, the message could be written to the transactional outbox, where a rollback would discard it.
+    """
 
     @wraps(original)
     def method(task: Any, /, *args: Any, **kwargs: Any) -> Any:
-        # An eager task runs its retry or replacement inside this call, and the submissions of that run belong in the
-        # outbox.
+        # An eager task publishes nothing, and runs its retry or replacement inside this call. The tasks that this code
+        # submits are ordinary submissions, so the outbox stays active.
         if task.request.is_eager:
             return original(task, *args, **kwargs)
         with use_outbox(None):
             return original(task, *args, **kwargs)
 
+    # This marker prevents the method from being wrapped twice.
     vars(method)["bypasses_tq_outbox"] = True
     return method

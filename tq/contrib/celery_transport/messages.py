@@ -36,9 +36,11 @@ CURRENT_CHORD: Final[ContextVar[str | None]] = ContextVar("tq-chord", default=No
 def build_task_spec(
     queue: str, message: dict[str, Any], priorities: str = "rabbitmq", *, is_id_taken: bool = False
 ) -> TaskSpec:
-    """Build the tq task for a message. Raises ValueError if its ETA is invalid.
+    """Build the tq task that carries a Celery message. Raises ValueError if the message's ETA is invalid.
 
-    With ``is_id_taken``, another message already has Celery's ID, so the task ID is derived from the delivery tag.
+    ``priorities`` names the broker whose order of priorities is imitated, "rabbitmq" or "redis". The task's ID is
+    normally derived from Celery's ID. Pass ``is_id_taken`` if another message already uses that ID. It is then derived
+    from the message's delivery tag.
     """
     headers, properties = message["headers"], message["properties"]
     name, id = headers.get("task"), headers.get("id")
@@ -50,7 +52,7 @@ def build_task_spec(
     expiration = properties.get("expiration")
     return TaskSpec(
         type=name[: limits.NAME_CHARS_MAX] if name else PLAIN_MESSAGE_TYPE,
-        # Headers come first, because task lists show the beginning.
+        # The headers come first, because task lists read only the beginning of a payload.
         payload=dumps({"headers": headers, **message}).encode(),
         queue=queue,
         priority=PRIORITY_BASE + PRIORITY_STEP[priorities] * min(max(int(properties.get("priority") or 0), 0), 9),
@@ -65,7 +67,11 @@ def build_task_spec(
 
 
 def create_delivery_tag(headers: dict[str, Any]) -> str:
-    """Return the tag that identifies a new message. A chord's body gets the same tag each time it is sent."""
+    """Return the UUID that identifies a new message. It is normally random.
+
+    A chord's body, which is the task that runs after all members of a group, may be sent more than once. Its tag is
+    derived from the chord's ID and its own, so that the repeats can be recognized as duplicates.
+    """
     chord = CURRENT_CHORD.get()
     return str(uuid.uuid4() if chord is None else uuid.uuid5(uuid.NAMESPACE_OID, f"{chord}/{headers.get('id')}"))
 

@@ -59,11 +59,11 @@ class TransactionOutbox:
         return handle.run(partial(_insert, handle.connection, build_rows(submissions)))
 
     def on_commit(self, action: Callable[[], object]) -> None:
-        """Call ``action`` after the transaction commits. The hook is registered in a thread that may use the
-        connection.
+        """Call ``action`` after the transaction commits.
 
-        The action is wrapped in a lambda, because Django logs a hook's errors with the hook's name, and a ``partial``
-        has no name.
+        Django allows only certain threads to use a connection, so ``run_blocking`` registers the hook from such a
+        thread. The action is wrapped in a lambda, because Django logs a hook's errors with the hook's name, and a
+        ``partial`` has no name.
         """
         handle = self.locate()
         handle.run_blocking(lambda: handle.connection.on_commit(lambda: action(), robust=True))
@@ -80,11 +80,13 @@ def find_transaction_outbox() -> TransactionOutbox | None:
 
 
 def create_connection_outbox(connection: Any) -> TransactionOutbox:
-    """Return the outbox for an explicit ``outbox(connection)`` block.
+    """Return the outbox that writes through ``connection``, for an explicit ``outbox(connection)`` block.
 
-    Django's registered connections differ between threads, so they are looked up by alias for each write. Any other
-    connection object is used directly.
+    Each thread has its own object for a connection in Django's settings, and the block may submit tasks from several
+    threads. Such a connection is therefore looked up by its alias for each write. Any other connection object is used
+    directly.
     """
+    # Record which thread owns each connection, so that a coroutine can find the enclosing transaction.
     track_connections()
     alias = connection.alias
     if isinstance(connection, ConnectionProxy) or (alias in connections and connections[alias] is connection):
@@ -108,9 +110,10 @@ def _find_transaction(alias: str) -> ConnectionHandle | None:
 
 
 def _is_in_transaction(connection: Any) -> bool:
-    """Detect ``atomic()`` and ``set_autocommit(False)``.
+    """Return whether a Django connection is in a transaction, begun by ``atomic()`` or ``set_autocommit(False)``.
 
-    A database configured with ``AUTOCOMMIT = False`` needs ``atomic()``, because nothing guarantees a commit otherwise.
+    With ``AUTOCOMMIT = False`` in the settings, autocommit is always off, so that does not show that anyone will
+    commit. Only ``atomic()`` counts for such a database.
     """
     if connection.in_atomic_block:
         return True
@@ -118,7 +121,11 @@ def _is_in_transaction(connection: Any) -> bool:
 
 
 def _insert(connection: Any, rows: Rows) -> None:
-    """Insert outbox rows, and wake this process's relays when the transaction commits."""
+    """Insert rows into the outbox table.
+
+    A relay sends these rows to the brokers. If this process runs any relays, they are woken when the transaction
+    commits, so that they need not wait for their next poll.
+    """
     insert_with_cursor(connection, rows)
     if RUNNING_RELAYS and connection.in_atomic_block:
         connection.on_commit(wake_relays)

@@ -67,9 +67,11 @@ class Watchdog:
     """
 
     def __init__(self, connection: Callable[[], Any]) -> None:
+        # Returns the current connection, or None.
         self._connection = connection
         self._clock = RealClock()
         self._lock = threading.Lock()
+        # When the running statement times out, or None if none is running.
         self._deadline_ms: int | None = None
         self._has_fired = False
         self._closed = threading.Event()
@@ -77,7 +79,11 @@ class Watchdog:
 
     @contextmanager
     def watching(self, errors: tuple[type[Exception], ...]) -> Iterator[None]:
-        """Limit the duration of the block. If the limit causes one of ``errors``, raise NoResponse instead."""
+        """Shut down the connection's socket if the block takes longer than ``RESPONSE_TIMEOUT_S``.
+
+        The blocked database call then fails with one of ``errors``, which is replaced with NoResponse. The watchdog's
+        thread starts on first use.
+        """
         if self._thread is None or not self._thread.is_alive():
             self._closed = threading.Event()
             self._thread = threading.Thread(target=self._watch, name="tq-outbox-watchdog", daemon=True)
@@ -95,12 +101,17 @@ class Watchdog:
                 self._deadline_ms = None
 
     def close(self) -> None:
+        """Stop the watchdog's thread, and wait for it to exit."""
         self._closed.set()
         if self._thread is not None:
             self._thread.join()
         self._thread = None
 
     def _watch(self) -> None:
+        """Check periodically whether the running statement has timed out, and shut down the socket if so.
+
+        This runs on the watchdog's thread until ``close`` is called.
+        """
         while not self._closed.wait(_WATCH_S):
             with self._lock:
                 if self._deadline_ms is not None and self._clock.monotonic_ms() >= self._deadline_ms:
@@ -119,7 +130,11 @@ class Watchdog:
 
 @contextmanager
 def isolated_transaction(database: Database) -> Iterator[None]:
-    """Run a transaction with the relay's settings on a connection in autocommit mode."""
+    """Run the block in a transaction, on a connection that is in autocommit mode.
+
+    ``_BEGIN`` also sets the isolation level and the timeouts. They last only for this transaction, so they cannot
+    affect other users of a pooled connection.
+    """
     try:
         database.run(_BEGIN)
         yield
@@ -168,6 +183,8 @@ class Postgresql(Database):
         return True
 
     def _connect(self) -> Any:
+        """Open a connection in autocommit mode, with a time limit for connecting."""
+        # Disable psycopg's prepared statements, because a pooler such as PgBouncer may share the server connection.
         options = {"prepare_threshold": None} if self._driver.__name__ == "psycopg" else {}
         try:
             connection = self._driver.connect(
@@ -179,6 +196,10 @@ class Postgresql(Database):
         return connection
 
     def run(self, sql: str, *values: Any) -> list[Any]:
+        """Run one SQL statement and return its rows, connecting first if necessary.
+
+        Raises NoResponse if the server does not respond in time.
+        """
         if self._connection is None:
             self._connection = self._connect()
         with self._watchdog.watching(self.errors), self._connection.cursor() as cursor:
@@ -191,11 +212,13 @@ class Postgresql(Database):
         return isolated_transaction(self)
 
     def redact(self, text: str) -> str:
+        """Return an error message with the database's passwords masked, so that it is safe to show."""
         if self._has_ambiguous_password:
             return f"the details are hidden, because the address has an @ that may be part of a password. {_ESCAPING}"
         return redact_urls.redact(text, [*redact_urls.list_secrets(self._parameters), os.environ.get("PGPASSWORD", "")])
 
     def close(self) -> None:
+        """Stop the thread that enforces timeouts, and close the connection. The next statement opens a new one."""
         self._watchdog.close()
         connection, self._connection = self._connection, None
         if connection is not None:
@@ -203,6 +226,9 @@ class Postgresql(Database):
 
 
 def execute(cursor: Any, sql: str, values: tuple[Any, ...]) -> list[Any]:
-    """Implement ``Database.run`` on a cursor that takes ``%s`` placeholders."""
+    """Run one SQL statement on a DB-API cursor, and return its rows, if any.
+
+    The outbox's SQL uses ``?`` placeholders, which are converted to the ``%s`` that the cursor expects.
+    """
     cursor.execute(sql.replace("?", "%s") if values else sql, values or None)
     return list(cursor.fetchall()) if cursor.description else []

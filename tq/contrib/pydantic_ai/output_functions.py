@@ -98,10 +98,10 @@ class _OutputToolset(ExternalToolset[Any]):
             return None
 
     async def _call(self, step_ctx: RunContext[Any]) -> Any:
-        """Call the output function, and move any messages that it enqueues to the step's context, ``step_ctx``.
+        """Call the output function, and make the step store any messages that the function enqueues for the agent.
 
-        The function is already bound to the agent run's context, so its messages would otherwise not be stored with the
-        step.
+        The function enqueues them in the agent run's context, ``_ctx``. A replay does not call the function, so it
+        would lack them. They are therefore moved to the step's context, ``step_ctx``.
         """
         pending = self._ctx.pending_messages
         earlier_ids = {message.enqueue_id for message in pending}
@@ -119,13 +119,17 @@ class _OutputToolset(ExternalToolset[Any]):
 
 
 async def record_if_no_nested_operations(step: AsyncStep[[], Any], function: Callable[[], Awaitable[Any]]) -> Any:
-    """Return a step's stored result. If there is none, call ``function`` and store its result where that is safe.
+    """Return the stored result of ``step``. If there is none, call ``function`` and store its result where that is
+    safe.
 
-    The function runs outside the step, so it may start durable operations such as other steps. If it starts any, its
-    result is not stored, and a replay calls it again.
+    The function runs outside the step, so it may start durable operations such as other steps. A replay has to repeat
+    those operations, so in that case no result is stored and the replay calls the function again.
+    ``STARTED_OPERATIONS`` collects their names.
     """
     call = StepCall(step.identity, current(), (), {})
-    with keep_previous_step():  # Looking up this step must not change the keys of the steps that follow.
+    # A later step's key can depend on the previous step. Histories from tq 0.3.0 lack this step, so it must not count
+    # as the previous one.
+    with keep_previous_step():
         await arun_effects(call.begin())
     if call.has_outcome:
         return call.replay()
@@ -139,7 +143,8 @@ async def record_if_no_nested_operations(step: AsyncStep[[], Any], function: Cal
     if not started_operations:
         with call:
             call.record_result(value)
-        await arun_effects(call.deliver())  # This fixes the result's place in the order that a replay repeats.
+        # Wait for this result's turn, so that concurrent calls end in the same order on a replay.
+        await arun_effects(call.deliver())
     return value
 
 

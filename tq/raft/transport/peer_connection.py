@@ -125,17 +125,22 @@ class PeerConnection:
         self.peer: Ident | None = None  # set once the peer is identified and accepted
         self.send_queue = SendQueue()
         self.is_closed = False
+        # The reason and the code in the BYE frame with which the peer closed the connection, if it sent one.
         self.bye_reason: str | None = None
         self.bye_code = b""
-        self._rejection_code = b""  # sent with this node's BYE
+        self._rejection_code = b""  # Why this node rejected the peer. It is sent in this node's BYE frame.
+        # Whether this node opened or accepted the connection.
         self._side = side
+        # This node's own identity.
         self._ident = ident
         self._validate_peer = validate_peer
         self._clock = clock
+        # The exchange that proves that both nodes have the cluster secret. None once it has finished.
         self._handshake: Handshake | None = Handshake(side, secret, random)
         self._reader = MessageReader()
         self._opened_ms = self._last_received_ms = clock.monotonic_ms()
         self._ping_sent_ms: int | None = None
+        # The last bytes of the finished handshake, until they are sent.
         self._handshake_output = b""
 
     # ---- bytes ------------------------------------------------------------------------------------

@@ -56,7 +56,10 @@ class Writer:
             self._has_backlog.set()
 
     async def run(self) -> None:
-        """Send the output that ``flush`` could not, until cancelled."""
+        """Run until cancelled, and send the remaining output whenever the socket did not accept all of it immediately.
+
+        ``flush`` writes without blocking, and sets ``_has_backlog`` if bytes are left over.
+        """
         while True:
             await self._has_backlog.wait()
             self._has_backlog = trio.Event()
@@ -288,13 +291,15 @@ class PeerTransport:
         )
 
     async def _receive(self, connection: ConnectionHandle, stream: PeerStream) -> None:
-        """Process incoming data until the connection closes or its handshake or keepalive deadline may have passed.
+        """Process incoming data until the connection closes, or until its handshake or keepalive deadline must be
+        checked.
+
+        A timeout for each read would be expensive, so one timeout covers many reads. Incoming data usually moves the
+        deadline later, and the outdated timeout then causes only a harmless extra check (``tick``). The deadline moves
+        earlier only when the peer identifies itself or responds to a ping. This method then returns, and the caller
+        calls it again.
 
         Raises ProtocolError for invalid data, and EOFError if the peer closes the stream.
-
-        One cancel scope covers many reads. Incoming data usually moves the deadline later, and one spurious wakeup per
-        second is cheaper than a scope per message. The deadline moves earlier only on identification and on a response
-        to a ping.
         """
         protocol = connection.protocol
         due_ms = protocol.next_deadline_ms

@@ -1,10 +1,10 @@
-"""An in-memory index of the ready tasks in each queue, so that a claim reads only what it needs.
+"""An in-memory index of the ready tasks in each queue, so that a worker's claim reads only what it needs. A *lane*
+holds a queue's ready tasks of one type that require the same worker features (``feature_queues.py``).
 
-A *lane* holds a queue's ready tasks of one type that require the same worker features (``feature_queues.py``). The
-READY table holds the order of the tasks. This index holds the number of tasks in each queue and lane, which it loads
-from the store's counters. If a claim takes from several lanes of a queue, the index also holds the sorted *heads*,
-which are the first task of each lane. A claim's cost therefore depends on what it takes, not on how many tasks or task
-types are waiting.
+The READY table holds the order of the tasks. This index holds the number of tasks in each queue and lane, which it
+loads from the store's counters. If a claim takes from several lanes of a queue, the index also holds the sorted
+*heads*, which are the first task of each lane. A claim's cost therefore depends on what it takes, not on how many tasks
+or task types are waiting.
 
 Heads are maintained lazily: removing a task marks its lane as stale, and the next claim that needs the head reads it.
 
@@ -78,16 +78,18 @@ class ReadyIndex:
         self.counts_by_lane: dict[QueueLane, int] = {}  # The number of ready tasks, by (queue, lane).
         self.lanes_by_queue: dict[int, dict[int, None]] = {}  # The lanes that have ready tasks.
         self._counts = counts
-        self._heads_by_queue: dict[int, _QueueHeads] = {}  # Only for queues whose lanes a claim has merged.
+        # The first task of each lane, by queue. A queue is added when a claim first takes from several of its lanes.
+        self._heads_by_queue: dict[int, _QueueHeads] = {}
         for key, value in scan(txn, Table.COUNTS, b"r"):  # The prefix of the `keys.count_ready` counters.
             _, queue, lane = keys.COUNT_READY.unpack(key)
             self.counts_by_lane[queue, lane] = keys.unpack_u64(value)
             self.lanes_by_queue.setdefault(queue, {})[lane] = None
 
     def add(self, queue_lane: QueueLane, count: int, position: Position) -> None:
-        """Count tasks that have become claimable in a queue and lane, the first of them at ``position``.
+        """Record that ``count`` tasks have become ready in a ``(queue, lane)``.
 
-        The lane's cached first task is updated too.
+        ``position`` is the sort key of the first of them. It becomes the lane's cached first position if it sorts
+        earlier.
         """
         queue, lane = queue_lane
         old_count = self.counts_by_lane.get(queue_lane, 0)
@@ -100,8 +102,10 @@ class ReadyIndex:
         self._counts.add(keys.count_ready(queue, lane), count)
 
     def remove(self, queue_lane: QueueLane, count: int) -> None:
-        """Stop counting tasks that are no longer claimable in a queue and lane, and forget the lane's cached first
-        task.
+        """Record that ``count`` tasks in a ``(queue, lane)`` are no longer ready.
+
+        The lane's first task may be among them, so its cached position is discarded. Empty lanes and queues are
+        removed.
         """
         queue, lane = queue_lane
         remaining = self.counts_by_lane[queue_lane] - count
@@ -135,7 +139,12 @@ class ReadyIndex:
         ]
 
     def find_only_lane(self, queue: int, lanes: set[int]) -> int | None:
-        """Return the lane if exactly one of the worker's ``lanes`` has ready tasks in the queue, otherwise None."""
+        """Return the only one of the worker's ``lanes`` that has ready tasks in the queue, or None if none or several
+        do.
+
+        A claim that takes from one lane does not have to merge the order of several. The loop runs over the smaller
+        collection, for speed.
+        """
         ready_lanes = self.lanes_by_queue[queue]
         smaller, larger = (ready_lanes, lanes) if len(ready_lanes) <= len(lanes) else (lanes, ready_lanes)
         match = None
@@ -147,11 +156,11 @@ class ReadyIndex:
         return match
 
     def heads_in_order(self, txn: ReadTxn, queue: int, lanes: set[int]) -> Iterator[tuple[Position, int]]:
-        """Iterate over ``(position, lane)`` for the first ready task of each of the worker's ``lanes``, in grant order.
+        """Iterate over ``(position, lane)`` for the first ready task in each of the worker's ``lanes``.
 
-        First tasks that are not cached (``stale``) are read from the store. If the worker runs only a few of the
-        queue's lanes, only those are read and sorted. The iterator becomes invalid as soon as a task is added or
-        removed.
+        The order is the one in which the queue assigns tasks to workers. Positions that are not cached (``stale``) are
+        read from the store. If the worker can run only a few of the queue's lanes, only those are read and sorted. The
+        iterator becomes invalid as soon as a task is added or removed.
         """
         ready_lanes = self.lanes_by_queue[queue]
         queue_heads = self._heads_by_queue.get(queue)
@@ -165,7 +174,11 @@ class ReadyIndex:
         return (head for head in queue_heads.order if head[1] in lanes)
 
     def _refresh_heads(self, txn: ReadTxn, queue: int, queue_heads: _QueueHeads, lanes: list[int]) -> None:
-        """Read the position of the first ready task in each of these lanes from the store, and cache it."""
+        """Read the first ready task of each of these lanes from the store, and cache its position in ``queue_heads``.
+
+        A position is the part of the task's key that determines its order in the queue. The lanes must be marked as
+        stale (not cached), and that mark is removed.
+        """
         for lane in lanes:
             prefix = keys.READY_PAIR.pack(queue, lane)
             first_key, _id = txn.scan(Table.READY, prefix, keys.prefix_end(prefix), 1)[0]

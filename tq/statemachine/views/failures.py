@@ -46,7 +46,11 @@ _SLASHES: Final = re.compile(r"[/\\]")
 
 
 def error_location(traceback: str) -> str:
-    """Return a location such as ``shop/mail.py:send``, or an empty string if there is no Python frame."""
+    """Return where in the application's code an error was raised, such as ``shop/mail.py:send``.
+
+    That is the traceback's innermost frame outside the standard library and installed packages. The result is an empty
+    string if there is no such frame.
+    """
     frames = [(path, name) for path, name in _FRAME.findall(traceback) if _LIBRARY_PATH.search(path) is None]
     if not frames:
         return ""
@@ -76,14 +80,18 @@ class FailureGroup:
     steps: dict[int, int] = attrs.field(factory=dict)
 
     def add(self, failure: Failure) -> None:
-        """Count a failure in the totals and in its time bucket (``steps``). The latest one becomes the example."""
+        """Add a failure to the group's counts. The most recent failure becomes the group's example.
+
+        ``steps`` counts the failures in each period of ``STEP_MS``. ``compensated`` counts the dead tasks whose
+        completed steps were undone.
+        """
         if failure.is_dead:
             self.dead += 1
             self.compensated += failure.is_compensated
         else:
             self.retrying += 1
-        step = failure.at_ms // STEP_MS
-        self.steps[step] = self.steps.get(step, 0) + 1
+        bucket = failure.at_ms // STEP_MS
+        self.steps[bucket] = self.steps.get(bucket, 0) + 1
         self.first_ms = min(self.first_ms or failure.at_ms, failure.at_ms)
         if failure.at_ms >= self.last_ms:
             self.last_ms, self.example, self.message = failure.at_ms, failure.id, failure.message
@@ -147,6 +155,10 @@ class FailureSearch:
                     yield
 
     def _add(self, failure: Failure) -> None:
+        """Add a failure to the group of its kind.
+
+        If that would create too many groups, the failure is dropped and the search is marked as incomplete.
+        """
         group = self.groups.get(failure.kind)
         if group is None:
             if len(self.groups) == GROUPS_MAX:
@@ -165,7 +177,8 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
     row = find_last_error(txn, task)
     if row is not None:
         at_ms, error = row[history.ROW_ENDED_MS], stored_text.reword_error(row[history.ROW_ERROR], task.timeout_ms)
-    # A task can be dead without a failed attempt, for example after its deadline. Report why it ended instead.
+    # A task can be dead without a failed attempt, for example after its deadline. Report why it ended instead, provided
+    # that the cluster's log format is new enough for error filters to match such a reason.
     elif task.state is State.DEAD and format_version.load(txn) >= END_ERRORS_FORMAT:
         at_ms, error = task.ended_ms, t.final_state_error(task)
     else:
@@ -174,7 +187,8 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
     error_type, message, traceback = error
     kind = (queue, type_, error_type, error_location(traceback))  # Failures are grouped by this key.
     is_dead, steps = task.state is State.DEAD, step_log.read_header(txn, task)
-    # A dead task with steps can still be compensated (`is_undone`) later, so its failure must not be cached.
+    # The steps of a dead task may be compensated (`is_undone`) later. Its failure would then change, so the next search
+    # must read it again.
     may_change = is_dead and bool(task.flags & t.HAS_CHECKPOINT_OR_STEPS) and not steps.is_undone
     return Failure(kind, is_dead, at_ms, id, message[:MESSAGE_CHARS_MAX], steps.is_undone, may_change)
 

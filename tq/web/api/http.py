@@ -239,7 +239,8 @@ def unquote_header(text: str) -> str:
 def build_error_response(error: TqError) -> Response:
     """Convert an error to an RFC 9457 problem response, with ``Retry-After`` or ``WWW-Authenticate`` if needed."""
     status, problem = build_problem(error)
-    headers = {"Cache-Control": "no-store"}  # The response to a crash does not pass through the middleware.
+    # Middleware normally adds this header, but the response to an unexpected exception bypasses the middleware.
+    headers = {"Cache-Control": "no-store"}
     retry_after_s = get_retry_after_s(error)
     if retry_after_s is not None:
         headers["Retry-After"] = str(retry_after_s)
@@ -309,6 +310,7 @@ def _parse_raw_task(query: Mapping[str, Sequence[str]], body: bytes, content_typ
     fields = {name: validators[name].parse(name, texts) for name, texts in query.items()}
     if content_type is not None:
         fields["content_type"] = TASK.validators["content_type"].validate("Content-Type", content_type)
+    # The field is named for its JSON form. The factory takes the decoded bytes.
     return TASK.factory(payload_base64=body, **fields)
 
 
