@@ -49,7 +49,11 @@ def current_path(path: str) -> str:
 
 
 def stored_path(path: str) -> str:
-    """Return the module path to write into step records, which workers of release 0.3.0 may have to read."""
+    """Return the module path to write into a step record, given the module's current ``path``.
+
+    Workers of release 0.3.0 may have to import the stored path, and they know only the old module names. If one of the
+    old names in ``PERMANENT`` has moved to ``path``, that old name is returned. Any other path is returned unchanged.
+    """
     if not path.startswith("tq."):
         return path
     return next((old for old in PERMANENT if old_paths()[old] == path), path)
@@ -69,6 +73,7 @@ class OldPathFinder:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        """Offer to load the module ``name`` if it is an old path of a module that has moved. Otherwise return None."""
         if current_path(name) == name:
             return None
         # This class does not derive from importlib.abc.Loader, because that module takes 20 ms to import.
@@ -78,6 +83,11 @@ class OldPathFinder:
         """Let Python create a default module."""
 
     def exec_module(self, module: ModuleType) -> None:
+        """Make the old module name an alias of the module's current path, with a deprecation warning.
+
+        There is no warning for the old names that stay supported permanently. An old package is not aliased, but
+        forwards attribute lookups to the current package.
+        """
         old = module.__name__
         if is_old_package(old):
             # The package stays an empty placeholder. If it were the current package, Python would find the modules in

@@ -208,8 +208,9 @@ class RealDisk:
     def __init__(self, root: str, *, may_be_remote: bool = False) -> None:
         """Create the directory if necessary, and detect its file system.
 
-        ``lock`` later rejects an empty directory on a network or FUSE file system, unless ``may_be_remote`` is true. A
-        directory that already has data is always allowed.
+        Locks and syncs are unreliable on network and FUSE file systems. ``lock`` therefore rejects a directory on one,
+        unless ``may_be_remote`` is true. Only an empty directory is rejected, so a node that already has data there can
+        still start.
         """
         self.root = os.path.abspath(root)
         self._lock_descriptor = -1

@@ -20,6 +20,7 @@ def preview_arguments(payload: bytes, key: str | None = None) -> str:
     first.
     """
     prefix = payload[: limits.LIST_PAYLOAD_BYTES_MAX]
+    # The payload of a Celery task has headers that describe its arguments. For other payloads, this is None.
     headers = celery_tasks.parse_headers(prefix)
     text = _format_call(prefix) if headers is None else celery_tasks.format_arguments(headers)
     if key is not None:

@@ -100,7 +100,8 @@ class ClientBase(Unpicklable):
         addresses = brokers_default() if brokers is None else brokers
         self._clock = clock or SteadyClock()
         self._random = random or RealRandom()
-        # Clients that share `pins` and have the same addresses also share the record of which cluster they use.
+        # A client remembers which cluster it reached first, and refuses to use another. Clients with the same ``pins``
+        # and the same addresses share that record.
         self._connection_options = ConnectionOptions(
             addresses if isinstance(addresses, str) else check_texts("brokers", addresses),
             api_key=api_key, tls=tls, ca_file=ca_file, insecure=insecure, pins=pins,
@@ -113,7 +114,8 @@ class ClientBase(Unpicklable):
         self._chain = chain if chain.has_request_hooks else None  # The middleware that wraps each request.
         self._operations = Operations(self._core, self._clock, self._random, to_ms("timeout", timeout), chain)
         self._operations.caller_name = replace_surrogates(current_user())
-        # Outbox rows record the brokers that they are meant for, unless the client uses the built-in default address.
+        # A task can be written to a database table (an outbox), from which a relay submits it later. Such rows name
+        # these brokers, so that no relay sends them to another cluster. The built-in default address is not recorded.
         if brokers is not None or os.environ.get("TQ_BROKERS"):
             self._operations.destination = tuple(self._connection_options.addresses)
         self._create_driver()
@@ -256,7 +258,15 @@ class EventsBase(Unpicklable):
         count: Callable[[], int],
         only: EventFilters,
     ) -> None:
-        """Create the subscription. ``put`` buffers an event or a final error, and ``count`` returns the buffer size."""
+        """Create the subscription.
+
+        Args:
+            id: The task whose events to receive, or None for all tasks.
+            after: The position of the last event that was already received, or None.
+            put: Adds an event, or the error that ends the subscription, to the buffer.
+            count: Returns the number of items in the buffer.
+            only: Filters on the events' queue, task type and kind.
+        """
         raw = None if id is None else to_bytes("id", id)
         if after is not None:
             ((index, ordinal),) = check_pairs(

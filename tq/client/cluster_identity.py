@@ -139,9 +139,10 @@ class _Probe(Client):
         super().__init__([format_address(address) for address in addresses], tls=False, reach=0, name="tq-outbox")
 
     def _create_driver(self) -> None:
-        """Replace the connection options with anonymous ones that use the given TLS settings, and create the driver.
+        """Remove the API key from the connection options, and then let the client set up its I/O as usual.
 
-        The options' constructor cannot take ready-made TLS settings, so they are assigned afterwards.
+        The new options use the probe's TLS settings. Their constructor cannot take ready-made settings, so those are
+        assigned afterwards.
         """
         self._connection_options = _AnonymousOptions(
             [format_address(address) for address in self._connection_options.addresses], tls=False

@@ -46,7 +46,10 @@ class Connection(ClientConnection):
     """A client connection that can also send requests that are already encoded."""
 
     def send_encoded(self, rid: int, reply_type: int, frame: bytes) -> bytes:
-        """Register an encoded request as in flight, and return its frame. The connection must be open."""
+        """Record that request ``rid`` awaits a reply of ``reply_type``, and return ``frame`` for the caller to send.
+
+        Like ``send``, this does no I/O. The connection must be open.
+        """
         assert self.state is State.OPEN, f"cannot send a request while the connection is {self.state.value}"
         assert rid not in self._in_flight, f"request ID {rid} is already in flight"
         self._in_flight[rid] = reply_type

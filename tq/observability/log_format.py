@@ -41,6 +41,7 @@ class Line(str):
 
     @classmethod
     def of(cls, text: str, values: Values) -> Line:
+        """Return the rendered ``text`` as a string that also carries the ``values`` that it was rendered from."""
         line = cls(text)
         line.values = values
         return line
@@ -99,7 +100,11 @@ def rename_clashing_keys(values: Mapping[Any, Any], taken: Container[str]) -> Va
 
 
 def with_fields(values: Mapping[str, Any], fields: Mapping[str, str]) -> Values:
-    """Add tq's own ``fields`` to a line. A different value of the same name is kept under another name."""
+    """Return a log line's ``values`` together with the ``fields`` that tq adds.
+
+    If the application has logged a different value under one of the same names, that value is kept with the prefix
+    ``extra_``.
+    """
     others = {name: value for name, value in values.items() if not (type(value) is str and fields.get(name) == value)}
     return {**fields, **rename_clashing_keys(others, fields)}
 
@@ -115,7 +120,11 @@ def error_of(values: Mapping[str, Any]) -> BaseException | None:
 
 
 def has_escape(values: Mapping[str, Any]) -> bool:
-    """Return whether a string or the exception among ``values`` contains the escape character."""
+    """Return whether a logged name, string or exception among ``values`` contains the ESC character.
+
+    If none does, any terminal escape sequences in the rendered line are the renderer's own colours, and are safe to
+    print.
+    """
     texts = [value for value in (*values, *values.values()) if isinstance(value, str)]
     error = error_of(values)
     if error is not None:
@@ -124,13 +133,19 @@ def has_escape(values: Mapping[str, Any]) -> bool:
 
 
 def values_of(record: logging.LogRecord) -> Values:
-    """Return the values of a record of ``logging``. Raises if the message does not fit its arguments."""
+    """Convert a standard ``logging`` record to the dictionary of named values that the renderers take.
+
+    Raises if the record's format string does not fit its arguments.
+    """
     extra = {name: value for name, value in vars(record).items() if name not in RECORD_ATTRIBUTES}
+    # A ``Line`` is an already rendered message that carries its original values.
     if isinstance(record.msg, Line) and not record.args:
         values = dict(record.msg.values)
     elif isinstance(record.msg, dict) and "_logger" in extra:  # structlog's `wrap_for_formatter`
         values = dict(record.msg)
     else:
+        # ``Coloured`` is a ``str`` subclass that marks the message's colours as safe. ``getMessage`` would lose the
+        # mark.
         message = record.msg if isinstance(record.msg, Coloured) and not record.args else record.getMessage()
         values = {"event": message, **rename_clashing_keys(extra, RECORD_FIELDS)}
     values |= {"level": record.levelname.lower(), "logger": record.name}

@@ -137,7 +137,11 @@ class Candidate:
         )
 
     def on_vote_granted(self, peer: str, term: int, now_s: float) -> None:
-        """Record that PySyncObj voted for ``peer`` in ``term``. The vote is held until it is synced."""
+        """Restart the election timer and queue the reply, after the Raft library (PySyncObj) has voted for ``peer``.
+
+        The reply is sent only once the vote is on disk. Otherwise this node could crash, forget the vote, and vote
+        again in the same term.
+        """
         self._elections.restart_timer(now_s)
         self._unsynced_votes.hold([(peer, Vote(term))])
 

@@ -46,8 +46,10 @@ class LmdbIntake:
             self._file.sync()
 
     def finish(self, applied_index: int) -> None:
-        """Sync the complete snapshot, check that it holds the state at ``applied_index``, and add this node's own
-        rows.
+        """Sync the fully received snapshot, check that it holds the state at ``applied_index``, and prepare it for use.
+
+        A few rows of a store describe the node itself and are not replicated. The snapshot has the sender's, which are
+        replaced with this node's.
         """
         file = self._file if self._file is not None else self._create()
         real_path = self._disk.real_path(self._path)
@@ -98,7 +100,11 @@ class LmdbIntake:
             self._disk.remove(self._directory)
 
     def move_into(self, directory: str) -> None:
-        """Replace the data file in ``directory``, whose store must be closed. Raises OSError."""
+        """Make the received snapshot the data file of the store in ``directory``, and delete the staging directory.
+
+        That store must be closed. Its LMDB lock file belongs to the old data file, so it is deleted first. Raises
+        OSError.
+        """
         disk = self._disk
         lock = f"{directory}/{lmdb_file.LOCK_NAME}"
         if disk.exists(lock):

@@ -360,7 +360,8 @@ class LmdbStore:
     def rollback(self) -> None:
         """Discard all changes since the last checkpoint. Snapshot copies in progress are aborted."""
         self._check_open()
-        self._abort_copies(until_ms=None)  # otherwise, the abort would wait for running copies
+        # Aborting the write transaction would block until the copies have finished.
+        self._abort_copies(until_ms=None)
         self._inner.abort()
         self._begin()
 
@@ -404,8 +405,10 @@ class LmdbStore:
             self._open_copies.remove(copy)
 
     def intake(self) -> LmdbIntake:
-        """Create the staging file for a snapshot that will replace this store. Rows that belong to this node are
-        carried over.
+        """Return the object that receives a snapshot into a staging file, which will later replace this store.
+
+        A few rows of the store describe this node itself and are not replicated. They are read now, to be added to the
+        snapshot.
         """
         self._check_open()
         local_rows = self._txn.scan(Table.META, LOCAL_PREFIX, prefix_end(LOCAL_PREFIX), LOCAL_ROWS_MAX)

@@ -29,6 +29,7 @@ class AsyncioLoop(HandoffLoop):
             runner.run(self._serve())
 
     async def _serve(self) -> None:
+        """Keep the event loop running until it is closed. Handlers run on it as separate asyncio tasks."""
         self._loop = asyncio.get_running_loop()
         self._closed = asyncio.Event()
         await self._closed.wait()
@@ -38,6 +39,7 @@ class AsyncioLoop(HandoffLoop):
 
     def external_work(self) -> int:
         """Return the number of real threads and sockets that this loop's coroutines are waiting for."""
+        # ``_loop`` does not exist until the loop's thread has started.
         loop = getattr(self, "_loop", None)
         return loop.external_work if isinstance(loop, VirtualEventLoop) else 0
 
@@ -101,6 +103,9 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
         return self._thread_job_count + len(self._virtual_selector.get_map()) - self._internal_socket_count
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+        """Run ``func`` on a real thread, and count the job until it ends, so that virtual time does not run ahead of
+        it.
+        """
         future = super().run_in_executor(executor, func, *args)
         self._thread_job_count += 1
         future.add_done_callback(self._on_thread_job_done)
@@ -126,12 +131,14 @@ class VirtualSelector(selectors.DefaultSelector):
         self._loop = loop
 
     def select(self, timeout: float | None = None) -> Any:
-        """Return the sockets that are ready. If the loop would have to wait, first let the simulation run.
+        """Return the sockets that are ready. If the event loop has nothing to do, first let the simulation run.
 
-        The simulation receives the virtual time of the loop's next timer, and returns the real timeout to use.
+        ``on_idle`` receives the virtual time of the loop's next timer, and runs the simulation. It returns the real
+        number of seconds for which to wait for sockets.
         """
         ready = super().select(0)
         if ready:
+            # Tell the simulation that a coroutine is making progress.
             self._loop.has_run = True
         if ready or (timeout is not None and timeout <= 0):
             return ready

@@ -32,12 +32,15 @@ class _CrashRun(MemoryBroker):
     def run_task(
         self, task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], signals: Mapping[Any, Any], crash_at: int
     ) -> tuple[Any, int]:
-        """Run the task, crashing at write number ``crash_at`` (or ``NEVER``).
+        """Run the task to its end, and return its outcome and the number of writes that it sent to the broker.
 
-        Return its outcome and number of writes.
+        The writes are the step records and the final result. The worker is killed just before write number
+        ``crash_at``, unless that is ``NEVER``. ``signals`` maps signals to the values to send to the task. The outcome
+        is the task's result, or a comparable description of its error.
         """
         injector = CrashInjector(crash_at)
         self.use(task.app)
+        # Start two workers, so that one can take over when the injector kills the other.
         for _ in range(2):
             self.worker(task.app).writes = injector
         handle = task.submit(*args, **kwargs)
@@ -65,7 +68,14 @@ class _CrashRun(MemoryBroker):
         return self.failure is not None and not is_deliberate
 
     def _check_replay(self, id: bytes) -> None:
-        """Raise ``AssertionError`` if a step ran twice, has ambiguous calls, or was skipped by the last replay."""
+        """Raise ``AssertionError`` if the finished task ``id`` did not replay its steps safely.
+
+        There are three such faults:
+
+        - A step ran again after its result was stored.
+        - Concurrent calls of a step had equal arguments but different results, so a replay could swap the results.
+        - The last run skipped a step that an earlier run had stored.
+        """
         leader = self._runtime.leader()
         assert leader is not None, "a single-node broker is always the leader"
         txn, rows = self._runtime.broker(leader).txn, []
@@ -77,7 +87,8 @@ class _CrashRun(MemoryBroker):
         repeated = [row.name for row in rows if counts[row.key] > 1]
         assert not repeated, f"step {repeated[0]} ran again after its result was stored"
         runs = [context for context in self._runtime.contexts if context is not None and context.id_bytes == id]
-        # A run's codec is set when its task function is called, so this omits the runs that ended before that.
+        # Keep only the runs that reached the task's function. Only those have a ``codec``, which is set just before the
+        # call.
         called = [context for context in runs if context.codec]
         ambiguous = sorted(
             name for context in called if context.step_log for name in context.step_log.ambiguous_calls.step_names

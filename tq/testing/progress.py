@@ -23,6 +23,10 @@ class DrivingChannel:
     """A ``def`` handler's channel to the broker. Each request runs the simulation until its response has arrived."""
 
     def __init__(self, channel: Channel, drive: Drive) -> None:
+        """Wrap the worker's real ``channel``. ``drive(None, condition)`` runs the simulation until the condition holds.
+
+        The methods that wait for no response need no wrapping, so they are reused directly.
+        """
         self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
         self.has_backlog = channel.has_backlog
         self._channel = channel
@@ -57,8 +61,10 @@ class DrivingChannel:
         done(results[0])
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
-        """Store step records, and run the simulation until the broker responds. ``done`` is called even if the worker
-        stops.
+        """Send step records to the broker, and run the simulation until it responds. Pass the response to ``done``.
+
+        ``number`` is the position of the first record in the task's step history. If the worker stops before the
+        response arrives, ``done`` receives a ``StaleFence`` error instead.
         """
         results: list[WriteResult] = []
         self._channel.append_steps(context, number, rows, results.append)
@@ -95,8 +101,10 @@ class PostingChannel:
     def fetch_page(
         self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
-        """Pass a request for dependency results or step history to the real channel, and call ``done`` on the event
-        loop.
+        """Request a page of the task's step history (``is_step_log``) or of its dependency results.
+
+        The arguments go to the worker's real channel. When the page arrives, ``done`` is called with it on the
+        handler's event loop.
         """
         self._channel.fetch_page(context, number, cursor, lambda page: self._post(lambda: done(page)), is_step_log)
 

@@ -19,7 +19,7 @@ BACKGROUND_TIMERS: Final = frozenset(
 
 @contextmanager
 def waiting_without_timeout(runtime: SimRuntime) -> Iterator[None]:
-    """Count the block as a wait without a timeout."""
+    """Count the caller as waiting without a timeout during the block. If everyone waits like that, it is a deadlock."""
     runtime.untimed_waits += 1
     try:
         yield
@@ -50,10 +50,11 @@ def is_quiescent(runtime: SimRuntime) -> bool:
 
 
 def _is_deadlocked(runtime: SimRuntime) -> bool:
-    """Return whether the calling task handler, all handler coroutines and the test are waiting without timeouts.
+    """Return whether the calling task handler, all other handlers and the test are waiting without a timeout.
 
-    Return False if the caller is the test itself, rather than a handler or a thread that called the simulation during
-    another thread's call. Only a handler gets the deadlock error, and the test then sees that handler's failure.
+    None of them can then continue. The deadlock error must be raised in a handler, so that the test sees it as that
+    task's failure. The result is therefore always False if the test itself calls this. A thread that enters the
+    simulation while another thread is running it (a *secondary caller*) counts as a handler.
     """
     if not (runtime.is_in_handler or runtime.scheduler.is_secondary_caller):
         return False

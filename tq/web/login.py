@@ -34,6 +34,7 @@ class LoginCookies:
         """Store a login token in the browser. With ``is_secure``, the browser sends it only over HTTPS."""
         login = logins.parse(token)
         assert login is not None, "the broker returned a login token that cannot be parsed"
+        # Remember which cluster this is, to find its cookie among those of other clusters on the same host.
         self._cluster_id_prefix = login.cluster
         response.set_cookie(
             COOKIE_PREFIX + login.cluster, token, logins.LOGIN_MS // 1000, path=self._path, secure=is_secure, httponly=True, samesite="lax"

@@ -52,9 +52,17 @@ class WorkflowHandle(TaskHandle[R]):
         steps: list[TaskHandle[Any]],
         rescues: list[TaskHandle[Any]],
     ) -> None:
+        """Create the handle of a submitted workflow.
+
+        Args:
+            submitted: The broker's response for the workflow's last task or group.
+            decode: Deserializes the workflow's result.
+            steps: A handle for each task or group in the workflow's chain, in order.
+            rescues: The handles of the workflow's ``on_failure`` tasks.
+        """
         super().__init__(app, submitted, decode)
         self.steps = steps
-        self._error_handlers = rescues  # The parameter keeps its released name.
+        self._error_handlers = rescues  # The parameter is public, so it cannot be renamed to match.
 
     def __reduce__(self) -> Any:
         _factory, (owner, submitted) = super().__reduce__()
@@ -368,7 +376,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
 
 
 def check_failure_policy(failed: object) -> None:
-    """Raise ``InvalidRequest`` unless ``failed`` is a valid policy."""
+    """Raise ``InvalidRequest`` unless ``failed`` names a way to treat a group's failed members in its results."""
     if failed not in get_args(FailurePolicy):
         raise InvalidRequest.of("failed", failed, 'must be "stop", "skip" or "keep"')
 
@@ -381,6 +389,10 @@ def _raise_outcome_error(info: TaskInfo) -> None:
 
 
 def _handle_of(cls: Any, owner: Any, submitted: Submitted, *arguments: Any) -> WorkflowHandle[Any]:
-    """Unpickle a workflow handle. ``owner`` is the last task or the app. Pickles refer to this function by name."""
+    """Rebuild a workflow handle of class ``cls`` when it is unpickled. Pickles refer to this function by name.
+
+    ``owner`` is the task definition of the workflow's last task, or the app itself. It supplies the app and the
+    function that decodes the result. ``arguments`` are the remaining constructor arguments.
+    """
     handle: WorkflowHandle[Any] = cls(getattr(owner, "app", owner), submitted, owner.decode, *arguments)
     return handle

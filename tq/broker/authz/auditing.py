@@ -44,8 +44,11 @@ class Auditor:
     ) -> None:
         """Propose a command to the Raft log, wrapped in an audit record if auditing is enabled.
 
-        Auditing can be off, because an audit record needs a newer log format, which prevents a downgrade of tq. If the
-        command itself needs that format, the record costs nothing extra, so such a command is always audited.
+        Audit records need a newer log format, and writing that format prevents a downgrade of tq. Auditing is therefore
+        not always enabled. A command that needs the newer format anyway is always audited.
+
+        ``operations`` is the maximum number of tasks that the command changes, and ``size`` is in bytes. ``done``
+        receives the result and the log index.
         """
         if command.format >= Audited.SINCE or self._is_enabled():
             # These commands can reject individual tasks. Such rejections get a second audit record.

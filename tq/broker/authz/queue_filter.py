@@ -119,7 +119,11 @@ def redact_errors(txn: ReadTxn, requester: Requester, items: Items) -> Items:
 
 
 def merge_hidden(items: Items, hidden: Mapping[int, Any]) -> Items:
-    """Merge the results of the visible items, in order, with the results in ``hidden``, which are keyed by position."""
+    """Return one result for each item of a request, in the request's order.
+
+    Items that refer to queues that the caller may not see were left out of the command. ``hidden`` has their results,
+    keyed by position in the request. ``items`` has the results of all other items, in order.
+    """
     if not hidden:
         return items
     visible_results = iter(items)
@@ -132,9 +136,10 @@ def merge_hidden(items: Items, hidden: Mapping[int, Any]) -> Items:
 def find_hidden_leases(
     txn: ReadTxn, leases: LeaseTable, requester: Requester, items: Sequence[Sequence[Any]]
 ) -> dict[int, Any]:
-    """Return a "stale" result, by position, for each reported task that the worker's API key may not see.
+    """Return the responses for the tasks in a worker's request that the worker's API key may not see.
 
-    Each item starts with a task ID and the fencing token of its lease.
+    Each of ``items`` starts with a task ID and the fencing token of its lease. The result is keyed by position in
+    ``items``. A hidden task gets the response "stale", as a task that does not exist would.
 
     Raises:
         PermissionDenied: One of the visible tasks is leased to a worker with another API key.
@@ -199,8 +204,9 @@ def redact_outcomes(txn: ReadTxn, requester: Requester, outcomes: Items) -> Item
 def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> Sequence[Any]:
     """Rewrite one outcome that a worker reported, so that tasks outside its API key's queues appear not to exist.
 
-    Delegating the result to such a task (FOLLOW) becomes a failure. Waiting for one (WAIT) becomes waiting for an ID
-    that no task has.
+    Two outcomes can refer to other tasks. FOLLOW delegates the task's result to another task, and becomes a permanent
+    failure if that task is hidden. WAIT suspends the task until other tasks finish, and each hidden ID in it is
+    replaced with an ID that no task has.
     """
     id, fence, outcome, body = item
     if outcome == FOLLOW:
@@ -215,10 +221,10 @@ def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> 
         # is kept in a list of zero or one items, so that an absent field stays absent.
         children_field, signals_field = optional_fields[:1], optional_fields[1:]
         visible_awaited = [
-            [other if is_task_visible(txn, requester, other) else NO_ID, is_child] for other, is_child in awaited
+            [task_id if is_task_visible(txn, requester, task_id) else NO_ID, is_child] for task_id, is_child in awaited
         ]
         visible_children_field = [
-            [other for other in ids if is_task_visible(txn, requester, other)] for ids in children_field
+            [task_id for task_id in ids if is_task_visible(txn, requester, task_id)] for ids in children_field
         ]
         return [id, fence, outcome, [visible_awaited, wake_ms, made_progress, *visible_children_field, *signals_field]]
     return item

@@ -118,11 +118,13 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
 
 
 def redact_settle_error(txn: ReadTxn, requester: Requester, promise: task_spec.Spec, error: TqError) -> TqError:
-    """Return the error to send after an attempt to complete a promise has failed.
+    """Return the error to send to a caller that failed to complete a promise (an approval or callback).
 
     The promise's ID may belong to a task in a queue that the caller's API key may not see. Conflict and NotFound errors
-    then become a generic conflict that reveals nothing about that task. The exception is a purged task with exactly the
-    content of ``promise``: it was in the caller's own queue, so NotFound is kept.
+    then become a generic conflict that reveals nothing about that task.
+
+    NotFound is kept if the ID belongs to a purged task with exactly the content of ``promise``. The content includes
+    the queue, so that task was in the caller's own queue.
     """
     if requester.principal.queues.is_unrestricted or is_task_visible(txn, requester, promise.id):
         return error

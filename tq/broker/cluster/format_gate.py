@@ -70,7 +70,11 @@ class FormatGate:
         return [format_version.FORMATS[0], format_version.FORMATS[-1]]
 
     def on_report(self, peer: str, supported: object) -> None:
-        """Record the format range in a peer's status, which is None for a version that does not report it."""
+        """Record the newest log format that a peer can read, as given in its status report.
+
+        ``supported`` is the pair ``[oldest format, newest format]``. Old versions of tq omit the pair, and can read
+        only ``LEGACY_FORMAT``.
+        """
         match supported:
             case [int(), int(newest)]:
                 self._newest_formats[peer] = newest
@@ -100,7 +104,10 @@ class FormatGate:
         self._query_peers()
 
     def on_peer_message(self, peer: str) -> None:
-        """Query a peer again on its first message, because it may have missed the first query while it was starting."""
+        """On a peer's first message, ask again which log formats it can read, if it has not reported them yet.
+
+        The peer was already asked when it connected, but it may have missed that query because it was still starting.
+        """
         if peer not in self._newest_formats and peer not in self._heard_from_since_connect:
             self._heard_from_since_connect.add(peer)
             self._request_status(self._on_query_finished)

@@ -35,10 +35,12 @@ class ApiKeyHandlers:
     _last_used: Callable[[], dict[str, int]]
 
     def manage_keys(self, requester: Requester, message: m.Keys) -> None:
-        """List, create, rotate or revoke API keys.
+        """List, create, rotate or revoke API keys, depending on ``message.change``.
 
-        The "index" operation lists no keys. Followers use it to learn the leader's commit index. While a revocation is
-        waiting to be applied, the key is in ``_revoking_keys``, so that its requests are already rejected.
+        The value "index" is for followers that need to catch up. Its reply has the leader's commit index and no keys.
+
+        A revocation takes effect only when its log entry is applied. Until then, the key's ID is kept in
+        ``_revoking_keys``, so that requests with that key are already rejected.
         """
         operation = message.change
         if operation in ("list", "index"):
@@ -79,8 +81,10 @@ class ApiKeyHandlers:
     def _list_keys(self, requester: Requester, rid: int, *, omit_keys: bool) -> None:
         """Send all API keys, after a quorum has confirmed that this node is still the leader.
 
-        A stale leader could omit a new key or show a revoked key as valid. With ``omit_keys``, the reply lists no keys,
-        for a follower that needs only the reply's log index.
+        Without that check, a stale leader could omit a new key or show a revoked key as valid.
+
+        With ``omit_keys``, the reply has only the leader's log index. A follower that has been shown an unknown API key
+        requests this index, so that it can catch up with the leader before it decides about the key.
         """
 
         def confirmed(index: int) -> None:

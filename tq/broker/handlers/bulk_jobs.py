@@ -46,7 +46,11 @@ class JobHandlers:
     _clock: Clock
 
     def begin(self, requester: Requester, message: m.BeginJob) -> None:
-        """Start a bulk operation that retries, purges or cancels all tasks that match the request's filter."""
+        """Start a bulk operation that retries, purges or cancels all tasks that match the request's filter.
+
+        ``message.verb`` selects the action, and ``message.operation`` is the ID that the client chose for the bulk
+        operation. The command's last field records who started it.
+        """
         rid = message.rid
         command = commands.JobBegin(
             message.operation, _parse_verb(message.verb), queries.filter_to_command(message.filter), message.limit,
@@ -65,9 +69,12 @@ class JobHandlers:
     ) -> None:
         """Propose the start of a bulk operation, and respond with the message that ``reply`` builds from its status.
 
-        The ``JobBegin`` command raises the log's format version, which prevents a downgrade of tq. Until the log has
-        that format, the older ``JobStart`` command is used if it is sufficient. It cannot cancel tasks, and it has no
-        cutoff time (``as_of_ms``).
+        ``command.operation`` is the ID of the bulk operation, and ``command.verb`` is its action: retry, purge or
+        cancel.
+
+        Writing a ``JobBegin`` command raises the log's format version, which prevents a downgrade of tq. Until the log
+        has that format, the older ``JobStart`` command is therefore used where possible. ``JobStart`` cannot cancel
+        tasks, and it has no cutoff time (``as_of_ms``).
         """
         legacy_command = commands.JobStart(
             command.operation, command.verb, command.filter, command.limit, command.delay_ms
@@ -94,7 +101,11 @@ class JobHandlers:
         )
 
     def stop(self, requester: Requester, message: m.StopJob) -> None:
-        """Stop a bulk operation and reply with its status. Raise NotFound if the caller may not see it."""
+        """Stop a bulk operation and reply with its status. Raise NotFound if the caller may not see it.
+
+        The operation records who stopped it: the name of the caller's API key, or else the name that the client gave,
+        or else the client's address. The auditor proposes the command to the Raft log and adds an audit record.
+        """
         rid = message.rid
         _check_job_visible(requester, bulk_jobs.find(self._replica.txn, message.id), message.id)
         self._auditor.propose(
@@ -141,7 +152,11 @@ class JobHandlers:
         self._replica.when_applied(requester, rid, message.min_index, respond)
 
     def dry_run(self, requester: Requester, message: m.DryRun) -> None:
-        """Count the tasks that a bulk operation would change, without changing them."""
+        """Reply with the number of tasks that a bulk operation would change, without changing them.
+
+        ``message.verb`` is the action: retry, purge or cancel. Counting can take long, so ``chunked_replies`` runs it
+        in short pieces between other requests.
+        """
         task_filter, verb = Filter.from_map(message.filter), _parse_verb(message.verb)
         self._replica.chunked_replies.reply(
             requester, message.rid, self._count_matches(requester, message, verb, task_filter)
@@ -150,9 +165,11 @@ class JobHandlers:
     def _count_matches(self, requester: Requester, message: m.DryRun, verb: int, task_filter: Filter) -> Iterator[None]:
         """Count the tasks that a bulk operation would change, and send the count with a few sample tasks.
 
+        ``verb`` is the number of the action: retry, purge or cancel. If ``message.undos`` is set for a cancellation,
+        the compensations that it would run are counted too. Only a caller with the read permission receives samples.
+
         The generator yields between pages, so that other clients are served. After ``DRY_RUN_MS``, it stops and marks
-        the count as incomplete. For a cancellation, it can also count the compensations that would run. Only a caller
-        with the read permission receives samples.
+        the count as incomplete.
         """
         txn, as_of_ms = self._replica.txn, self._replica.log_time.next_cutoff_ms()
         deadline_ms = self._clock.monotonic_ms() + limits.DRY_RUN_MS
@@ -182,8 +199,9 @@ class JobHandlers:
         )
 
     def _show_samples(self, requester: Requester, ids: list[bytes]) -> Generator[None, None, list[TaskView]]:
-        """Return the views of a dry run's sample tasks, skipping any that were purged. Yield after reading a large
-        task.
+        """Return the descriptions of the sample tasks that a dry run shows, skipping any that were purged meanwhile.
+
+        This generator yields after reading a large task, so that the broker can serve other clients.
         """
         txn, rows = self._replica.txn, []
         for id in ids:
@@ -200,17 +218,27 @@ def job_to_dict(job: bulk_jobs.Status) -> dict[str, Any]:
     """Return a bulk operation's status as a dictionary.
 
     An operation that was started with the older ``JobStart`` command has a short list as its status, which is converted
-    here. ``verb`` is the action, such as "retry". ``end`` is how the operation ended, or None while it is running.
+    here. In the dictionary, ``end`` is how the operation ended, or None while it is running.
     """
     if isinstance(job, dict):
         return job
-    operation, verb, done, matched, is_finished = job
+    operation_id, action_number, changed_count, matched_count, is_finished = job
     end = bulk_jobs.FINISHED if is_finished else None
-    return {"operation": operation, "verb": JOB_OPERATIONS[verb], "done": done, "matched": matched, "end": end}
+    return {
+        "operation": operation_id,
+        "verb": JOB_OPERATIONS[action_number],
+        "done": changed_count,
+        "matched": matched_count,
+        "end": end,
+    }
 
 
 def job_to_array(job: bulk_jobs.Status) -> list[Any]:
-    """Return a bulk operation's status in the array form that the replies to RETRY_TASKS and PURGE_TASKS use."""
+    """Return a bulk operation's status as the short list that the replies to RETRY_TASKS and PURGE_TASKS use.
+
+    The list is ``[operation ID, action number, changed task count, matched task count, whether it has ended]``. A
+    status that is already such a list is returned unchanged.
+    """
     if isinstance(job, dict):
         verb = JOB_OPERATIONS.index(job["verb"])
         return [job["operation"], verb, job["done"], job["matched"], job["end"] is not None]

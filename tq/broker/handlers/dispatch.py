@@ -230,7 +230,9 @@ class Dispatcher:
             requester.send_error(rid, error)
 
     def redispatch_held(self) -> None:
-        """Dispatch the held requests again, after the leader or the connection to it has changed."""
+        """Route the requests that were held back for lack of a leader, now that the leader or its connection has
+        changed.
+        """
         if self.held:
             self.held.release(self.dispatch)
 

@@ -56,8 +56,9 @@ class FailureHandlers:
 def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures) -> dict[str, Any]:
     """Build the response row for a group of tasks that failed with the same error.
 
-    ``lately`` holds the failure counts of the last ``TREND_BUCKETS`` time buckets, oldest first. ``compensated`` is
-    included only if the client requested it.
+    The group counts its failures in time buckets of equal length, in the field ``steps``. The row replaces that field
+    with ``lately``, a list of the last ``TREND_BUCKETS`` counts, oldest first. ``compensated``, the number of dead
+    tasks whose steps were compensated, is included only if the client requested it.
     """
     row = attrs.asdict(group)
     counts = row.pop("steps")

@@ -72,6 +72,8 @@ class PromiseHandlers:
         if len(promise) == limits.ID_BYTES:
             check_task(txn, requester, promise)
             return None
+        # The promise may have to be created, so check it like a submission. It must not be too complex, contain a
+        # secret, be for a queue that the caller may not see, or reuse the ID of a task in such a queue.
         check_value_count("promise", [promise], len(promise))
         rejected = secret_scan.check_specs([promise]) or find_hidden_specs(txn, requester, [promise])
         if rejected:

@@ -43,6 +43,8 @@ class SignalHandlers:
         """
         rid, to = message.rid, message.to
         if isinstance(to, bytes) and len(to) != limits.ID_BYTES:
+            # The receiver is an encoded task. Reject it if it is too complex, contains a secret or is for a hidden
+            # queue.
             check_value_count("to", [to], len(to))
             rejected = secret_scan.check_specs([to]) or queue_filter.find_hidden_specs(
                 self._replica.txn, requester, [to]
@@ -56,6 +58,7 @@ class SignalHandlers:
         if requester.principal.name and Permission.OPERATE in requester.principal.permissions:
             facts = {"signal": message.name, "to": address.hex() if isinstance(address, bytes) else address}
             self._auditor.record(requester, "tasks.signal", facts, proceed=lambda: None)
+        # ``operation`` is the ID by which the state machine recognizes a repeated request.
         operation = queue_filter.scope_operation_id(requester, message.operation)
         command = commands.Signal(operation, to, message.name, message.content_type, message.data, queue)
 
@@ -91,7 +94,11 @@ class SignalHandlers:
         return next(iter(receiver_queues), "")
 
     def peek(self, requester: Requester, message: m.PeekSignal) -> None:
-        """Send the task's next unread signal with the given name, or None after ``wait_ms``."""
+        """Reply with a task's oldest unread signal of the given name, or with None if none arrives within ``wait_ms``.
+
+        Signals are numbered, and only those with a number above ``message.after`` count. The signal is not removed. The
+        search starts once this node has applied the log up to ``message.min_index``.
+        """
         replica, rid = self._replica, message.rid
 
         def find() -> mailbox.Message | None:
@@ -136,9 +143,13 @@ class SignalHandlers:
         """Return whether the leader must apply an empty log entry before it tells a waiting task that there is no
         signal.
 
-        There are two such cases. If the log's format is too old for suspending a task, the entry upgrades the format,
-        or fails if some node is too old. If the deadline ``until_ms`` has passed on the clock but not in the applied
-        log, a timely signal may still be in flight. Applying a later entry ensures that such a signal is seen.
+        There are two such cases:
+
+        - The log's format is too old to suspend the task. The entry upgrades the format, or fails if some node is too
+          old.
+        - The task's deadline ``until_ms`` has passed, but the last applied entry is older than the deadline. A signal
+          that was sent in time may then be in an entry that is not applied yet. Entries are applied in order, so that
+          signal is visible once the empty entry has been applied.
         """
         machine = self._replica.machine
         if machine.format < commands.DURABLE_FORMAT:

@@ -115,11 +115,13 @@ class ClaimManager:
         """Handle a worker's request for tasks (a claim).
 
         If a matching task is ready, the claim is proposed to the Raft log. If none is ready, the claim waits (is
-        parked) for up to ``wait_ms``, and then gets an empty reply. ``with_waits`` adds the tasks' queue waits to the
-        reply.
+        parked) for up to ``wait_ms``, and then gets an empty reply. With ``with_waits``, the reply also reports how
+        long each task waited in its queue.
+
+        A worker numbers its claims with ``claim.seq``, so that a repeated claim can be recognized.
 
         Raises:
-            InvalidRequest: The claim's sequence number is lower than that of the session's last grant.
+            InvalidRequest: The sequence number is lower than that of the session's last claim that received tasks.
         """
         last_seq = self._last_seq(claim.session)
         if claim.seq < last_seq:
@@ -165,11 +167,10 @@ class ClaimManager:
             self._upcoming_task_counts[queue_and_type] = self._upcoming_task_counts.get(queue_and_type, 0) + count
 
     def wake_for_expected(self, *, has_capacity: bool) -> None:
-        """Propose waiting claims for the tasks that the next log entry will submit, so that one entry submits and
-        assigns them.
+        """Add waiting workers' requests for tasks (claims) to the log entry that is about to submit matching tasks.
 
-        ``has_capacity`` is False if the proposer's queue is too full. The claims then keep waiting until the tasks are
-        ready.
+        One entry then both submits and leases the tasks, which saves a disk sync. ``has_capacity`` is False if too many
+        commands are already queued for the log. The claims then keep waiting, and are woken once the tasks are ready.
         """
         if not self._upcoming_task_counts:
             return
@@ -185,9 +186,10 @@ class ClaimManager:
             )
 
     def on_tasks_ready(self, ready: Mapping[tuple[int, int], int]) -> None:
-        """Wake claims for the tasks that the last entry made ready, except for those that it also granted.
+        """Offer the tasks that the last log entry made ready to the workers that are waiting for tasks.
 
-        ``ready`` maps the numbers of a queue and a type to a task count.
+        ``ready`` has a task count for each queue and task type, which the state machine identifies by numbers. The same
+        entry may already have leased some of the tasks, so only those that are still ready are offered.
         """
         machine = self._applier.machine
         for (queue, type_), count in ready.items():
@@ -208,7 +210,8 @@ class ClaimManager:
         machine = self._applier.machine
         for queue_and_type in to_recheck:
             queue_name, type_name = queue_and_type
-            # The state machine counts ready tasks by number. A lane is a task type with its required worker features.
+            # The state machine identifies queues and task types by numbers instead of names. It calls a task type,
+            # together with the worker features that it requires, a lane.
             queue, type_ = machine.queue_number(queue_name), machine.lane_number(type_name)
             if queue is not None and type_ is not None:
                 available = min(machine.ready_counts.get((queue, type_), 0), machine.queue_capacity(queue))
@@ -252,10 +255,11 @@ class ClaimManager:
             request.requester.send_error(request.rid, error)
 
     def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
-        """Release tasks that were granted to a worker session in a reply that was never sent.
+        """Return tasks to their queues, because the reply that would have leased them to a worker was never sent.
 
-        Nothing is released if the worker has already reconnected and repeated the claim. The repeated claim returns the
-        same tasks, so their leases must stay valid.
+        A worker that misses a reply reconnects and repeats its request (claim) with the same sequence number. That
+        request receives the same tasks. If such a repeat is already in progress, the leases must stay valid, so nothing
+        is released.
         """
         seq = self._last_seq(session)
         is_repeated = any(
@@ -283,7 +287,11 @@ class ClaimManager:
     # ---- claim lifecycle ---------------------------------------------------------------------------
 
     def _wake(self, queue_and_type: QueueAndType, count: int) -> None:
-        """Propose the longest-waiting claims for one queue and task type, until they cover ``count`` tasks."""
+        """Offer ``count`` ready tasks of one queue and type to the workers that have waited longest for such tasks.
+
+        Each waiting request for tasks (claim) is proposed to the Raft log, where it takes its tasks when it is applied.
+        This stops when the proposed claims can take ``count`` tasks between them, or when no claim is left waiting.
+        """
         while count > 0 and (request := self._parked_index.first(queue_and_type)) is not None:
             self._unpark(request)
             has_other_claims = self._parked_index.first(queue_and_type) is not None
@@ -372,8 +380,8 @@ class ClaimManager:
             return False
         if request.claim.seq <= self._last_seq(session):  # Its sequence number was already used for a grant.
             return False
-        # If tasks are ready but none was granted, the session is at its limit. Proposing the claim again would not
-        # help, so the worker decides what to do.
+        # If tasks are ready but none was granted, the session already holds as many tasks as it may. Proposing the
+        # claim again would not help, so the worker gets an empty reply.
         return not self._applier.machine.has_ready(request.queues, request.types, request.features)
 
     def _park(self, request: ParkedClaim, remaining_ms: int) -> None:
@@ -410,7 +418,11 @@ class ClaimManager:
         )
 
     def _reply(self, request: ParkedClaim, grants: list[Any], index: int) -> None:
-        """Send a worker the tasks that its claim was granted, with their inputs, and record how long it waited."""
+        """Reply to a worker's request for tasks (claim) with ``grants``, the tasks that were leased to it, if any.
+
+        Each task is sent with the dependency results and the step history that it needs. If there are tasks, the time
+        for which the request waited is added to the statistics.
+        """
         waits_ms = None
         if grants:
             if request.with_waits:

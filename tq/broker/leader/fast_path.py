@@ -51,12 +51,14 @@ class FastPath:
             is_same_client = connection is self._last_connection
         finally:
             self._is_reading = False
+            # Other clients are active, or a handler raised an exception. Schedule a normal turn.
             if self._has_queued_command and not is_same_client:
                 self._has_queued_command = False
                 self._last_connection = connection
                 self._wake()
         if self._has_queued_command:
             self._has_queued_command = False
+            # The same client sent commands twice in a row. Run the turn in this task, if the node supports that.
             run_now = self._node.run_now or self._wake
             run_now()
         return is_open

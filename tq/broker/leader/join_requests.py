@@ -61,7 +61,8 @@ class JoinRequests:
     def __init__(self, context: NodeContext) -> None:
         # Called when the set of joining nodes changes, so that this node connects to them.
         self.on_change: Callable[[], None] = _noop
-        # Returns the state of each peer connection. ``Member`` sets both callbacks.
+        # Returns the state of each peer connection. Both callbacks are placeholders until the ``Member`` that runs this
+        # node's networking replaces them.
         self.peer_states: Callable[[], PeerStates] = dict
         self._context = context
         self._node = context.node
@@ -225,7 +226,9 @@ class JoinRequests:
     def _forward_to_members(self, pending: PendingJoin) -> None:
         """Forward a new node's join request to the other members, so that each checks whether it can reach the node.
 
-        The leader receives a copy of each request through every member, so it forwards at most one per half interval.
+        The new node sends its request to every member once per ``JOIN_INTERVAL_MS``, and each member passes it to the
+        leader. The leader therefore receives several copies at about the same time. To forward only one of them, it
+        skips copies for half an interval after each forwarding.
         """
         if pending.last_seen_ms - pending.forwarded_ms >= JOIN_INTERVAL_MS // 2:
             pending.forwarded_ms = pending.last_seen_ms

@@ -147,7 +147,10 @@ class NameAdmission:
 
 
 def _is_new(machine: StateMachine, name: Name) -> bool:
-    """Return whether the state machine has not yet assigned a number to this queue name or task type name."""
+    """Return whether the cluster does not know this queue name or task type name yet.
+
+    The state machine assigns a number to every name that it stores, so a name without a number is new.
+    """
     kind, text = name
     if kind == "queues":
         return machine.queue_number(text) is None

@@ -74,13 +74,17 @@ class NodeReplacement:
         return any(waiting[:2] == (name, incarnation) for waiting in self._waiting)
 
     def wait_for_admission(self, name: str, incarnation: bytes, done: AdmissionCallback) -> None:
-        """Call ``done`` when the entry that admits this directory is committed."""
+        """Call ``done`` once the log entry is committed that lets the node ``name`` take part with its data directory.
+
+        ``incarnation`` is the ID of that directory. The entry may be committed already, so this also checks
+        immediately.
+        """
         self._waiting.append((name, incarnation, done))
         self._wake()
         self.run_once()
 
     def check_capacity(self) -> None:
-        """Raise Backpressure if no further request can wait."""
+        """Raise Backpressure if too many requests to add or rebuild a node are already waiting to be committed."""
         if len(self._waiting) >= WAITING_MAX:
             raise Backpressure(
                 f"{WAITING_MAX} membership changes are already pending, which is the limit. Try again later",
@@ -106,7 +110,7 @@ class NodeReplacement:
                 done({"cluster": self._cluster_id, "index": record.index, "members": members})
 
     def on_leadership_lost(self) -> None:
-        """Fail all waiting requests, because the next leader may overwrite their entries."""
+        """Fail the requests to add or rebuild a node that are not committed yet. The next leader may overwrite them."""
         waiting, self._waiting = self._waiting, []
         for _name, _incarnation, done in waiting:
             done(NotLeader("this node is no longer the leader. Try again", retry_after=0.1))

@@ -28,10 +28,10 @@ class LeadershipTransfer:
         return self._node.transfer_target is not None
 
     def try_start(self, reason: str) -> bool:
-        """Start a transfer to the most up-to-date eligible voter. Return False if there is none or this node is not the
-        leader.
+        """Start a transfer to the most up-to-date eligible voter, and return whether it started. ``reason`` is logged.
 
-        The node's role shows the outcome. The transfer ends after the longest election timeout at the latest.
+        No transfer starts if this node is not the leader or no voter is eligible. This method does not wait. A transfer
+        ends within the longest election timeout, and it has succeeded if this node is then no longer the leader.
         """
         eligible = self._eligible_peers()
         if not self._node.is_leader or not eligible:
@@ -104,8 +104,12 @@ class LeadershipTransfer:
         ]
 
     def _start(self, target: str | None, eligible: list[str], reason: str) -> str:
-        """Start a transfer to ``target``, or to the best of ``eligible`` if it is None. Return the chosen node."""
+        """Start a transfer to ``target``, and return the chosen node.
+
+        If ``target`` is None, the most up-to-date node in ``eligible`` is chosen. ``reason`` is logged.
+        """
         target = self._node.transfer_leadership(target, among=eligible)
         self._log.info("transferring leadership", to=target, reason=reason)
+        # Run the Raft node's loop, which carries out the transfer.
         self._wake()
         return target

@@ -117,8 +117,13 @@ class CertificateMonitor:
         return versions
 
     def _load(self) -> tuple[SSLContext | None, tuple[SSLContext, SSLContext] | None, dict[str, float], list[str]]:
-        """Return the client context, the peer contexts, the expiry times, and reasons why others may reject the
-        certificates.
+        """Read the certificate files, and return four values.
+
+        - The TLS context for connections from clients, or None if they do not use TLS.
+        - The two TLS contexts for connections between nodes, one per direction, or None if there are no such TLS
+          connections.
+        - The expiry time of each certificate.
+        - The reasons why clients or other nodes may reject the certificates.
         """
         problems: list[str] = []
         has_peers = self._peers is not None and self._config.tls.is_enabled

@@ -49,9 +49,10 @@ class ConnectionBudget:
 
 
 def raise_open_file_limit() -> None:
-    """Raise the open file limit as far as the system allows.
+    """Raise this process's open file limit as far as the system allows, because each connection needs a descriptor.
 
-    The usual soft limit is low only for programs that use select().
+    Systems keep the default limit low to protect programs that use ``select()``, which cannot handle high descriptor
+    numbers. The broker does not need that protection.
     """
     try:
         portability.raise_open_file_limit()

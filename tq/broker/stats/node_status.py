@@ -352,7 +352,11 @@ def waiting_node(
     uptime_ms: int,
     revision: str | None,
 ) -> NodeStatus:
-    """Return the report of a node that has no cluster yet."""
+    """Return the status report of a node that is still waiting to form or join a cluster.
+
+    ``wait_description`` tells the operator what the node is waiting for. The node has no Raft log yet, so its term and
+    log indexes are 0.
+    """
     return {
         "id": id,
         "address": address,

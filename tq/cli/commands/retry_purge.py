@@ -367,7 +367,12 @@ class _JobProgress:
         self._is_drawn = False
 
     def __call__(self, job: Any) -> None:
-        """Report a bulk operation's latest status: its ID the first time, and its count whenever that has changed."""
+        """Print the progress of a running bulk operation, given its latest status ``job``.
+
+        The first call prints the operation's ID (``job.operation``), if the broker lists the operation. The number of
+        changed tasks (``job.done``) is printed whenever it differs from the last one. Nothing is printed once the
+        operation has finished.
+        """
         previous, self._job = self._job, job
         if job.finished:
             return

@@ -84,10 +84,12 @@ class FastPath:
         """Make the socket with the file descriptor ``descriptor`` available to calling threads.
 
         Args:
-            reclaimed_descriptor: Becomes readable when the I/O thread has taken over a caller's request.
-            last_index_heap: A one-item heap with the highest log index that the client has seen, which callers update.
-            finished_call: Any finished call. A new request may start only after the previous one is done, so this
-                stands in for the first request's predecessor.
+            reclaimed_descriptor: Becomes readable when the I/O thread has taken over a caller's request, which ends
+                that caller's wait.
+            last_index_heap: A list whose only item is the highest log index that the client has seen. Callers raise it
+                with an atomic heap operation, so that no lock is needed.
+            finished_call: Any finished call. A request may start only after the previous one is done, so the first
+                request needs this as its predecessor.
         """
         self._descriptors = (descriptor,)  # A tuple, so that it can be passed to `map`.
         self._last_index_heap = last_index_heap
@@ -118,10 +120,12 @@ class FastPath:
     def perform(self, round_trip: RoundTrip, wait_ms: int) -> None:
         """Write a call's request and read its reply on the calling thread, waiting up to ``wait_ms`` for the reply.
 
-        If the call is not done afterwards, the I/O thread must finish it. That thread can take over at any moment, so
-        the write and the read each need a permit: a one-item iterator that holds the system call's argument.
-        ``extend(map(...))`` takes the item, makes the system call and records the result in one uninterruptible step.
-        It does nothing if the I/O thread has taken the item first.
+        If the call is not done afterwards, the background I/O thread must finish it. That thread can also take over at
+        any moment, and the two threads must never both write or both read.
+
+        The write and the read therefore each have a *permit*, which is an iterator whose only item is the argument of
+        the system call. ``extend(map(...))`` takes that item, makes the system call and records the result, all in one
+        uninterruptible step. If the I/O thread has taken the item first, the step does nothing.
         """
         call = round_trip.call
         call.sent = True
@@ -144,7 +148,8 @@ class FastPath:
             else None
         )
         if reply is not None:
-            # Atomically raise the client's highest seen log index to the index of this reply.
+            # The heap's only item is the highest log index that the client has seen. ``heappushpop`` keeps the larger
+            # of the two values in one atomic step.
             heappushpop(self._last_index_heap, getattr(reply, "index", 0))
             call.reply = reply
             call.done = True  # This comes last, because it lets the next round trip start.
@@ -180,8 +185,9 @@ class FastPath:
     def revoke(self) -> None:
         """Stop all direct use of the socket in a forked child process, because the connection belongs to the parent.
 
-        No new call can start afterwards. A call in progress must take the single item of a permit iterator before it
-        writes or reads, so emptying both iterators stops that call too.
+        No new call can start afterwards. A call that is in progress may write only if it takes the single item of the
+        iterator ``write_permit``, and read only if it takes that of ``read_permit``. Taking both items here stops that
+        call too.
         """
         round_trip = self._stop_round_trips()
         next(round_trip.write_permit, None)

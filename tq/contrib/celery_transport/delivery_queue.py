@@ -14,8 +14,10 @@ class Inbox(Generic[T]):
     def __init__(self) -> None:
         self._items: deque[T] = deque()
         self._changed = threading.Condition()
+        # An event loop cannot wait for a condition variable. It watches a socket instead, which ``descriptor`` creates
+        # on demand, and which is readable while there are items.
         self._wakeup_sockets: tuple[socket.socket, socket.socket] | None = (
-            None  # The read and write ends, while an event loop watches.
+            None  # The (read, write) ends of a socket pair.
         )
 
     @property
@@ -51,7 +53,7 @@ class Inbox(Generic[T]):
             return item
 
     def close(self) -> None:
-        """Close the descriptor, once no event loop watches it."""
+        """Close the sockets that tell an event loop about new items. The loop must no longer be watching them."""
         with self._changed:
             for end in self._wakeup_sockets or ():
                 end.close()

@@ -33,19 +33,23 @@ def unwrap_error(info: ExceptionInfo) -> BaseException:
 
 
 class Request(request.Request):
+    """A Celery request that records a task's progress on its *delivery*, from which tq reports the task's outcome."""
+
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
+        """Create the request. ``_delivery`` is tq's record of the task, or None if another broker sent it."""
         super().__init__(message, *args, **kwargs)
         self._delivery: Delivery | None = getattr(message, "delivery", None)
         if self._delivery is not None:
             ACTIVE_REQUESTS[self._delivery.grant.id] = self
-            # Celery subclasses this class with an ``on_success`` that does not call the inherited method.
+            # Celery subclasses this class with an ``on_success`` that does not call the inherited method. An override
+            # would never run, so wrap the method on the instance instead.
             self.on_success = self._wrap_on_success(super().__getattribute__("on_success"))
 
     def _wrap_on_success(self, on_success: Callable[..., None]) -> Callable[..., None]:
         """Wrap Celery's ``on_success`` so that the tq task is marked as finished afterwards, even if it raises."""
 
         def wrapper(*args: Any, **kwargs: Any) -> None:
-            del self.on_success  # Break the reference cycle.
+            del self.on_success  # This wrapper is stored on the request and refers to it. Break that cycle.
             try:
                 on_success(*args, **kwargs)
             finally:
@@ -54,13 +58,19 @@ class Request(request.Request):
         return wrapper
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
-        """Record whether Celery acknowledges this task before running it, and let Celery handle the start."""
+        """Note whether Celery acknowledges this task before running it, and let Celery handle the task's start.
+
+        tq normally reports a task's outcome to the broker when Celery acknowledges it. After an early acknowledgement,
+        tq must instead wait until the task has finished.
+        """
         if self._delivery is not None:
             self._delivery.acks_early = not self.task.acks_late
         super().on_accepted(pid, time_accepted)
 
     def on_failure(self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False) -> None:
-        """Record the task's error for tq, let Celery handle the failure, and then mark the task as finished."""
+        """Note the task's error for reporting to the tq broker, let Celery handle the failure, and mark the task as
+        finished.
+        """
         error = unwrap_error(exc_info)
         if self._delivery is not None and not isinstance(error, NON_FAILURE_EXCEPTIONS):
             self._delivery.error = type(error).__name__, str(error), str(exc_info.traceback)
@@ -73,8 +83,10 @@ class Request(request.Request):
             self._finish_delivery()
 
     def send_event(self, type: str, **fields: Any) -> None:
-        """Send a Celery monitoring event. An event that shows that the task did not fail clears the error recorded for
-        tq.
+        """Send a Celery monitoring event.
+
+        If the task's process died, an error has been noted for reporting to the tq broker. Celery may then find that
+        the task succeeded after all, or retry it. The event that announces this clears the error.
         """
         if self._delivery is not None and type in NON_FAILURE_EVENTS:
             self._delivery.error = None
@@ -87,7 +99,11 @@ class Request(request.Request):
         super().terminate(pool, signal)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
-        """Let Celery handle a time limit. For a hard limit, also record the error and mark the task as finished."""
+        """Let Celery handle an exceeded time limit.
+
+        A hard limit ends the task. In that case, also note the error and mark the task as finished, so that the failure
+        is reported to the tq broker.
+        """
         if self._delivery is not None and not soft:
             self._delivery.error = "TimeLimitExceeded", f"the task exceeded its time_limit of {timeout} s", ""
         try:
@@ -102,7 +118,11 @@ class Request(request.Request):
 
 
 def create_request_cls(base: type, *args: Any, **kwargs: Any) -> type:
-    """Replace Celery's function of this name, mixing tq's ``Request`` into the task's request class."""
+    """Build a task's request class as Celery's function of this name does, but with tq's ``Request`` mixed in.
+
+    ``base`` is the request class that the task asks for. If that is Celery's own class, tq's subclass replaces it. A
+    custom class is combined with tq's.
+    """
     mixed = Request if issubclass(Request, base) else type(base.__name__, (base, Request), {})
     request_class: type = request.create_request_cls(mixed, *args, **kwargs)
     return request_class

@@ -32,6 +32,7 @@ log = logging.getLogger("tq.contrib.under_celery.revoking")  # logging configura
 
 def revoke_waiting(client: Client, exchange: str, message: Mapping[str, Any]) -> None:
     """If ``message`` is a revoke command, cancel the tasks that it names. Running tasks may finish."""
+    # Celery sends its remote control commands through the "pidbox" exchange.
     if not exchange.endswith(".pidbox"):
         return
     kind = message["content-type"]  # This process created the message, so its serializer is trusted.
@@ -44,18 +45,22 @@ def revoke_waiting(client: Client, exchange: str, message: Mapping[str, Any]) ->
 
 
 def _revoke(client: Client, id: str) -> None:
-    """Cancel the tq tasks for a Celery task ID, including its retries. Running tasks may finish.
+    """Cancel the tq tasks for the Celery task ``id``: its first run and its retries. Running tasks may finish.
 
-    If the brokers know none of them, the task may still be in an outbox. A cancelled placeholder then takes its ID, so
-    that it can never start.
+    If the brokers know none of them, the task may still be waiting in the application's database (an outbox) to be
+    submitted. A placeholder task is then submitted under the same ID and cancelled. The brokers reject the real task
+    when it arrives, so it can never start.
     """
-    first = derive_task_id(id)
-    if first is None:
+    first_run_id = derive_task_id(id)
+    if first_run_id is None:
         return
-    runs = client.cancel_many([first, *_list_retry_ids(client, first)], grace=REVOKE_GRACE_S)
-    if all(isinstance(run.error, NotFound) and not run.error.detail.get("purged") for run in runs):
-        _submit_placeholder(client, first)
-        client.cancel_many([first], grace=REVOKE_GRACE_S)
+    cancellations = client.cancel_many([first_run_id, *_list_retry_ids(client, first_run_id)], grace=REVOKE_GRACE_S)
+    if all(
+        isinstance(cancellation.error, NotFound) and not cancellation.error.detail.get("purged")
+        for cancellation in cancellations
+    ):
+        _submit_placeholder(client, first_run_id)
+        client.cancel_many([first_run_id], grace=REVOKE_GRACE_S)
 
 
 def _list_retry_ids(client: Client, first_run_id: uuid.UUID) -> list[str | uuid.UUID]:
@@ -85,6 +90,7 @@ def _submit_placeholder(client: Client, id: uuid.UUID) -> None:
     declared = [name for name, queue in list(DECLARED_QUEUES.items()) if not queue.is_transient]
     for queue in dict.fromkeys([*declared, current_app.conf.task_default_queue, REVOKED_TYPE]):
         try:
+            # Submit directly to the brokers, even if the caller is inside a database transaction.
             with use_outbox(None):
                 client.submit(REVOKED_TYPE, id=id, queue=queue, expires_in=_PLACEHOLDER_S)
         except Conflict:  # The task has just arrived, and the caller cancels it.

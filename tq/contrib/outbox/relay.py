@@ -226,7 +226,11 @@ class Relay:
         return handled
 
     def _shut_down(self) -> None:
-        """Record the last batch and release the lease, so that the next relay need not wait for it to expire."""
+        """Store the outcome of the last batch, give up the lease that permits sending, and close the database
+        connection.
+
+        Releasing the lease lets another relay take over without waiting for it to expire.
+        """
         try:
             if self._lease.is_held or self._lease.is_requested:
                 with self._database.transaction():
@@ -247,6 +251,7 @@ class Relay:
         Broker errors cause an exponential backoff. Database errors and unexpected errors close the database connection
         and cause a fixed delay. With ``needs_tables``, missing outbox tables raise ConfigError.
         """
+        # Assume a failure. The flag is cleared below if nothing is raised.
         was_failing, self._is_failing = self._is_failing, True
         try:
             if self._broker_failures:
@@ -254,6 +259,8 @@ class Relay:
                 _fetch_deduplication_window_ms(self._client, SEND_TIMEOUT_S)
             self._check_schema()
             settled_count = self._send_batch()
+            # Only the relay that holds a lease in the database may send. If this relay sent nothing, it may ask for
+            # that lease.
             is_waiting_for_lease = settled_count is None and self._request_lease()
         except TqError as error:
             self._broker_failures += 1
@@ -290,7 +297,9 @@ class Relay:
         """Close the database connection after an error, and discard the state that a database failover could
         invalidate.
         """
-        self._lease.forget()  # A shutdown must not wait for the failed database only to release the lease.
+        # Treat the lease that permits sending as lost, so that a shutdown does not wait for the failed database only to
+        # release it.
+        self._lease.forget()
         self._rejected = {}  # The row numbers may be reused after a failover. The rows will be rejected again.
         self._database.close()
 
@@ -304,6 +313,7 @@ class Relay:
         return True
 
     def _describe_backlog(self) -> str:
+        """Return text for a log message that states how much is waiting in the outbox, or why that cannot be read."""
         try:
             with self._database.read_only():
                 return f"Outbox: {measure_backlog(self._database)}"
@@ -364,10 +374,13 @@ class Relay:
         return settled
 
     def _has_work(self) -> bool:
-        """Check, without writing, whether a row can be sent and no other relay holds the lease that permits sending.
+        """Return whether this relay could send a row now. The check does not write to the database.
 
-        Rows for full queues and for other clusters are skipped for a limited time, and this ends the skips whose time
-        is up. It also notes whether the other relay that holds the lease is ignoring a row that this relay could send.
+        There must be a row that is not being skipped, and no other relay may hold the lease that permits sending.
+
+        This has two side effects. Rows for full queues and for other clusters are skipped for a limited time, and the
+        skips whose time is up are ended. ``_is_holder_skipping_rows`` is set if another relay holds the lease but
+        leaves a row unsent.
         """
         now_ms = self._clock.wall_ms()
         self._full_queues = {queue: until_ms for queue, until_ms in self._full_queues.items() if until_ms > now_ms}
@@ -386,10 +399,10 @@ class Relay:
         return has_work
 
     def _request_lease(self) -> bool:
-        """Ask for the lease that permits sending, if the relay that holds it is skipping rows that this relay might
-        send.
+        """Ask the active relay to let this relay take over, if it is skipping rows that this relay might send.
 
-        Return whether this relay is now waiting for the lease.
+        Only the relay that holds a lease in the database sends rows. It skips some rows, such as those for another
+        cluster, which would otherwise never be sent. Return whether this relay is now waiting for the lease.
         """
         if not self._is_holder_skipping_rows:
             return False
@@ -401,9 +414,10 @@ class Relay:
         return True
 
     def _build_sendable_condition(self) -> str:
-        """Return the SQL condition for rows that are not rejected, not for a full queue and not for another cluster.
+        """Return the SQL condition that selects the outbox rows that this relay may send now.
 
-        ``_list_skipped_values`` returns its parameters.
+        It excludes rows that have an error, rows whose queue is full, and rows that are meant for another cluster.
+        ``_list_skipped_values`` returns the values for its placeholders.
         """
         skipped = {"queue": self._full_queues, "type": self._other_cluster_types}
         return "error IS NULL" + "".join(
@@ -414,11 +428,16 @@ class Relay:
         return [*self._full_queues, *self._other_cluster_types]
 
     def _store_outcomes(self) -> None:
-        """Delete the last batch's delivered rows, clear ``sent_ms`` of its unsent rows, and store its errors."""
+        """Update the outbox table with the outcome of the last batch, within the caller's transaction.
+
+        Delivered rows are deleted, and rejected rows get their error. Before the batch was sent, its rows were marked
+        as possibly sent by setting ``sent_ms``. That mark is removed from the rows that certainly did not reach the
+        brokers.
+        """
         run = self._database.run
         if self._delivered:
             run(f"DELETE FROM tq_outbox WHERE {_build_row_condition(self._delivered)}")
-        # If another relay has taken the lease in the meantime, it may have sent these rows.
+        # If another relay was the active sender in the meantime, it may have sent these rows, so the marks must stay.
         if self._certainly_unsent and self._lease.is_uninterrupted():
             run(f"UPDATE tq_outbox SET sent_ms = NULL WHERE {_build_row_condition(self._certainly_unsent)}")
         for seq, error in self._rejected.items():
@@ -428,26 +447,31 @@ class Relay:
         self._delivered, self._rejected, self._certainly_unsent = [], {}, []
 
     def _mark_next(self, now_ms: int) -> list[Any]:
-        """Select the next batch of rows, set ``sent_ms`` where it is missing, and return their previous values.
+        """Select the oldest sendable rows, up to the batch limits, and mark them as possibly sent by setting
+        ``sent_ms``.
 
-        The timestamp records that a row may have reached the brokers, in case this relay dies while sending it.
+        If this relay dies while sending, the mark tells the next relay that a row may have reached the brokers. An
+        existing mark is kept. Return the rows' column values from before the update, which show whether a row was tried
+        before.
         """
         run = self._database.run
         sizes = run(
             f"SELECT seq, LENGTH(data) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT {BATCH_TASKS_MAX}",
             *self._list_skipped_values(),
         )
-        taken: list[int] = []
+        batch_seqs: list[int] = []
         size = 0
         for seq, row_size in sizes:
             size += row_size or 0
-            if taken and size > BATCH_BYTES:
+            if batch_seqs and size > BATCH_BYTES:
                 break
-            taken.append(seq)
-        if not taken:
+            batch_seqs.append(seq)
+        if not batch_seqs:
             return []
-        rows = run(f"SELECT {', '.join(COLUMNS)} FROM tq_outbox WHERE seq IN ({_join_numbers(taken)}) ORDER BY seq")
-        run(f"UPDATE tq_outbox SET sent_ms = ? WHERE seq IN ({_join_numbers(taken)}) AND sent_ms IS NULL", now_ms)
+        rows = run(
+            f"SELECT {', '.join(COLUMNS)} FROM tq_outbox WHERE seq IN ({_join_numbers(batch_seqs)}) ORDER BY seq"
+        )
+        run(f"UPDATE tq_outbox SET sent_ms = ? WHERE seq IN ({_join_numbers(batch_seqs)}) AND sent_ms IS NULL", now_ms)
         return rows
 
     def _reject_corrupt(self, batch_values: list[Any], now_ms: int) -> list[Row]:
@@ -471,9 +495,12 @@ class Relay:
         """Send rows in order and record each outcome. Raises TqError if the brokers accept no tasks now.
 
         A row that contains an atomic batch gets its own request, and consecutive ordinary rows share one. Rows for full
-        queues are skipped. Sending stops after half of the lease's duration.
+        queues are skipped.
+
+        This relay may send only while it holds a lease in the database. Afterwards, another relay may send the same
+        rows. To stay well within the lease, sending stops after half of its duration.
         """
-        until_ms = self._clock.wall_ms() + LEASE_MS // 2  # After the lease, another relay may have sent the rows.
+        until_ms = self._clock.wall_ms() + LEASE_MS // 2
         while rows and self._clock.wall_ms() < until_ms:
             first_batch_position = next((n for n, row in enumerate(rows) if is_atomic_batch(row.data)), len(rows))
             count = max(1, first_batch_position)  # An atomic batch at the front is sent by itself.
@@ -524,6 +551,7 @@ class Relay:
             return
         error = items[find_rejection_cause(items)].error
         assert error is not None
+        # A conflict is harmless if the row's tasks were revoked, or were already delivered by an earlier row.
         if isinstance(error, Conflict) and is_obsolete(self._client, row.data, SEND_TIMEOUT_S):
             self._delivered.append(row)
             return
@@ -560,19 +588,22 @@ class Relay:
         )  # fmt: skip
 
     def _skip_other_clusters(self, rows: list[Row]) -> list[Row]:
-        """Return the rows that are for this relay's cluster. The others stay in the outbox for their own clusters'
+        """Return the rows that are meant for this relay's cluster. The other rows stay in the outbox for their own
         relays.
+
+        A row's ``type`` column holds the task type and the addresses of the brokers that the row is meant for. Rows
+        with the same value are not selected again for ``RECHECK_MS``.
         """
         own = []
         for row in rows:
             destination = split_type(row.type)[1]
-            objection = self._destinations.find_objection(self._client, destination, row.created_ms)
-            if objection is None:
+            skip_reason = self._destinations.find_objection(self._client, destination, row.created_ms)
+            if skip_reason is None:
                 own.append(row)
                 continue
             self._other_cluster_types[row.type] = self._clock.wall_ms() + RECHECK_MS
             if self._should_log(f"destination {destination}"):
-                log.warning("%s", objection)
+                log.warning("%s", skip_reason)
         return own
 
     def _resolve_expired(self, rows: list[Row]) -> list[Row]:

@@ -83,6 +83,7 @@ class _BoundOperation:
         run = self._runs.get(ctx)
         step: AsyncStep[[], Any] = AsyncStep(request, key, name=name, second_key=run.position(ctx, "model"))
         stored = await step()
+        # If this was the run's first request, its step key identifies the run from now on, instead of the prompt.
         run.anchor(PREVIOUS_STEP_KEY.get())
         return records.unpack_response(stored, is_streamed=is_streamed)
 
@@ -156,7 +157,9 @@ class _BoundOperation:
                 return await self._execute(name, params)
 
         run = self._runs.get(ctx)
-        position = run.unanchored_position(ctx, name)  # This operation can run concurrently with the first request.
+        # ``run.position`` changes once the run's first model request is answered, which may happen before or after this
+        # operation starts. The main key must be the same in every replay, so it uses a position that does not change.
+        position = run.unanchored_position(ctx, name)
         step: AsyncStep[[], Any] = AsyncStep(
             call, lambda: [position.hex(), describe(arguments)], name=name, second_key=run.position(ctx, name)
         )
@@ -164,11 +167,15 @@ class _BoundOperation:
             return await step()
 
     async def _execute(self, name: str, params: Any) -> Any:
-        """Run the operation, and return its result as JSON."""
+        """Run the operation for the step ``name``, and return its result in the JSON form that the step stores.
+
+        If the result cannot be serialized, raise ``StepFailed``, which is not retried. A retry would repeat the
+        operation's side effects, and then fail in the same way.
+        """
         result = await self.operation.handler(params)
         try:
             return self.operation.result_codec.dump(result)
-        except (ValueError, TypeError) as error:  # A retry would repeat the effects, and then fail in the same way.
+        except (ValueError, TypeError) as error:
             raise StepFailed(
                 f"cannot store the result of step {name}: {error}. Return a value that pydantic can serialize."
             ) from error

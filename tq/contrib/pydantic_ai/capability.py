@@ -136,9 +136,10 @@ class Steps(BaseDurabilityCapability[Any]):
         return self._find_model_id(request_context.model)
 
     def _find_model_id(self, model: Model) -> str:
-        """Record that a model instance is in use, and return its ID as a string that also references the instance.
+        """Record that a model instance is in use, and return the ID by which steps refer to it.
 
-        This overrides a Pydantic AI hook, so that a step that receives the ID can reuse the instance.
+        This overrides a Pydantic AI hook. The ID is a ``str`` subclass that also holds the instance, so a step that
+        receives the ID can reuse the instance instead of building a new one.
         """
         self._models_in_use[id(model)] = model
         model_id = _ModelId(model.model_id)
@@ -147,8 +148,8 @@ class Steps(BaseDurabilityCapability[Any]):
 
     def _registered_model_id(self, model: Model) -> tuple[bool, str | None]:
         """Return whether Pydantic AI can treat a model as registered with the agent, and the model's ID."""
-        # An instance that is already in use counts as registered. Otherwise, each step would open and close the model's
-        # client.
+        # For a model that is not registered, Pydantic AI opens and closes the model's client in each step. Avoid that
+        # for an instance that an agent run is already using.
         if self._models_in_use.get(id(model)) is model:
             return True, self._find_model_id(model)
         return super()._registered_model_id(model)  # type: ignore[no-any-return]

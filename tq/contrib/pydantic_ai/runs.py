@@ -29,7 +29,8 @@ _ANY: Final[TypeAdapter[Any]] = TypeAdapter(Any, config=ConfigDict(ser_json_byte
 def task_context() -> Context | None:
     """Return the context of the running task, or None outside a task.
 
-    A step that is called outside a worker gets a placeholder context without a queue, which does not count.
+    A step function that is called directly, outside a worker, gets a placeholder context. The placeholder has no queue,
+    and gives None too.
     """
     context = CURRENT.get(None)
     return context if context is not None and context.queue else None
@@ -42,10 +43,11 @@ def recording_context() -> Context | None:
 
 @contextmanager
 def keep_previous_step() -> Iterator[None]:
-    """Restore the "previous step" key after the block, so that steps inside it do not affect later steps' keys.
+    """Run the block's steps without letting them affect the keys of later steps.
 
-    The key of a sleep, or of a step without arguments, depends on the previous step. This is used for steps that tq
-    0.3.0 did not record, so that step histories from that version still match.
+    A replay finds a stored step by its key. The key of a sleep, or of a step without arguments, is derived from the key
+    of the previous step. tq 0.3.0 did not record some operations as steps. If they now counted as the previous step,
+    later keys would differ from those in histories that 0.3.0 wrote.
     """
     previous = PREVIOUS_STEP_KEY.get()
     try:
@@ -60,6 +62,10 @@ def describe(value: object) -> Any:
 
 
 def strip_volatile_fields(value: Any) -> Any:
+    """Return a copy of JSON-encoded model messages without the fields that differ on each replay, such as timestamps.
+
+    The result is used as a step's key, which must be the same in every replay.
+    """
     if isinstance(value, dict):
         return {key: strip_volatile_fields(item) for key, item in value.items() if key not in _VOLATILE_FIELDS}
     return [strip_volatile_fields(item) for item in value] if isinstance(value, list) else value
@@ -84,21 +90,27 @@ class Run:
     running_tools: list[tuple[int, anyio.Event]] = attrs.Factory(list)
 
     def anchor(self, request_key: bytes) -> None:
-        """Identify the rest of this run by the history key of its first model request, instead of by its prompt.
+        """From now on, identify this agent run by ``request_key``, the step key of its first model request.
 
-        After the prompt has changed, an operator can give the first request its recorded response. The request then has
-        the recorded key, so the run's later steps match without further pauses. A run with an explicit key is not
-        anchored, because runs with different keys can send equal requests.
+        Until then, the run is identified by its prompt. If a deploy changes the prompt, a replay finds none of the
+        stored steps, and the task pauses at its first request. An operator can then assign the stored response to that
+        request, which also gives it the stored key. All later steps derive their keys from that key, so they match
+        without further pauses.
+
+        A run for which the user passed ``key`` keeps that identity, because runs with different keys can send equal
+        requests.
         """
         if self.first_request_key is None and not self.has_explicit_key:
             self.first_request_key = request_key
 
     def position(self, ctx: RunContext[Any], kind: str) -> bytes:
-        """Return a hash of this agent run and of the place in the run where a step of this ``kind`` occurs.
+        """Return a hash of this agent run and of the point that it has reached, as a fallback key for a step.
 
-        A replay uses the hash to find the step if the step's content has changed. Steps with the same position, such as
-        retries of one request, are distinguished by their order.
+        ``kind`` names the operation, such as "model" or "tool search". A replay uses the hash to find the stored step
+        if the step's content has changed. Steps with the same hash, such as retries of one request, are distinguished
+        by their order.
         """
+        # Once the run's first model request is answered, that step's key identifies the run.
         return _hash_position(self.first_request_key or self.identity, ctx, kind)
 
     def unanchored_position(self, ctx: RunContext[Any], kind: str) -> bytes:
@@ -140,8 +152,9 @@ class Runs:
     def get(self, ctx: RunContext[Any]) -> Run:
         """Return the state of the agent run that ``ctx`` belongs to.
 
-        If steps are not being recorded, the result is a placeholder with empty hashes. A run that is still being set up
-        is not tracked yet, so it gets a new state for each call.
+        The state holds the hashes from which the keys of the run's steps are derived. If no task is recording steps, no
+        keys are needed, so the result is an empty placeholder. A run that is still being set up is not registered yet,
+        so each call builds a new state for it.
         """
         context = recording_context()
         if context is None:

@@ -59,9 +59,9 @@ def describe_empty_directory(node_id: str) -> str:
 
 
 def describe_removed_node(node_id: str) -> str:
-    """Describe a committed removal.
+    """Return the message that tells a node that it was removed from the cluster.
 
-    Use this only when the removal is final, because the node then gives up its data.
+    Use this only once the removal is committed, because a node that learns of its removal stops using its data.
     """
     return (
         f"{node_id} was removed from the cluster. To add it again, restart its broker and run `tq cluster add "
@@ -82,11 +82,12 @@ def describe_foreign_data(node_id: str) -> str:
 
 
 def is_other_cluster(node_id: str, peer: str, reason: str) -> bool:
-    """Return whether ``peer`` rejected the node because they belong to different clusters.
+    """Return whether ``reason``, the text with which ``peer`` rejected the node, says that their clusters differ.
 
-    This is the only rejection that is recognized by its text. Released versions send no code for it, and a new code
-    cannot be added, because a single node of version 0.3.0 exits on any code that it receives.
+    Other rejections are recognized by an error code, but released versions send none for this case. A code cannot be
+    added, because a single node of version 0.3.0 exits when it receives any code.
     """
+    # The reason may end right after the peer's name. The added ". " keeps "n1" from matching "n10".
     return f"{reason}. ".startswith((f"{node_id} {_OTHER_CLUSTER} {peer}. ", f"{node_id} {_OTHER_DATA}"))
 
 

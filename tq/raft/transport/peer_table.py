@@ -47,7 +47,7 @@ def _do_nothing() -> None:
 
 @attrs.define(eq=False)
 class ConnectionHandle:
-    """A connection's protocol state, with the callbacks that control its driver.
+    """A connection's protocol state, with callbacks into the networking code (the *driver*) that operates its socket.
 
     Attributes:
         stop: makes the driver close the connection. It may be called repeatedly, and from within ``PeerTable.receive``.
@@ -64,7 +64,7 @@ class ConnectionHandle:
     is_identified: bool = False
 
     def close(self) -> None:
-        """Stop sending and delivering messages, and make the driver close the connection."""
+        """Stop sending and delivering messages immediately, and ask the networking code to close the socket."""
         self.protocol.is_closed = True
         self.stop()
 
@@ -112,7 +112,7 @@ class PeerTable:
         self._on_message = on_message
         self._on_change = on_change  # Called when a peer becomes reachable or unreachable.
         self._on_peer_exit = on_peer_exit
-        # Makes the driver cancel its backoff, connection attempt or connection to a peer.
+        # Makes the networking code cancel its backoff, connection attempt or connection to a peer.
         self._interrupt_outbound = stop
         self._clock = clock
         self._random = random
@@ -126,7 +126,11 @@ class PeerTable:
         return [peer for peer, outbound in self._outbound.items() if not outbound.is_leaving]
 
     def set_peers(self, peers: Iterable[str]) -> None:
-        """Replace the set of peers. A removed peer is forgotten once its connection has closed."""
+        """Replace the set of peers to which this node connects.
+
+        A removed peer that still has a connection or a connection attempt (``is_active``) is only marked as leaving,
+        and the connection is interrupted. ``on_outbound_closed`` then deletes its entry.
+        """
         new_peers = set(peers)
         for peer in sorted(new_peers - self._outbound.keys()):
             self._outbound[peer] = OutboundPeer(ReconnectBackoff(self._clock, self._random))
@@ -159,8 +163,10 @@ class PeerTable:
             connection.close()
 
     def broadcast_tokens(self) -> None:
-        """Send all reachable peers the current tokens by which they can detect an older copy of this node's data
-        directory.
+        """Send this node's current rollback tokens to all reachable peers.
+
+        A node regularly writes a new random token to its data directory, and its peers remember the tokens. If the node
+        later starts from an older copy of the directory, it lacks the newest token, so the peers can reject it.
         """
         tokens = self._get_ident().rollback_tokens
         for connection in map(self._get_usable, self._outbound):
@@ -202,7 +208,12 @@ class PeerTable:
         return by_peer
 
     def report(self) -> dict[str, PeerState]:
-        """Return ``statistics`` together with the current rejections, including those of nodes that are not peers."""
+        """Return the state of each peer's connection, together with the reason why this node rejects the peer, if it
+        does.
+
+        The reason is in the fields ``refused`` and ``refused_kind``. A rejected node that is not in the peer list gets
+        an entry with only those fields.
+        """
         by_peer = self.statistics()
         for state in by_peer.values():
             state["refused"] = state["refused_kind"] = None
@@ -223,7 +234,10 @@ class PeerTable:
         outbound.backoff.on_attempt()
 
     def on_connected(self, peer: str) -> ConnectionHandle:
-        """Create the state for a new outbound connection. ``on_outbound_closed`` must follow."""
+        """Create and return the handshake state for a connection that this node has just opened to ``peer``.
+
+        The caller must call ``on_outbound_closed`` when the connection ends.
+        """
         ident = attrs.evolve(self._get_ident(), to_id=peer)
         connection = ConnectionHandle(
             self._new_protocol(Side.INITIATOR, ident), lambda: self._interrupt_outbound(peer), peer
@@ -265,11 +279,12 @@ class PeerTable:
         return should_log
 
     def on_accepted(self, stop: Callable[[], None]) -> ConnectionHandle:
-        """Create the state for a new inbound connection, evicting an unidentified one at the limit.
-        ``on_inbound_closed`` must follow.
+        """Create and return the handshake state for a new inbound connection. ``stop`` closes that connection.
 
-        The oldest connection that has not started the handshake is evicted first, so that idle connections cannot keep
-        a real peer out.
+        The caller must call ``on_inbound_closed`` when the connection ends.
+
+        Only a limited number of connections may be unidentified. At the limit, one is closed to make room, preferably
+        the oldest that has not even started the handshake. Idle connections therefore cannot keep a real peer out.
         """
         if len(self._unidentified) >= limits.PEER_UNAUTHENTICATED_MAX:
             silent = (candidate for candidate in self._unidentified if not candidate.protocol.has_peer_hello)
@@ -317,7 +332,11 @@ class PeerTable:
         return PeerConnection(side, ident, self._secret, self._validate_and_record, self._clock, self._random)
 
     def _validate_and_record(self, ident: Ident) -> Rejection | None:
-        """Validate a peer, and record the outcome in ``rejections``."""
+        """Return why the node with the identity ``ident`` may not connect, or None if it may.
+
+        The decision is also recorded in ``rejections``, from which status reports show the nodes that are being
+        rejected.
+        """
         rejection = self._validate_peer(ident)
         if rejection is None:
             self.rejections.on_accepted(ident)
@@ -326,10 +345,10 @@ class PeerTable:
         return rejection
 
     def _get_duplicate_activity_ms(self, ident: Ident) -> int | None:
-        """Return when data last arrived from a second broker that is connected under the same node id as ``ident``.
+        """Return when data last arrived from another connected broker that uses the same node ID as ``ident``.
 
-        A second broker is recognized by its different data directory id (``incarnation``). Return None if there is
-        none.
+        ``ident`` is the identity that a connecting broker has presented. Two brokers with one node ID are told apart by
+        the IDs of their data directories (``incarnation``). Return None if no such broker is connected.
         """
         rival = self._inbound.get(ident.node_id)
         if rival is None or rival.protocol.peer is None or rival.protocol.peer.incarnation == ident.incarnation:
@@ -344,10 +363,10 @@ class PeerTable:
         return outbound.connection
 
     def _register_inbound(self, peer: str, connection: ConnectionHandle) -> None:
-        """Register a node's identified inbound connection. The node is evidently running, so end any backoff for it.
+        """Record an inbound connection, now that the handshake has shown that it comes from the node ``peer``.
 
-        The connection replaces any older one from the same node. If too many nodes that are not peers are connected,
-        the oldest of those connections is closed.
+        The connection replaces any older one from the same node. Nodes that are not in this node's peer list may
+        connect too, but only ``UNLISTED_PEERS_MAX`` of them. Beyond that, the oldest such connection is closed.
         """
         self._unidentified.pop(connection, None)
         older = self._inbound.get(peer)
@@ -358,7 +377,8 @@ class PeerTable:
         if len(unlisted) > UNLISTED_PEERS_MAX:
             self._inbound[unlisted[0]].close()
         outbound = self._outbound.get(peer)
-        # Interrupt the backoff or a stalled connection attempt, so that the driver connects to the node now.
+        # The node is evidently running. End any backoff or stalled connection attempt, so that this node connects to it
+        # now.
         if outbound is not None and outbound.backoff.on_inbound_connection():
             self._interrupt_outbound(peer)
 

@@ -53,6 +53,10 @@ class SocketStream:
     """
 
     def __init__(self, sock: socket.socket, tls: TlsSocket | None = None, early_data: bytes = b"") -> None:
+        """Wrap a connected socket, and ``tls`` if the connection is encrypted.
+
+        ``early_data`` is data that arrived together with the end of the TLS handshake. The first read returns it.
+        """
         self._socket = sock
         self._channel = tls or sock
         self._early_data = early_data

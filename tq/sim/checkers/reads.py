@@ -117,15 +117,15 @@ def _differs(state: str | None, fence: int, end: str | None, end_fence: int) -> 
 
 
 def _check_monotonic_reads(history: History) -> Iterator[Violation]:
-    """Check that no response has a lower index than its writer had received before sending the request."""
-    by_writer: defaultdict[str, list[tuple[int, int, int]]] = defaultdict(list)
+    """Check that no client receives a lower log index than it had already seen when it sent the request."""
+    by_client: defaultdict[str, list[tuple[int, int, int]]] = defaultdict(list)
     for seen in history.seen:
-        by_writer[seen.by].append((seen.start, seen.end, seen.index))
-    for writer, answers in by_writer.items():
+        by_client[seen.by].append((seen.start, seen.end, seen.index))
+    for client, answers in by_client.items():
         responses = [(end, index) for _start, end, index in answers]
         for index, highest in _find_stale_requests(responses, ((start, index) for start, _end, index in answers)):
             yield Violation(
-                "read", writer, f"the client received a response at index {index} after it had seen index {highest}"
+                "read", client, f"the client received a response at index {index} after it had seen index {highest}"
             )
 
 
@@ -148,15 +148,16 @@ def _check_linearizable_reads(history: History) -> Iterator[Violation]:
 def _find_stale_requests(
     responses: Iterable[tuple[int, int]], requests: Iterable[tuple[int, int]]
 ) -> Iterator[tuple[int, int]]:
-    """Yield (index, highest) for each request whose index is below the highest index received before it started.
+    """Find the requests that were served at a lower log index than a response that had arrived before they started.
 
-    ``responses`` contains (end time, index) pairs, and ``requests`` contains (start time, index) pairs.
+    ``responses`` has (arrival time, log index) pairs, and ``requests`` has (start time, log index) pairs. For each such
+    request, yield its log index and the highest one that had been received.
     """
-    ordered = sorted(responses)
-    done, highest = 0, 0
+    sorted_responses = sorted(responses)
+    received_count, highest = 0, 0
     for start, index in sorted(requests):
-        while done < len(ordered) and ordered[done][0] < start:
-            highest = max(highest, ordered[done][1])
-            done += 1
+        while received_count < len(sorted_responses) and sorted_responses[received_count][0] < start:
+            highest = max(highest, sorted_responses[received_count][1])
+            received_count += 1
         if index < highest:
             yield index, highest

@@ -58,9 +58,10 @@ def record(ctx: ApplyContext, task: Task, kind: str, outcome: int | None, error:
 
 
 def record_stale(ctx: ApplyContext, task: Task, session_id: bytes, fence: int, outcome: int) -> None:
-    """Record in a task's history that an outcome was rejected because its fencing token is stale.
+    """Add a row to a task's attempt history for a late report, from a worker whose fencing token is no longer valid.
 
-    A repeat only updates the existing row, and the number of such rows is limited. The caller saves the task.
+    If the same report was recorded before, only that row's time and repeat count are updated. A task gets at most
+    ``STALE_ROWS_MAX`` such rows. The caller saves the task.
     """
     task.stale_count = min(task.stale_count + 1, STALE_MAX)
     txn = ctx.txn

@@ -68,10 +68,12 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
     session, random_bits = command.session, command.draw
     ids = [item[ITEM_ID] for item in items]
     queues_with_retention = ctx.queue_settings.with_retention
+    # The general path handles every item individually, through ``_report_one``.
     needs_general_path = (
         len(set(ids)) < len(ids)
         or ctx.settings.finished_keep_ms > limits.RESULT_TTL_MS_DEFAULT
-        # The awaited task may complete in this batch, and must see its new dependent.
+        # One item may start waiting for a task that another item completes. Only the general path notifies such a
+        # waiter.
         or not {FOLLOW, WAIT}.isdisjoint([item[ITEM_OUTCOME] for item in items])
     )
     headers: dict[Any, bytes] = {} if needs_general_path else ctx.txn.get_many(Table.TASKS, ids)
@@ -155,10 +157,13 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
 
 
 def _parse_header_class(prefix: bytes, queues_with_retention: Container[int]) -> HeaderClass | None:
-    """Parse the first bytes of a task's header into the data needed to complete similar tasks in bulk.
+    """Return what is needed to complete a running task in bulk, or None if the task must be handled individually.
 
-    The result includes the replacement for those bytes, in which the state is COMPLETED. Returns None if the task is
-    not running, or if its options or its queue's retention require individual handling.
+    ``prefix`` is the start of the task's packed record, with its state, flags, priority, queue and type. Tasks with the
+    same prefix share the result, which includes the new prefix with the state COMPLETED.
+
+    A task must be handled individually if it is not running, has special options or another record version, or is in a
+    queue with its own retention period.
     """
     version, state, flags, reason, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
     if state != _RUNNING or flags & _GENERAL_PATH_FLAGS or queue in queues_with_retention or version != RECORD_VERSION:
@@ -172,11 +177,10 @@ def _parse_header_class(prefix: bytes, queues_with_retention: Container[int]) ->
 def _report_one(
     ctx: ApplyContext, session: bytes, id: bytes, fence: int, outcome: int, body: Any, random_bits: int, item_index: int
 ) -> ReportItem:
-    """Apply one attempt's outcome if the task is still running under ``fence``, and return APPLIED.
+    """Apply one outcome that a worker reported, and return APPLIED, ALREADY or ``[STALE, state]``.
 
-    Otherwise return ALREADY for a repeat of the recorded outcome, or ``[STALE, state]`` for anything else. A completion
-    is recorded in the task's header, a suspension or pause in a record of its own, and any other outcome in the attempt
-    history.
+    The outcome is applied if the task is still running under the fencing token ``fence``. Otherwise the response is
+    ALREADY if the report repeats the outcome that was recorded for that attempt, and STALE if it does not.
 
     ``random_bits`` and ``item_index`` determine the jitter of a retry's backoff.
     """
@@ -186,6 +190,8 @@ def _report_one(
     if task.state is State.RUNNING and task.fence == fence:
         _apply_outcome(ctx, task, Outcome(outcome), body, random_bits, item_index)
         return _APPLIED
+    # Look for an earlier report of this outcome. A completion shows in the task's state, a suspension or pause has its
+    # own record, and any other outcome is in the attempt history.
     if task.state is State.COMPLETED and task.fence == fence:
         was_reported = outcome == Outcome.COMPLETE
     elif (outcome == Outcome.WAIT and suspend.is_repeat(ctx, task, fence, body)) or (
@@ -269,7 +275,8 @@ def _apply_outcome(
     If such a request is invalid, the task fails without further attempts. ``random_bits`` and ``item_index`` determine
     the jitter of a retry's backoff.
     """
-    # These outcomes show that the task no longer needs to be paused for diverging from its step history.
+    # A durable task is paused when its code diverges from its step history. These outcomes show that it has got past
+    # that problem, so delete the record of any earlier pause.
     if outcome in (Outcome.FAIL, Outcome.FOLLOW, Outcome.WAIT, Outcome.CONTINUE):
         pause_record.clear(ctx, task)
     if outcome is Outcome.COMPLETE:
@@ -330,11 +337,13 @@ def _suspend(ctx: ApplyContext, task: Task, body: list[Any], random_bits: int, i
 
 
 def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
-    """End an attempt without counting it, and return the task to pending.
+    """End an attempt without counting it, and return the task to its queue.
 
-    A task whose cancellation was requested becomes cancelled instead. A request to suspend or pause such a task counts
-    as confirming the cancellation, because its function has stopped running. ``outcome`` is None if the session was
-    closed.
+    ``outcome`` is what the worker reported, or None if the worker's session was closed.
+
+    If the task was being cancelled, it becomes cancelled instead. The attempt is recorded as cancelled if the worker
+    confirmed the cancellation. A worker that asks to suspend (WAIT) or pause the task confirms it too, because the
+    task's function has stopped running.
     """
     confirms_cancel = outcome in (Outcome.CANCELLED, Outcome.WAIT, Outcome.PAUSE) and task.is_cancelling
     history.record(ctx, task, history.CANCELLED if confirms_cancel else history.RELEASED, outcome, None)

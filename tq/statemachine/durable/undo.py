@@ -1,4 +1,4 @@
-"""Decides when a durable task's steps are compensated, and which operations that prevents.
+"""Decides when the compensations (*undos*) of a durable task's steps run, and which operations they prevent.
 
 When a task finishes in any state but ``completed``, the undos in its step log are submitted as tasks, newest step
 first. Each one depends on any final state of the previous one. Each also has the original task as an input, which
@@ -91,24 +91,29 @@ def on_timer(ctx: ApplyContext, task: Task) -> None:
 
 
 def clear_timer(ctx: ApplyContext, task: Task) -> None:
-    """Delete the UNDO timer of a task that is being retried or purged."""
+    """Cancel the timer that would start compensating a task's steps, because the task is being retried or purged."""
     header = step_log.read_header(ctx.txn, task)
     if header.undo_ms:
         _save_header_and_timer(ctx, task.id, header, 0)
 
 
 def is_pending(txn: ReadTxn, task: Task) -> bool:
-    """Return whether some of the task's compensations are scheduled but not submitted yet."""
+    """Return whether some of the task's compensations are still to be submitted as tasks.
+
+    Either a timer will start the compensation at ``undo_ms``, or the submission has begun and the steps numbered below
+    ``undos_pending_below`` remain.
+    """
     header = step_log.read_header(txn, task)
     has_timer, is_submitting = bool(header.undo_ms), bool(header.undos_pending_below)
     return has_timer or is_submitting
 
 
 def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
-    """Return the rejection for a retry if the task's completed steps can no longer be relied on, or None.
+    """Return the error that forbids retrying a finished durable task, or None if it may be retried.
 
-    ``is_undone`` is set when their compensation has started. It is also set when a rerun of the task has become
-    responsible for compensating them.
+    A retry reuses the results of the completed steps, so their effects must still be in place. That is not certain in
+    two cases, both of which set ``is_undone``. Either compensation has started, or the task was run again as a new task
+    (its ``successor``), which is now the one that may compensate those steps.
     """
     header = step_log.read_header(txn, task)
     if not header.is_undone:
@@ -119,10 +124,10 @@ def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
 
 
 def validate_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
-    """Return the rejection for a purge if the task's compensations are not all submitted, or None.
+    """Return the error that forbids purging a task whose compensations are not all submitted, or None.
 
-    The message distinguishes a compensation that has started or is about to from one that still waits for
-    ``undo_after``.
+    The error has one message for a compensation that has started or is about to. It has another for a compensation that
+    is still delayed by the task's ``undo_after`` option, which gives an operator time to retry the task.
     """
     if not is_pending(txn, task):
         return None
@@ -168,9 +173,10 @@ def validate_reuse(txn: ReadTxn, task: Task, record_numbers: Collection[int]) ->
 
 
 def transfer(ctx: ApplyContext, task: Task, successor: Task) -> None:
-    """Record that a rerun of the task is now responsible for its compensations.
+    """Hand a finished task's compensations over to ``successor``, the new task that runs it again and reuses its steps.
 
-    Setting ``is_undone`` and deleting the timer (a time of 0) keep the old task from ever running them.
+    Setting ``is_undone`` and deleting the timer (a time of 0) keep the old task from ever running the compensations.
+    Nothing changes if ``is_undone`` is already set, or if the successor has no step with a compensation.
     """
     header = step_log.read_header(ctx.txn, task)
     if not header.is_undone and step_log.read_header(ctx.txn, successor).undo_count:
@@ -188,12 +194,18 @@ def find_final_undo(txn: ReadTxn, task: Task) -> bytes | None:
         if header.undo_count
         else None
     )
+    # The row's value is the encoded compensation task, which may not have been submitted yet.
     id = None if row is None else parse(row[1]).id
     return id if id is not None and txn.get(Table.TASKS, id) is not None else None
 
 
 def _find_last_successor(txn: ReadTxn, header: step_log.Header) -> Task | None:
-    """Return the newest task in the chain of reruns that took over the undos, or None if there is no such task."""
+    """Return the newest rerun that has taken over a task's compensations, or None if there is none.
+
+    A rerun is a new task that reuses the steps of a finished task, and so becomes responsible for compensating them.
+    The step history ``header`` of the old task names it as ``successor``. A rerun can be run again in turn, so the
+    links are followed to the end.
+    """
     successor = None
     for _ in range(SUCCESSORS_MAX):
         raw = txn.get(Table.TASKS, header.successor) if header.has_successor else None
@@ -207,6 +219,7 @@ def _find_last_successor(txn: ReadTxn, header: step_log.Header) -> Task | None:
 def _was_timed_out(txn: ReadTxn, task: Task) -> bool:
     """Return whether the task finished because its last attempt timed out."""
     for row, _size in history.read_rows_reversed(txn, task):
+        # A STALE row is not an attempt, but a late report from a worker that had lost the task.
         if row[history.ROW_KIND] != history.STALE:
             return (row[history.ROW_KIND], row[history.ROW_ENDED_MS]) == (history.TIMED_OUT, task.ended_ms)
     return False
@@ -218,10 +231,11 @@ def _is_failure_final(task: Task) -> bool:
 
 
 def _start(ctx: ApplyContext, id: bytes, header: step_log.Header) -> None:
-    """Mark the task's compensation as started, delete its timer, and queue the work that submits the undos.
+    """Start compensating a task's steps: delete any timer for this, and queue the submission of the compensations.
 
-    ``undos_pending_below`` is the record number below which undos remain. It starts at the end of the step log, and
-    keeps its value when the work continues after a backoff.
+    Compensations are submitted a few at a time, newest step first. The steps numbered below ``undos_pending_below`` are
+    still to be handled, so that number starts at the step count. This function also continues a submission after a
+    backoff, in which case the number is kept.
     """
     _save_header_and_timer(
         ctx,
@@ -233,14 +247,22 @@ def _start(ctx: ApplyContext, id: bytes, header: step_log.Header) -> None:
 
 
 def retry_later(ctx: ApplyContext, task: Task, header: step_log.Header) -> None:
-    """Continue submitting the task's undos after a backoff of one tenth of the time since it finished."""
+    """Set a timer to continue submitting a task's compensations, because there is no room for the next one now.
+
+    Its queue may be full, for example. The backoff is a tenth of the time since the task finished, within
+    ``BACKOFF_RANGE_MS``, so it grows as the problem lasts.
+    """
     min_ms, max_ms = BACKOFF_RANGE_MS
     wait_ms = min(max((ctx.time_ms - task.ended_ms) // 10, min_ms), max_ms)
     _save_header_and_timer(ctx, task.id, header, ctx.time_ms + wait_ms)
 
 
 def _save_header_and_timer(ctx: ApplyContext, id: bytes, header: step_log.Header, at_ms: int) -> None:
-    """Move the task's UNDO timer to ``at_ms``, or delete it if that is 0, and save the step log's header."""
+    """Set the timer that starts a task's compensation to ``at_ms``, or delete the timer if ``at_ms`` is 0.
+
+    ``header`` is the summary record of the task's step history. It holds the timer's time (``undo_ms``), so it is saved
+    too, including any changes that the caller has made.
+    """
     if header.undo_ms:
         ctx.txn.delete(Table.TIMERS, keys.timer(Timer.UNDO, header.undo_ms, id))
     if at_ms:

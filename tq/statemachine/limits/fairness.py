@@ -34,9 +34,11 @@ _SWEEP_ROWS: Final = 3  # Each new key checks this many other keys for deletion.
 
 
 def load_fair_queues(txn: ReadTxn) -> dict[int, int]:
-    """Return the queues that are in round-robin order, each with the arrival number (*ordinal*) for its next task.
+    """Return the queues whose tasks start in round-robin order, each with the arrival number for its next task.
 
-    A queue has a ``keys.fair_mark`` row from the time that its first task with a fair key is submitted.
+    A queue switches to that order when it first receives a task with a fair key, such as a customer ID. From then on,
+    it has a row under ``keys.fair_mark``, whose key ends with the queue's number and whose value is the arrival
+    counter.
     """
     prefix = keys.fair_mark()
     rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), _QUEUES_SCANNED_MAX)
@@ -82,10 +84,13 @@ def assign_position(ctx: ApplyContext, queue: int, priority: int, fair_key: str 
 
 
 def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
-    """Record the latest round-robin round from which tasks were just granted, for each queue and priority.
+    """Advance the current round of each round-robin queue from which tasks were just leased to a worker.
 
-    Each fair key gets one task per round. New tasks are never placed before the recorded round, so a key that was idle
-    cannot overtake all others. READY keys store ``255 - priority``, so that high priorities sort first.
+    Tasks start in rounds, with one task per fair key (such as a customer ID) in each round. New tasks are never placed
+    before the current round, so a key that was idle cannot overtake all others. Each priority has its own rounds.
+
+    ``ready_rows`` are the leased tasks' rows in the index of ready tasks. Their keys hold ``255 - priority``, so that
+    high priorities sort first.
     """
     rounds: dict[tuple[int, int], int] = {}
     for key, _ in ready_rows:
@@ -101,9 +106,10 @@ def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
 
 
 def delete_queue(ctx: ApplyContext, queue: int, max_count: int) -> bool:
-    """Delete up to ``max_count`` round-robin rows of a queue that is no longer used. Return whether all are gone.
+    """Delete the round-robin bookkeeping of an unused queue, up to ``max_count`` rows. Return whether all are gone.
 
-    The queue's arrival counter is deleted last, because it marks the queue as having such rows.
+    The row with the queue's arrival counter (``fair_mark``) is deleted last. Its existence tells the next call that
+    rows may remain.
     """
     if queue not in ctx.queue_settings.fair_ordinals:
         return True
@@ -119,13 +125,15 @@ def delete_queue(ctx: ApplyContext, queue: int, max_count: int) -> bool:
 
 
 def _start_rounds(ctx: ApplyContext, queue: int, priority: int) -> bytes:
-    """Initialize round-robin order for a queue and priority, and return the first round number, packed.
+    """Switch one priority of a queue to round-robin order, and return the number of its first round as 8 bytes.
 
-    Round numbers continue from the log indexes by which existing tasks are sorted, so the first round is that of the
-    oldest queued task. New tasks without a fair key go after all tasks that are already queued.
+    Tasks that are already queued are sorted by the log index at which they were queued. From now on, that part of the
+    sort key is read as a round number. The first round is therefore the log index of the oldest queued task, which lets
+    new tasks with a fair key take turns with the queued tasks. New tasks without a fair key go after all queued tasks.
     """
     txn, inverted_priority = ctx.txn, bytes((255 - priority,))
     first_rounds = []
+    # Ready tasks are stored separately for each task type and set of worker features (lane). Read the first of each.
     for lane in ctx.ready_index.lanes_by_queue.get(queue, ()):
         prefix = keys.READY_PAIR.pack(queue, lane) + inverted_priority
         head = txn.first(Table.READY, prefix, keys.prefix_end(prefix) or b"")
@@ -140,10 +148,11 @@ def _start_rounds(ctx: ApplyContext, queue: int, priority: int) -> bytes:
 
 
 def _delete_stale_keys(ctx: ApplyContext, queue: int, priority: int, after_key: bytes, current_round: bytes) -> None:
-    """Delete a few stale rows of fair keys, starting after the row ``after_key``.
+    """Delete a few rows of fair keys that no longer affect the order of a queue, starting after the row ``after_key``.
 
-    A fair key's row records the round-robin round of its last task. Once that round is before ``current_round``, the
-    row no longer affects where new tasks are placed.
+    Tasks start in rounds, with one task per fair key (such as a customer ID) in each round. Each key has a row with the
+    round of its last task, so that its next task goes into a later round. No task is placed before ``current_round``
+    anyway, so a row with an earlier round is useless.
     """
     stop = keys.prefix_end(keys.fair_last(queue, priority))
     for key, last_round in ctx.txn.scan(Table.KEYS, after_key + b"\0", stop, _SWEEP_ROWS):

@@ -73,10 +73,13 @@ def read_limiter_state_ns(txn: ReadTxn, queue: int) -> int:
 
 
 def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> list[Pair]:
-    """Return the leading selected tasks that may be sent to a worker with ``slots`` free slots.
+    """Shorten the list of tasks chosen for a worker, so that it prefetches no task of a queue that has a limit.
 
-    Tasks beyond the free slots would wait at the worker while counting toward their queue's concurrency or rate limit.
-    The list therefore ends before the first such task whose queue has a limit.
+    The worker starts the first ``slots`` tasks immediately. The rest would wait at the worker, while already counting
+    toward their queue's concurrency or rate limit. The list is therefore cut before the first such task whose queue has
+    a limit.
+
+    ``ready_rows`` are the tasks' rows in the index of ready tasks. Each key starts with the queue's number.
     """
     for index, (key, _) in enumerate(ready_rows[slots:], slots):
         (queue,) = keys.U32.unpack_from(key)
@@ -86,7 +89,10 @@ def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> lis
 
 
 def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
-    """Charge the granted READY rows to their queues' rate limits."""
+    """Count the tasks that were just leased to a worker against the rate limits of their queues.
+
+    ``ready_rows`` are the tasks' rows in the index of ready tasks. Each key starts with the queue's number.
+    """
     by_queue: dict[int, int] = {}
     for key, _ in ready_rows:
         queue = keys.U32.unpack_from(key)[0]
@@ -113,6 +119,7 @@ def wake_claims(ctx: ApplyContext) -> None:
     for queue in sorted(
         ctx.changed_limit_queues.union(filter(limited.__contains__, ctx.counts.queues_changed_in_entry()))
     ):
+        # A lane holds a queue's ready tasks of one type that need the same worker features. No lane means no tasks.
         lanes = ctx.ready_index.lanes_by_queue.get(queue)
         if not lanes:
             continue
@@ -143,9 +150,10 @@ def count_claimable(ctx: ApplyContext) -> dict[tuple[int, int], int]:
 
 
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
-    """Clear the timer of a queue whose rate limit has capacity again.
+    """Handle the timer that fires when a queue's rate limit allows a task to start again.
 
-    ``wake_claims`` then wakes the workers that wait for the queue, at the end of the log entry.
+    The timer's ``id`` starts with the queue's number. This deletes the timer and marks the queue as changed. At the end
+    of the log entry, ``wake_claims`` then offers the queue's tasks to the waiting workers.
     """
     queue = keys.U32.unpack_from(id)[0]
     ctx.changed_limit_queues.add(queue)
@@ -155,7 +163,11 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
 
 
 def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
-    """Adapt a queue's rate limiter to a new rate, and clear its timer. ``wake_claims`` sets a new one if needed."""
+    """Adapt a queue's stored rate limiter to a new ``rate``, or delete the limiter if ``rate`` is None.
+
+    A timer may be set for the moment at which the old rate allows the next task to start. That timer is deleted. At the
+    end of the log entry, ``wake_claims`` sets a new one if the queue is still blocked.
+    """
     limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
     if timer_ms:
         ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, _timer_id(queue)))
@@ -169,9 +181,10 @@ def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
 
 
 def _read_rate_state(txn: ReadTxn, queue: int) -> tuple[int, int]:
-    """Return a queue's rate limiter state (see ``tq/model/rates.py``), and when its timer wakes waiting workers.
+    """Return ``(limiter state, timer time)`` for a queue's rate limit. Either value is 0 if it is not set.
 
-    Either is 0 if it is not set.
+    The limiter state is one timestamp in nanoseconds, which each task start advances (see ``tq/model/rates.py``). The
+    timer exists while the limit blocks tasks, and fires when the next task may start.
     """
     raw = txn.get(Table.KEYS, keys.queue_rate(queue))
     return (0, 0) if raw is None else _ROW.unpack(raw)

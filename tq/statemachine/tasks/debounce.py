@@ -43,18 +43,18 @@ def due_ms(txn: ReadTxn, spec: Spec, now_ms: int) -> int:
 
 
 def replace_previous(ctx: ApplyContext, spec: Spec) -> bytes | None:
-    """Give the debounce key to a new task. Return the ID of the task it replaces, if any.
+    """Make a new task the holder of its debounce key. Return the ID of the previous holder, which it replaces, or None.
 
-    The key's row holds the waiting task's ID (16 bytes), the time of the first submission (8 bytes), and the ID of the
-    first task, which identifies the chain of replacements.
+    The key's row has three fields: the holder's ID (16 bytes), the time of the first submission (8 bytes), and the ID
+    of the first task. That last ID (``chain``) names the whole series of tasks that have replaced each other.
     """
     txn, row = ctx.txn, ctx.txn.get(Table.KEYS, _debounce_key(spec))
     if row is None:
         txn.put(Table.KEYS, _debounce_key(spec), spec.id + keys.pack_u64(ctx.time_ms))
         return None
-    previous, since = row[:16], row[16:24]
+    previous, first_submit_time = row[:16], row[16:24]
     chain = row[24:] or previous  # The third field is absent until the first task is replaced.
-    txn.put(Table.KEYS, _debounce_key(spec), spec.id + since + chain)
+    txn.put(Table.KEYS, _debounce_key(spec), spec.id + first_submit_time + chain)
     txn.put(Table.KEYS, keys.replaced(previous), chain)
     _update_chain(txn, chain, spec.id, change=1)
     return previous
@@ -110,18 +110,21 @@ def _latest_task(txn: ReadTxn, chain: bytes) -> bytes:
 
 
 def _read_chain(txn: ReadTxn, chain: bytes) -> tuple[bytes, int]:
-    """Return the newest ID in a series of debounced tasks, and the number of its replaced tasks that still exist.
+    """Return ``(newest task ID, count of replaced tasks)`` for a series of debounced tasks that replaced each other.
 
-    ``chain`` is the ID of the first task in the series. The row holds the 16-byte ID, followed by the number.
+    ``chain`` is the ID of the first task in the series. The count includes only the replaced tasks that still exist.
+    The stored row is the 16-byte ID followed by the count. Without a row, the result is ``(b"", 0)``.
     """
     row = txn.get(Table.KEYS, keys.successor(chain))
     return (b"", 0) if row is None else (row[:16], keys.unpack_u64(row[16:]))
 
 
 def _update_chain(txn: Txn, chain: bytes, last: bytes, change: int) -> None:
-    """Record ``last`` as the newest in a series of debounced tasks, and add ``change`` to the number of replaced ones.
+    """Update the row that describes a series of debounced tasks that replaced each other.
 
-    ``chain`` is the ID of the first task in the series. The row is deleted when no replaced task remains.
+    ``chain`` is the ID of the first task in the series, and ``last`` is the ID of the newest. Replaced tasks use the
+    row to find the newest task, so the row counts them and is deleted when none remains. ``change`` is added to that
+    count.
     """
     _previous_last, count = _read_chain(txn, chain)
     count += change

@@ -270,7 +270,9 @@ class _AcceptedBatch:
     """The tasks and keys that a submitted batch has accepted so far but not yet written to the store."""
 
     def __init__(self, txn: ReadTxn, reword: Callable[[str], str] = stored_text.reword) -> None:
-        self.reword = reword  # Applied to each rejection that comes from ``stored_text``.
+        # The messages in ``stored_text`` keep their old wording. This function converts them to the wording for
+        # clients.
+        self.reword = reword
         self.created: dict[bytes, tuple[Spec, bytes, State]] = {}  # (spec, encoded spec, initial state) by task ID.
         self.ids_by_idempotency_key: dict[str, bytes] = {}
         self.ids_by_unique_key: dict[str, bytes] = {}
@@ -488,17 +490,19 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
 
 
 def _check_dependencies(txn: ReadTxn, batch: _AcceptedBatch, spec: Spec) -> str | None:
-    """Return an error message if a new task's dependencies are invalid, or None.
+    """Return an error message if a new task's dependencies (its parents) are invalid, or None.
 
-    They are invalid if the batch has too many, if a parent does not exist, or if a parent's result is needed but was
-    already deleted.
+    They are invalid in these cases:
 
-    They are also invalid if a parent in the same batch was rejected (``batch.parent_rejection``). The task is then
-    noted as not being at fault, so that a rejected atomic batch reports only the parent's error.
+    - The batch has too many dependencies in total.
+    - A parent in the same batch was rejected (``batch.parent_rejection``).
+    - A parent does not exist.
+    - The task needs a parent's result, which has already been deleted.
     """
     if batch.edge_count + len(spec.depends_on) > limits.BATCH_EDGES_MAX:
         return stored_text.TOO_MANY_DEPENDENCIES.format(count=f"{limits.BATCH_EDGES_MAX:,}")
     if batch.parent_rejection is not None:
+        # The parent is at fault, not this task. Note that, so that an atomic batch reports only the parent's error.
         batch.indirect_rejections.add(batch.position)
         batch.resolver.reject_because_of(spec.id, batch.parent_rejection)
         id, message = batch.parent_rejection
@@ -690,7 +694,8 @@ def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None
     extended = later_options(_without_dependencies(spec))
     if spec.fair_key is not None:
         fairness.enable(ctx, task.queue)
-    # Options that later releases added, other than those with their own handling, rule out bulk claims and reports.
+    # The bulk code for leasing and completing tasks supports only some of the options that later releases added. Flag a
+    # task with any other such option, so that it is handled individually.
     if extended and extended.keys() - _OPTIONS_WITHOUT_FLAG:
         task.flags |= t.HAS_EXTENDED_OPTIONS
     # `unique` is (key, scope). With `unique_ms`, the key is held for a fixed time, regardless of the task's state.
@@ -732,7 +737,10 @@ def _without_dependencies(spec: Spec) -> Spec:
 
 
 def _with_queue_defaults(spec: Spec, raw: bytes, settings: QueueSettings) -> Spec:
-    """Apply the queue's defaults to the options that the task does not set."""
+    """Return ``spec`` with the queue's default values for the options that the submitter did not set.
+
+    The parsed ``spec`` has a value for every option, so only its encoded form ``raw`` shows which options were set.
+    """
     explicit = options_of(raw)
     fields = {
         name: value

@@ -99,9 +99,10 @@ def list_tasks(
     oldest_first: bool = False,
     payload_bytes: int = 0,
 ) -> tuple[list[TaskView], bytes | None]:
-    """Return up to ``limit`` tasks that match a wire filter, and a cursor.
+    """Return the descriptions of up to ``limit`` tasks that match a filter, and the cursor for the next page or None.
 
-    The views omit the result, the history, and all but the first ``payload_bytes`` of the payload.
+    ``fields`` is the filter as the client sent it. The descriptions omit the result, the attempt history, and all but
+    the first ``payload_bytes`` of the payload.
 
     Raises:
         InvalidRequest: The filter or the cursor is invalid.
@@ -181,7 +182,7 @@ def _read_page(
 
 
 def _restrict_to_final_states(task_filter: Filter) -> Filter:
-    """Restrict a filter on the end time to final states."""
+    """Narrow a filter that has a condition on the end time to final states, because only finished tasks can match."""
     if task_filter.ended_since_ms is None and task_filter.ended_before_ms is None:
         return task_filter
     states = tuple(state for state in task_filter.states or tuple(State) if state in FINAL_STATES)
@@ -310,8 +311,9 @@ def _gather_ids(txn: ReadTxn, task_filter: Filter, states: tuple[State, ...], ma
 def _find_sessions(txn: ReadTxn, worker: str) -> list[bytes] | None:
     """Return the IDs of the open worker sessions whose name or hexadecimal ID is ``worker``.
 
-    Returns None if there are too many sessions to search, or if the matches could hold too many tasks to sort in
-    memory. The caller then cannot narrow its search to these sessions.
+    A listing that filters by worker uses them to read only the running tasks of those sessions. Return None if that
+    shortcut is too expensive: either there are too many sessions to search, or the matching sessions could hold too
+    many tasks to sort in memory.
     """
     sessions = []
     rows = txn.scan(Table.SESSIONS, b"\x00", None, COUNTS_MAX)
@@ -327,11 +329,14 @@ def _find_sessions(txn: ReadTxn, worker: str) -> list[bytes] | None:
 def _count_index_rows(
     txn: ReadTxn, states: tuple[State, ...], queue: int | None, *, are_running_few: bool
 ) -> int | None:
-    """Return how many index rows must be read to collect the IDs of all tasks in ``states``.
+    """Return how many index rows must be read to collect the IDs of all tasks in ``states``, or None if that is
+    unknown.
 
-    Returns None if there are too many counters to add up, or if some of the tasks are WAITING and so have no index.
-    Only pending tasks are indexed by queue, so ``queue`` narrows only their count. ``are_running_few`` means that
-    running tasks are limited to a few sessions and need not be counted.
+    The store counts tasks by queue, state and priority range, and this adds up those counters. The result is None if
+    there are too many counters, or if some of the tasks are WAITING, because that state has no index.
+
+    Only pending tasks are indexed by queue, so ``queue`` narrows only their count. With ``are_running_few``, the caller
+    will read the running tasks of only a few workers, so running tasks are not counted.
     """
     rows = txn.scan(Table.COUNTS, b"s", keys.prefix_end(b"s"), COUNTS_MAX)
     if len(rows) == COUNTS_MAX:

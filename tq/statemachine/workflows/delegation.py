@@ -57,9 +57,10 @@ def missing_target_error(id: bytes) -> tuple[str, str]:
 
 
 def delegate(ctx: ApplyContext, task: Task, id: bytes, parameter: str) -> None:
-    """End a task's run and make it wait for the task or group ``id``, whose result will become its own.
+    """End a task's run, and make it wait for the task or group ``id`` (the target), whose result becomes its own.
 
-    The target and its result are kept until the task has received the result in ``parameter``.
+    When the target has finished, the task runs again and receives the result as the input named ``parameter``. The
+    target and its result do not expire before then.
     """
     history.record(ctx, task, history.FOLLOWED, Outcome.FOLLOW, None)
     task.attempt -= 1  # The same attempt continues when the task runs again.
@@ -69,9 +70,12 @@ def delegate(ctx: ApplyContext, task: Task, id: bytes, parameter: str) -> None:
     if not task.flags & t.HAS_PARENTS:
         task.flags |= t.HAS_PARENTS
         txn.put(Table.KEYS, keys.parents(task.id), NO_TIMES)
-    txn.put(Table.KEYS, keys.skip_cause(task.id), b"")  # Its own dependencies count as permanently met.
+    # An empty skip cause marks the task's own dependencies as permanently met.
+    txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
+    # Flag the target, so that it notifies the task when it finishes.
     mark_parent(ctx, id)
     target = load(ctx, id)
+    # A finished target whose result no other task needs is already counting down to its purge. Stop that countdown.
     if target is not None and target.state in FINAL_STATES and not inputs.has_consumer(txn, target):
         pause_retention(ctx, target)
     inputs.save_delegate(txn, task.id, id, parameter)
@@ -80,12 +84,14 @@ def delegate(ctx: ApplyContext, task: Task, id: bytes, parameter: str) -> None:
 
 
 def _wait_for(ctx: ApplyContext, task: Task, id: bytes, *, is_retried: bool = False) -> None:
-    """Make a task wait for the task or group ``id``, or resume it immediately if that has already finished.
+    """Make a task wait for the task or group ``id`` (the target), or resume it now if the target has finished.
 
-    ``is_retried`` means that a target that failed is being restarted in this log entry, so the task waits for it again.
+    ``is_retried`` means that the target is being retried in this log entry. A failed target may then still show its
+    final state, but the task waits for it anyway.
     """
     txn = ctx.txn
-    # A new position identifies this wait, so that notifications for earlier waits are ignored.
+    # Give the task a new position in the log, which also goes into the row below. Rows that earlier waits left behind
+    # have an older position, so they are ignored.
     task.ready_index, task.ready_ordinal = ctx.next_position()
     target = load(ctx, id)
     state = group.state_of(txn, id) if target is None else target.state
@@ -107,9 +113,11 @@ RETRY_SCAN_MAX: Final = 1_000
 
 
 def retry_delegates(ctx: ApplyContext, task: Task, delay_ms: int, retry: RetryFunction) -> bool:
-    """Retry a finished task by retrying the tasks to which it delegated its result, and make it wait for them again.
+    """Retry a finished task that delegated its result, by retrying the delegates and making the task wait for them
+    again.
 
-    Returns False if it did not delegate, or if those tasks cannot be retried.
+    The task's own handler is not called again. Return False, and change nothing, if the task did not delegate, if the
+    cluster's stored state is too old for this kind of retry, or if the delegates cannot be retried.
     """
     delegated = inputs.read_delegate(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
     if delegated is None or ctx.state_format < WORKFLOW_RULES_FORMAT:
@@ -159,8 +167,9 @@ def _retry_delegate(ctx: ApplyContext, id: bytes, delay_ms: int, retry: RetryFun
             group.retry(ctx, found_group, delay_ms)  # Rejected if there is nothing to retry.
     elif task.state in FINAL_STATES and task.state is not State.COMPLETED:
         parents = unmet_parents(ctx.txn, task)
-        # The task depends on a group, whose retry takes effect only at the end of this log entry. Retrying the task now
-        # would skip it again, so arrange for it to be retried together with that group.
+        # The task was skipped because of a group that has just been retried, but a group's retry takes effect only at
+        # the end of this log entry. Retrying the task now would skip it again. Instead, record the group as the cause
+        # of the skip, so that the group's retry restores the task.
         if parents and task.state is State.SKIPPED:
             set_skip_cause(ctx, task, parents[0])
         else:
@@ -168,7 +177,10 @@ def _retry_delegate(ctx: ApplyContext, id: bytes, delay_ms: int, retry: RetryFun
 
 
 def clear(ctx: ApplyContext, task: Task) -> None:
-    """Forget the task's previous delegate and release its result."""
+    """Delete the record that ``task`` has delegated its result to another task (its delegate), if there is one.
+
+    The delegate's result was kept from expiring for the sake of ``task``. It may now expire again.
+    """
     delegated = inputs.read_delegate(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
     if delegated is None:
         return

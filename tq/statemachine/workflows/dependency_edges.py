@@ -1,4 +1,7 @@
-"""The stored form of dependencies, and read-only queries on it. ``dependencies`` makes the changes.
+"""The stored form of task dependencies, and read-only queries on it. ``dependencies`` makes the changes.
+
+A *child* task depends on *parents*, which are tasks or groups. An *edge* is one dependency, ``(parent ID, condition)``.
+When a parent finishes or is retried, a *notification* is queued to update its children.
 
 Rows in KEYS:
 
@@ -6,8 +9,7 @@ Rows in KEYS:
 - Skip cause of a child: CBOR ``[parent, condition, parent state]``, or empty once its edges are permanently met.
 - Child of a parent, kind PARENT_ENDED: empty. It marks an unresolved edge.
 - Child of a parent, kind PARENT_RETRIED: empty. It marks a skipped child that a retry of the parent restores.
-- Notification: CBOR ``[kind, parent, state, reason, position limit]``, plus the replacement if there is
-  one.
+- Notification: CBOR ``[kind, parent, state, reason, position limit]``, plus the replacement if there is one.
 
 The rows under a parent contain the position from the child's header. A child that is cancelled, or skipped because of
 another parent, leaves its rows behind. They are ignored because its position has changed, and the parent's next
@@ -145,7 +147,8 @@ def unresolved_edges(txn: ReadTxn, task: Task) -> list[tuple[bytes, int]]:
     else:
         delegated = inputs.read_delegate(txn, task.id)
         edges = read_edges(txn, task.id) if delegated is None else ((delegated[0], ON_DONE),)
-    # The task has a row under each parent until that parent's notification has been delivered.
+    # A waiting task has a row under each candidate. The row is deleted once the candidate has finished and the task has
+    # been updated, so the rows that remain show what the task still waits for.
     return [
         (parent, condition)
         for parent, condition in edges
@@ -161,7 +164,7 @@ def iter_children(txn: ReadTxn, parent: bytes, max_count: int) -> Iterator[Task]
 
 
 def is_awaited(txn: ReadTxn, parent: bytes) -> bool:
-    """Return whether another task waits for ``parent``, other than as a failure handler."""
+    """Return whether another task is waiting for the task ``parent``. Tasks that run only if it fails do not count."""
     return any(
         condition != ON_FAILURE
         for _, condition in _scan_children(txn, parent, PARENT_ENDED, State.WAITING, max_count=_CAUSES_MAX)
@@ -169,9 +172,14 @@ def is_awaited(txn: ReadTxn, parent: bytes) -> bool:
 
 
 def _scan_children(txn: ReadTxn, parent: bytes, kind: int, state: State, max_count: int) -> Iterator[tuple[Task, int]]:
-    """Yield ``(child, condition)`` for the dependents that wait for ``parent`` or were skipped because of it.
+    """Yield ``(child, condition)`` for the tasks in ``state`` that depend on ``parent``.
 
-    ``kind`` selects which of the two. A row is obsolete if the child's state or position has changed since.
+    ``kind`` is PARENT_ENDED for the children that wait for the parent, or PARENT_RETRIED for those that were skipped
+    because of it.
+
+    Each child has a row under the parent, which holds the child's log position at the time of writing. A child that
+    moves on, for example by being cancelled, leaves its row behind. A row therefore counts only if the child is still
+    in ``state`` and at that position.
     """
     prefix = keys.children(parent, kind)
     for row, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count):
@@ -199,10 +207,12 @@ def has_workflow_work(txn: ReadTxn) -> bool:
 
 
 def count_edges_ahead(txn: ReadTxn, task: Task, max_count: int) -> int | None:
-    """Return how many other dependents the broker must update before it has updated this waiting task.
+    """Return how many other dependent tasks the broker must update before it gets to this waiting task.
 
-    Dependents of finished tasks are updated from a queue, in slices. Counting stops at ``max_count``. Returns None if
-    one of the task's parents has not finished.
+    When a task finishes, the broker queues a notification and then updates the task's dependents a few at a time. A
+    task can therefore still be waiting although all of its parents have finished.
+
+    Counting stops at ``max_count``. Return None if one of the task's parents has not finished.
     """
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     remaining = {
@@ -210,14 +220,14 @@ def count_edges_ahead(txn: ReadTxn, task: Task, max_count: int) -> int | None:
         for parent, condition in unresolved_edges(txn, task)
     }
     # Go through the queued notifications in order, and count their dependents until all of this task's rows are seen.
-    before = 0
+    ahead_count = 0
     for key, raw in txn.scan(Table.KEYS, keys.PROPAGATION_PREFIX, NOTIFICATIONS_END, max_count):
-        for row, _ in txn.scan(Table.KEYS, *notification_range(key, cbor.loads(raw)), max_count - before):
+        for row, _ in txn.scan(Table.KEYS, *notification_range(key, cbor.loads(raw)), max_count - ahead_count):
             remaining.discard(row)
             if not remaining:
-                return before
-            before += 1
-        if before >= max_count:
+                return ahead_count
+            ahead_count += 1
+        if ahead_count >= max_count:
             return max_count
     return None
 
@@ -246,14 +256,16 @@ def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
 
 
 def notification_range(key: bytes, notification: list[Any]) -> tuple[bytes, bytes]:
-    """Return the key range of the dependents that a queued "parent ended" or "parent retried" notification covers.
+    """Return the key range of the rows that list the dependent tasks that a queued notification must update.
 
-    Children that register later, for example after the parent was retried, are excluded. They are notified when the
-    parent finishes again.
+    A notification is queued under ``key`` when a parent task finishes or is retried. The parent has one row per
+    dependent, sorted by the log position at which the dependent registered. The range excludes dependents that register
+    later, for example after the parent was retried. They are updated when the parent finishes again.
     """
     kind, parent, _state, _reason, until, *_replacement = notification
     prefix = keys.children(parent, kind)
-    # The range ends at the saved limit, or else at the notification's own position, which is the end of its key.
+    # ``until`` is the position at which the range ends. If it is not set, the range ends where the notification was
+    # queued. That position is the last part of ``key``.
     return prefix, prefix + (until or key[len(keys.PROPAGATION_PREFIX) :])
 
 
@@ -278,7 +290,10 @@ def skip_reason(condition: int, state: State, reason: int) -> Reason | None:
 
 
 def read_state(txn: ReadTxn, parent: bytes) -> tuple[State | None, int]:
-    """Return the current state and reason of a task or group. The state is None if it is unknown."""
+    """Return the state of the task or group ``parent``, and the ``Reason`` code that explains why it has that state.
+
+    A purged task leaves a tombstone, which still has both values. Return ``(None, 0)`` if the ID is unknown.
+    """
     raw = txn.get(Table.TASKS, parent)
     if raw is not None:
         return t.state_of(raw), t.reason_of(raw)
@@ -313,13 +328,13 @@ def evaluate(txn: ReadTxn, edges: Edges) -> list[tuple[bytes, int]] | tuple[tupl
 
 
 def unmet_parents(txn: ReadTxn, task: Task) -> list[bytes] | None:
-    """Return the IDs of the parents that keep a task from running.
+    """Return the IDs of the dependencies (parents) that keep a task from running.
 
-    For a waiting task, these are the parents that it still waits for. For a finished task, they are the parents whose
-    outcome would make a retry of the task be skipped.
+    A waiting task is held up by the parents that it still waits for. A finished task is held up by the parents that
+    ended in the wrong state: if the task were retried now, it would be skipped because of them.
 
-    Returns None if retrying the parents cannot help, because a parent no longer exists or succeeded when it had to
-    fail.
+    Return None if retrying the parents cannot help. That is the case if a parent no longer exists, or if a parent
+    succeeded although the task runs only when that parent fails.
     """
     if task.state is State.WAITING:
         return [parent for parent, _condition in unresolved_edges(txn, task)]
@@ -336,7 +351,11 @@ def unmet_parents(txn: ReadTxn, task: Task) -> list[bytes] | None:
 
 
 def with_replacements(txn: ReadTxn, edges: Edges) -> Edges:
-    """Redirect edges from debounced parents to their replacements."""
+    """Return the ``(parent ID, condition)`` dependencies with each debounced parent swapped for its replacement.
+
+    Debouncing cancels a task when a newer task with the same key is submitted. A task that depended on the cancelled
+    task then depends on the newer one.
+    """
     replacements = debounce.find_replacements(txn, [parent for parent, _condition in edges])
     return (
         tuple(sorted({(replacements.get(parent, parent), condition) for parent, condition in edges}))

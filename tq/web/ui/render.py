@@ -123,7 +123,11 @@ class Renderer:
         )
 
     def render(self, template: str, **values: Any) -> str:
-        """Render a template, with a new byte budget for the user data in it."""
+        """Render a template with the given values.
+
+        Payloads, results and other user data can be huge, so a page shows only a limited number of bytes of them. The
+        template functions ``excerpt`` and ``user_data`` share that limit through one ``Truncator``.
+        """
         truncator = Truncator()
         return self._engine.get_template(template).render(
             values, excerpt=truncator, user_data=partial(render_user_data, truncator)
@@ -220,7 +224,10 @@ def expand_url_template(template: str, values: Mapping[str, str]) -> str:
 
 
 def render_user_data(truncator: Truncator, data: bytes, content_type: str | None) -> Markup:
-    """Render a payload or result, followed by its content type and size."""
+    """Render a payload or result as HTML, followed by its content type and size.
+
+    ``truncator`` escapes the text and shortens it, so that the page stays within its size limit.
+    """
     if not data:
         return Markup('<p class="soft">Empty</p>')
     text = to_display_text(data, content_type)

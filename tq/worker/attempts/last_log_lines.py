@@ -24,10 +24,11 @@ class LastLinesSender:
         self._pending: dict[int, list[Any]] = {}  # by fence
 
     def enqueue(self, attempt: RunningAttempt) -> None:
-        """Queue an attempt's most recent log lines for the broker, which stores them with a timeout or crash error.
+        """Queue an attempt's most recent log lines for sending to the broker.
 
-        Nothing is queued if the broker does not support this, if there are no lines, or if the same lines were already
-        sent.
+        If the attempt times out or its worker crashes, the broker records the error itself, and attaches these lines to
+        it. Nothing is queued if the broker does not support this, if there are no lines, or if the same lines were
+        already sent.
         """
         if not self.is_supported:
             return

@@ -128,8 +128,11 @@ def outcome_of_error(
 def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bool | str] | None) -> AttemptOutcome:
     """Turn a handler's exception into a snooze or a failure, with its retry delay and whether it is permanent.
 
-    ``gives_up`` is the task's predicate for permanent errors. A reason that it returns is appended to the traceback.
-    The outcome is MISMATCHED if a worker with another version of the app might be able to run the task.
+    ``gives_up`` is the task's predicate for permanent errors. If it returns a reason, that is appended to the
+    traceback.
+
+    Some failures arise only because this worker has the wrong version of the app. They get the kind MISMATCHED instead
+    of FAIL, because another worker may be able to run the task.
     """
     # Of an exception group, one member determines the outcome.
     decisive = deciding(error)
@@ -177,7 +180,11 @@ INVALID_DELAY_MESSAGE: Final = (
 
 
 def _delay_ms(verdict: Snooze | RetryAfter) -> int | None:
-    """Return the requested delay, or None if it is invalid. A common mistake is to pass ``time.time() + 60``."""
+    """Return the delay that a handler requested by raising ``verdict``, in milliseconds, or None if it is invalid.
+
+    The upper limit catches a common mistake: passing a point in time, such as ``time.time() + 60``, instead of a
+    duration.
+    """
     try:
         seconds = float(verdict.seconds)
     except Exception:  # noqa: BLE001  # A user's subclass may not have a usable ``seconds``.
@@ -188,10 +195,12 @@ def _delay_ms(verdict: Snooze | RetryAfter) -> int | None:
 
 
 def is_futile(type_: str) -> bool:
-    """Return whether an error type name is one with which tq itself, rather than the application, fails a task.
+    """Return whether the error type name ``type_`` is one with which tq itself fails a task, rather than the
+    application.
 
-    An example is a result that is too large to store. A retry would fail in the same way, so the failure is permanent.
-    The application did not choose to give up, however, so the task may continue once its function is fixed.
+    An example is a result that is too large to store. An automatic retry would fail in the same way, so there is none.
+    But unlike a failure that the application declared permanent, an operator may fix the function and then retry the
+    task.
     """
     return type_ in (OUTCOME_REFUSED, RESULT_TOO_LARGE) or type_.startswith(("tq.app.", "tq.worker."))
 

@@ -79,7 +79,8 @@ class SideChannel:
     def __init__(self, clock: Clock) -> None:
         self.now_ms = clock.monotonic_ms
         self.supports_steps = False  # Whether all brokers can store step histories.
-        self.suspend_after_ms = SUSPEND_AFTER_MS  # How long a durable task may only wait before it is suspended.
+        # How long a durable task may do nothing but wait before it is suspended.
+        self.suspend_after_ms = SUSPEND_AFTER_MS
         self.backlog: BacklogProbe | None = None  # Tells whether other tasks are queued for this worker.
         # The log index at which tasks were last assigned to this worker. A read at this index sees their step history.
         self.grant_index = 0
@@ -91,7 +92,8 @@ class SideChannel:
         self._new_checkpoints: deque[CheckpointWrite] = deque()
         self._new_page_requests: deque[PageRequest] = deque()
         self._new_step_writes: deque[StepWrite] = deque()
-        self.suspended: deque[Context] = deque()  # Suspended attempts, for the core to pass to the attempt tracker.
+        # Attempts that were just suspended. The event loop takes them, and stops their functions if they keep running.
+        self.suspended: deque[Context] = deque()
         self.page_requests: RetransmitQueue[PageRequest] = RetransmitQueue(
             lambda request: len(request.cursor), count_max=1
         )
@@ -103,7 +105,10 @@ class SideChannel:
     # ---- any thread --------------------------------------------------------------------------------
 
     def report_progress(self, context: Context) -> None:
-        """Queue the context's latest progress report."""
+        """Note that a task has a new progress report, which the handler has stored in ``context``.
+
+        Only the latest report is sent, so a task is queued at most once.
+        """
         side_state = context.side_state
         if not side_state.is_progress_queued:
             side_state.is_progress_queued = True
@@ -111,9 +116,10 @@ class SideChannel:
             self._wake()
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
-        """Queue a checkpoint.
+        """Queue a task's checkpoint for sending to the broker. ``number`` is its sequence number, which a resend keeps.
 
-        ``done`` is called on the loop's thread with the error, or with None once it is stored.
+        ``done`` is called on the thread of the worker's event loop, with None once the checkpoint is stored, or with an
+        error.
         """
         self._new_checkpoints.append(CheckpointWrite(context, number, data, done))
         self._wake()
@@ -123,25 +129,33 @@ class SideChannel:
     ) -> None:
         """Queue a request for the next page of the task's step history (``is_step_log``) or of its dependency results.
 
-        ``done`` is called on the loop's thread. ``number`` is needed only by the channel of a child process.
+        ``done`` is called with the page on the thread of the worker's event loop. ``number`` identifies the request. It
+        is unused here, because only the channel from a child process needs it to match responses to requests.
         """
         self._new_page_requests.append(PageRequest(context, cursor, done, is_step_log))
         self._wake()
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
-        """Queue step records. ``done`` is called on the loop's thread."""
+        """Queue step records for sending to the broker. ``number`` is the first record's position in the step history.
+
+        ``done`` is called on the thread of the worker's event loop, with the broker's response or with an error.
+        """
         self._new_step_writes.append(StepWrite(context, number, rows, done))
         self._wake()
 
     def suspend(self, context: Context) -> None:
-        """Tell the event loop that a durable task is suspended, so that its function is stopped if it keeps running."""
+        """Tell the worker's event loop that a durable task has been suspended.
+
+        The task's function should now end by itself. If it keeps running, the event loop stops it.
+        """
         self.suspended.append(context)
         self._wake()
 
     def has_backlog(self) -> bool:
-        """Return whether other tasks are known to be queued for this worker.
+        """Return whether the broker recently reported that other tasks are ready in this worker's queues.
 
-        If the answer is outdated, the event loop is woken to ask the broker again.
+        If a new query to the broker is due (``is_wanted``), the worker's event loop is woken to send it. This method
+        does not wait for the response.
         """
         if self.backlog is None:
             return False
@@ -167,6 +181,7 @@ class SideChannel:
     def queues(
         self,
     ) -> tuple[RetransmitQueue[CheckpointWrite], RetransmitQueue[PageRequest], RetransmitQueue[StepWrite]]:
+        """The queues of requests that are sent again until the broker responds."""
         return self.checkpoints, self.page_requests, self.step_writes
 
     def collect(self) -> None:
@@ -195,7 +210,11 @@ class SideChannel:
             write.done(_stale_fence_error(write.context, "the attempt lost its lease"))
 
     def wake_ms(self, now_ms: int) -> int | None:
-        """Return when the next delayed message is due, or None if there is none."""
+        """Return when the worker's event loop must next send something for this channel, or None if nothing is waiting.
+
+        A request may be due for retransmission, or progress reports may be waiting because they are sent only once
+        every ``PROGRESS_MS``.
+        """
         due_times_ms = [ms for queue in self.queues if (ms := queue.wake_ms()) is not None]
         queues_ms = min(due_times_ms, default=None)
         if not self._progress_pending:
@@ -235,7 +254,11 @@ class SideChannel:
         return messages
 
     def _take_progress(self) -> list[list[Any]]:
-        """Return the queued progress reports as PROGRESS items."""
+        """Remove and return the latest progress report of each attempt that has a new one, up to the limit for one
+        request.
+
+        Each report starts with the task ID and the fencing token. Attempts that have lost their lease are left out.
+        """
         reports: list[list[Any]] = []
         while self._progress_pending and len(reports) < limits.SESSION_TASKS_MAX:
             context = self._progress_pending.popleft()
@@ -253,7 +276,11 @@ class SideChannel:
                 self._progress_pending.append(context)
 
     def on_checkpoint_reply(self, rid: int, items: list[Any]) -> None:
-        """Notify the callers of a batch of checkpoints. A status that is a list means that the lease was stale."""
+        """Pass the broker's response to each handler that is waiting for a checkpoint of request ``rid`` to be stored.
+
+        ``items`` has one status per checkpoint. The broker sends a list instead of a plain status if it rejected the
+        checkpoint because the attempt has lost its lease. That handler receives an error, and the others receive None.
+        """
         for checkpoint, status in zip(self.checkpoints.acknowledge(rid), items, strict=False):
             checkpoint.done(
                 _stale_fence_error(checkpoint.context, "the attempt no longer holds the task's lease")
@@ -262,7 +289,11 @@ class SideChannel:
             )
 
     def on_steps_stored(self, reply: m.RememberReply) -> list[list[Any]]:
-        """Notify the writers of a batch of step records, and return ``[id, fence]`` for each lease that was stale."""
+        """Pass the broker's response to each handler that is waiting for its step records to be stored.
+
+        The reply has one status per record, in the order of the request. A status of ``[STALE, ...]`` means that the
+        attempt has lost its lease. Return ``[task ID, fencing token]`` for each such attempt.
+        """
         lost = []
         items = reply.items
         for write in self.step_writes.acknowledge(reply.rid):
@@ -279,9 +310,10 @@ class SideChannel:
 
 
 def _wire_items(write: StepWrite) -> list[list[Any]]:
-    """Return one item for each step record, as the REMEMBER request that stores step records carries them.
+    """Convert a write of step records to the items of a REMEMBER request, which stores them on the broker.
 
-    The records are numbered consecutively, starting at ``write.number``.
+    Each item is the task ID, the fencing token, the record's position in the step history, and the record's fields. The
+    positions start at ``write.number``.
     """
     context = write.context
     return [[context.id_bytes, context.fence, number, *row] for number, row in enumerate(write.rows, write.number)]

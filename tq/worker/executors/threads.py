@@ -47,7 +47,10 @@ class ThreadExecutor:
         self._thread_count = 0
 
     def start(self, attempt: RunningAttempt) -> None:
-        """Run the attempt on an idle or new thread. The core's slot limit bounds the number of threads."""
+        """Run the attempt on an idle thread, or on a new thread if none is idle.
+
+        The pool needs no size limit, because the worker never runs more attempts than it has slots.
+        """
         if self._idle:
             thread = self._idle.pop()
         else:
@@ -103,10 +106,10 @@ class HandlerThread(threading.Thread):
         self._is_interrupted = False
 
     def run(self) -> None:
-        """Run attempts until the inbox yields None.
+        """Run attempts from the inbox until it yields None.
 
-        A prefetched attempt that inherits the slot and also needs a thread runs next, without a trip through the event
-        loop.
+        When an attempt ends, the worker may already have prefetched another one (``successor``) to take its slot. If
+        that attempt also needs a thread, this thread runs it directly, which saves a round trip through the event loop.
         """
         attempt = self.inbox.get()
         while attempt is not None:
@@ -140,7 +143,11 @@ class HandlerThread(threading.Thread):
         return True
 
     def _leave_handler(self) -> None:
-        """Leave the interruptible region, and cancel a pending interrupt."""
+        """Stop the worker from interrupting this thread, because the handler has ended.
+
+        The worker interrupts a handler by scheduling a ``Stopped`` exception in its thread. If one is scheduled but has
+        not been raised yet, it is cancelled, so that it cannot hit the next attempt.
+        """
         with self._lock:
             self._interruptible_attempt = None
             if self._is_interrupted:

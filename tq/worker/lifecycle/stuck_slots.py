@@ -26,8 +26,9 @@ class StuckSlotDetector:
         self._slots = slots
         self._clock = clock
         self._stuck_since_ms: int | None = None
-        self._fences: set[int] = set()  # The attempts that occupy the slots while all are full.
-        self._unchanged_since_ms: int | None = None  # None after the warning was logged.
+        self._fences: set[int] = set()  # The fencing tokens of the running attempts, while all slots are full.
+        # When that set last changed, or None once a warning was logged for it.
+        self._unchanged_since_ms: int | None = None
 
     def poll(self, running: Collection[RunningAttempt]) -> bool:
         """Return whether the worker should restart, because stuck handlers have occupied all slots for
@@ -46,7 +47,11 @@ class StuckSlotDetector:
         return now_ms - self._stuck_since_ms >= STUCK_RESTART_MS
 
     def _warn_if_all_waiting(self, running: Collection[RunningAttempt], now_ms: int) -> None:
-        """Warn once if the same attempts have filled all slots for a while and are all waiting for other tasks."""
+        """Log one warning if the same attempts have filled all slots for a while, and all are waiting for other tasks.
+
+        Those other tasks may be unable to start because no slot is free. ``running`` holds the attempts if all slots
+        are full, and is empty otherwise. Attempts are identified by their fencing tokens.
+        """
         fences = {attempt.fence for attempt in running}
         if fences != self._fences:
             self._fences, self._unchanged_since_ms = fences, now_ms

@@ -56,10 +56,11 @@ class MetricsServer(socketserver.ThreadingTCPServer):
         self.address = format_address(listener.getsockname()[:2])
 
     def start(self, core: WorkerCore, slots: int) -> None:
-        """Record the attempts of ``core``, and start the threads.
+        """Start measuring the attempts of the worker ``core``, and start the server's background threads.
 
         Call this after the app has loaded, because a Celery app forks while it loads, which is unsafe with threads.
         """
+        # This environment variable tells ``prometheus_client`` in which directory each process stores its metrics.
         if os.environ.get(VARIABLE) != str(self._directory.path):
             get_log().warning(
                 f"the app changed {VARIABLE}, so the metrics of child processes are not exported",

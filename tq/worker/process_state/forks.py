@@ -50,8 +50,10 @@ class _State:
 
 
 def install_fork_hooks() -> None:
-    """Mark this process as a worker or its child, and guard its forks. Programs that only use the client are
-    unaffected.
+    """Register hooks that detach any process that a handler forks, so that it cannot act as the worker.
+
+    Only the worker and the child processes that run its handlers call this. Such a child may itself have been forked,
+    so the mark of a detached process is cleared. Programs that only use the client get no hooks.
     """
     if not _State.has_hooks:
         os.register_at_fork(
@@ -89,7 +91,9 @@ def exit_process(error: BaseException | None) -> None:
                 stream.flush()
             except (AttributeError, OSError, ValueError):  # The stream is missing or closed.
                 continue
-    finally:  # Exit even if a ``Stopped`` that was meant for the parent is raised here.
+    # The fork may have inherited a pending ``Stopped``, the exception that interrupts a handler. Exit even if it is
+    # raised here.
+    finally:
         os._exit(code & 0xFF)
 
 

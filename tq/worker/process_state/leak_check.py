@@ -18,7 +18,11 @@ FD_LIMIT_DIVISOR: Final = 2  # Using more than half of the descriptor limit coun
 
 
 def has_too_many_leaks(own_threads: int) -> bool:
-    """Return whether this process has leaked too many threads or descriptors. ``own_threads`` is the number of tq's."""
+    """Return whether handlers have leaked too many threads or file descriptors in this process.
+
+    ``own_threads`` is the number of threads that tq itself uses. The lowest free descriptor serves as a cheap estimate
+    of how many are open.
+    """
     return (
         threading.active_count() - own_threads > LEAKED_THREADS_MAX or lowest_free_fd() > fd_limit() // FD_LIMIT_DIVISOR
     )

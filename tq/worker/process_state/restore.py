@@ -46,6 +46,7 @@ class ProcessState:
         except OSError:  # The directory was removed.
             self.directory = None
         self.environ = dict(os.environ)
+        # The umask can be read only by setting it, so set it back immediately.
         self.umask = os.umask(0o077)
         os.umask(self.umask)
 
@@ -145,12 +146,17 @@ class FdBackup:
     """A duplicate of a standard descriptor, under a high number that nothing else uses."""
 
     def __init__(self, fd: int, backup_fd: int) -> None:
+        """Duplicate ``fd`` as ``backup_fd``.
+
+        ``identity`` is the file's device and inode, which later shows whether a descriptor still refers to that file.
+        The duplicate is closed in any process that a handler forks.
+        """
         self.fd = os.dup2(fd, backup_fd, inheritable=False)
         self.identity = _file_identity(fd)
         forks.close_on_fork(self)
 
     def restore(self, fd: int) -> None:
-        """Copy the backup over the standard descriptor ``fd``."""
+        """Point the standard descriptor ``fd`` back at its original file, if the backup still refers to that file."""
         if _file_identity(self.fd) == self.identity:  # Otherwise the handler closed the backup too.
             os.dup2(self.fd, fd)
 

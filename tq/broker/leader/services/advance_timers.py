@@ -31,11 +31,12 @@ class TimerService:
         propose: Propose,
         applied_index: Callable[[], int],
     ) -> None:
-        """Store the dependencies.
+        """Create the service.
 
         Args:
             next_due_ms: Returns the time of the earliest timer of a kind. Only an applied entry can change it.
-            now_ms: Returns the current log time.
+            now_ms: Returns the current time by the clock that timestamps log entries.
+            applied_index: Returns the index of the last applied log entry.
         """
         self._next_due_ms = next_due_ms
         self._now_ms = now_ms
@@ -68,7 +69,10 @@ class TimerService:
         self._due_ms = first_ms
 
     def wait_ms(self) -> float:
-        """Return the time until the earliest timer is due, or 0 if the store must be checked again."""
+        """Return how long the caller may sleep before the next ``run_once``, which is until the earliest timer is due.
+
+        The due time is cached, and any applied log entry may change it. If the cache may be outdated, the result is 0.
+        """
         is_current = self._checked_index == self._applied_index()
         return max(0, self._due_ms - self._now_ms()) if is_current else 0
 
@@ -78,7 +82,11 @@ class TimerService:
         return min(due_times) - self._now_ms() if due_times else math.inf
 
     def _advance(self, kind: Timer) -> None:
-        """Propose a command that fires a limited batch of the due timers of one kind. It carries a random seed."""
+        """Propose a command that fires a limited batch of the due timers of one kind.
+
+        A timeout leads to a retry with a random backoff. The command carries the random bits, so that every node
+        computes the same backoff.
+        """
         command = Advance(int(kind), limits.ADVANCE_SLICE_TASKS, self._random.below(1 << 32))
         try:
             self._propose(

@@ -55,8 +55,9 @@ class NameCollector:
     def run_once(self) -> None:
         """Start or continue a garbage collection (sweep) of unused queue and task type names, if one is needed.
 
-        A sweep starts when commands are waiting for room for new names, or when half of the room that the previous
-        sweep left is used up. Sweeps are separated by a pause, which is shorter while commands are waiting.
+        A cluster can have only ``NAMES_MAX`` names of each kind. A sweep starts when commands are waiting because their
+        new names do not fit. It also starts when the number of names has grown halfway from the last sweep's result to
+        that limit. Sweeps are separated by a pause, which is shorter while commands are waiting.
         """
         self._name_admission.reject_expired()
         # ``_name_admission`` is truthy while commands are waiting.
@@ -74,12 +75,15 @@ class NameCollector:
             self._propose_step()
 
     def _propose_step(self) -> None:
-        """Propose the next slice of the garbage collection (sweep) of unused names, starting a sweep if none is
-        running.
+        """Propose the next command of a garbage collection (sweep) of unused queue and task type names.
+
+        A sweep scans every task to find out which names are in use, so it takes many commands of ``ROWS_PER_COMMAND``
+        rows each. If no sweep is running, this command starts one.
         """
         if self._sweep_started_ms is None:
             self._sweep_started_ms = self._clock.monotonic_ms()
-            # An earlier leader may have left a sweep unfinished. Continuing that one does not count as a new sweep.
+            # Commands that need room for new names wait for one whole sweep, so report each start. Continuing a sweep
+            # that an earlier leader left unfinished does not count as a start.
             if not self._machine().is_sweeping:
                 self._name_admission.on_sweep_started()
         try:
@@ -94,10 +98,11 @@ class NameCollector:
         self._is_in_flight = True
 
     def _on_applied(self, result: object) -> None:
-        """Handle the result of one slice of the garbage collection (sweep) of unused names.
+        """Handle the result of one command of a garbage collection (sweep) of unused queue and task type names.
 
-        False means that the sweep is unfinished, so the next slice is proposed. Otherwise, the sweep has finished or
-        failed. The next one is then delayed, and the commands that were waiting for free names are tried again.
+        ``result`` is False if the sweep is unfinished, so its next command is proposed. Otherwise the sweep has
+        finished or failed, and a pause begins before the next sweep. Commands that were waiting because their new names
+        exceeded the cluster's limit are then tried again.
         """
         self._is_in_flight = False
         if result is False:

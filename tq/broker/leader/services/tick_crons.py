@@ -43,16 +43,18 @@ class CronService:
         self._propose = propose
         self._log = context.log
         self._checked_index = -1  # The applied log index at which ``_first_due_ms`` was read.
-        self._first_due_ms: float = 0  # When the earliest schedule is due, in log time.
+        self._first_due_ms: float = 0  # When the earliest schedule is due, by the clock that timestamps log entries.
         self._in_flight: set[str] = set()  # The schedules with a command that is not applied yet.
         self._unreadable: dict[str, int] = {}  # The revision of each schedule that this node cannot parse.
-        self._missed_counts: dict[str, int] = {}  # By schedule, until all its missed runs are counted.
+        # The runs that each schedule has skipped. Skipping can take several commands, and the total is logged once.
+        self._missed_counts: dict[str, int] = {}
 
     def run_once(self) -> None:
         """Propose a command for each due schedule that has none in flight."""
         if self.wait_ms() > 0:
             return
         now_ms = self._replica.log_time.now_ms()
+        # Schedules that this node cannot parse stay due. Read that many more, so that they do not crowd out the others.
         for schedule in list_due(self._replica.txn, now_ms, limits.CRON_SLICE + len(self._unreadable)):
             if schedule.name in self._in_flight or self._unreadable.get(schedule.name) == schedule.revision:
                 continue
@@ -84,7 +86,11 @@ class CronService:
         return max(0, self._first_due_ms - self._replica.log_time.now_ms())
 
     def _make_callback(self, command: CronTick | CronMove) -> Callable[[object, int], None]:
-        """Return the callback that logs a command's missed or rejected runs and continues with the next schedules."""
+        """Return the function to call when a schedule's command has been applied.
+
+        The command either submits a run (``CronTick``) or skips missed runs (``CronMove``). The function logs skipped
+        and rejected runs. Once no command is in flight, it looks for further schedules that are due.
+        """
 
         def done(result: object, _index: int) -> None:
             self._in_flight.discard(command.name)
