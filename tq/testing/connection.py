@@ -154,7 +154,7 @@ class ReconnectingConnection:
             self._on_lost()
 
     def abort(self) -> None:
-        """Drop the connection as if the process had been killed."""
+        """Reset the connection without a clean shutdown, and discard unread data, as if the worker had been killed."""
         if self._connection is not None:
             self._connection.vanish()
 

@@ -45,17 +45,20 @@ class Inline(Simulation):
     _scanned_report_count = 0  # The number of reports that ``_add_newly_failed`` has processed.
 
     def begin(self, app: Any) -> None:
-        """Start a worker for the app, and run tasks whenever the test submits some."""
+        """Start a worker for the app, and make each of the test's submissions run its tasks before it returns."""
         self._worker = self.run(app, concurrency=INLINE_SLOTS)
-        for queue in default_queues(app):  # Skipping ahead to a delayed task must not expire other results.
+        # The virtual clock jumps ahead to run a delayed task. Keep results long enough to survive that jump.
+        for queue in default_queues(app):
             self.client.set_queue(queue, result_ttl=RETENTION_S, finished_keep=RETENTION_S)
         self._simulated_client.driver.on_work_submitted = self._run_all
 
     def _run_all(self, requests: list[m.Message]) -> None:
-        """Run the submitted tasks to completion, along with anything that becomes due meanwhile.
+        """Run the tasks that ``requests`` have just submitted or signalled, and any others that become due meanwhile.
 
-        Inside a handler this does nothing, and the tasks run after the handler. The clock advances for the test's own
-        tasks and for retries, but not for delayed tasks that handlers submitted.
+        The virtual clock is advanced to get past the delays of those tasks, and past the backoff of any retry. It is
+        not advanced for delayed tasks that handlers submitted.
+
+        Inside a handler this does nothing, and the tasks run after the handler.
         """
         runtime = self._runtime
         if runtime.is_in_handler:
@@ -64,8 +67,9 @@ class Inline(Simulation):
         submitted_ids += [
             id for message in requests if isinstance(message, m.Signal) for id in self._receivers(message)
         ]
-        # Another thread's call is in progress, and its handler may be waiting for this thread. Run the ready work, and
-        # wait only for the submitted tasks' own handlers.
+        # Another thread is already running the simulation, and one of its handlers may be waiting for this thread.
+        # Waiting for all work to finish would then deadlock. Run only the work that is ready now, and wait only for the
+        # handlers of the submitted tasks.
         if runtime.scheduler.is_secondary_caller:
             runtime.drive(lambda: False, 0)
             runtime.scheduler.sleep_until(
@@ -92,7 +96,7 @@ class Inline(Simulation):
         drive(lambda: self._add_newly_failed(failed), RETRY_TIMEOUT_S)
 
     def _receivers(self, message: m.Signal) -> list[bytes]:
-        """Return the ID of the task that a signal was sent to in a list, which is empty if there is none."""
+        """Return a list with the ID of the task that receives this signal, or an empty list if no task receives it."""
         leader = self._runtime.leader()
         try:
             address, _spec = signals.parse_receiver(message.to)

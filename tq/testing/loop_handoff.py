@@ -92,7 +92,8 @@ class HandoffLoop(ABC):
         """Queue an attempt, which starts when the loop next runs. ``done`` receives its outcome."""
         self.attempt_count += 1
         self._callbacks[attempt] = done
-        if attempt.context.channel is not None:  # The broker's responses must reach the handler on this loop.
+        # The channel is the handler's link to the broker. Wrap it, so that its response callbacks run on this loop.
+        if attempt.context.channel is not None:
             attempt.context.channel = PostingChannel(attempt.context.channel, self.post)
         attempt = self._with_error_recording(attempt)
         self._pending_calls.append(lambda: self._start(attempt))
@@ -208,7 +209,8 @@ class HandoffLoop(ABC):
     def _can_have_external_events(self) -> bool:
         """Return whether a real socket or thread might have woken a coroutine, so that the loop must be polled.
 
-        This stays true for one more call after the last socket or thread is gone, because it may have left an event.
+        That is possible if a coroutine awaits one, or if any thread exists besides the test's thread and the loops'
+        threads. A thread may have woken a coroutine just before it exited, so the result stays true for one more call.
         """
         had_external = self._may_have_external_event
         self._may_have_external_event = self._has_external_work or threading.active_count() > 1 + len(
@@ -217,16 +219,18 @@ class HandoffLoop(ABC):
         return had_external or self._may_have_external_event
 
     def _awaits_independent_work(self) -> bool:
-        """Return whether a coroutine awaits a real socket or thread that can finish without the simulation.
+        """Return whether a coroutine awaits a real socket or thread that can finish while the simulation is paused.
 
-        Threads that are inside a call to the simulation cannot, so their number is subtracted.
+        An awaited thread may itself be calling the simulation, for example to submit a task. Such a thread (a
+        "secondary caller") cannot finish until the simulation runs, so it does not count.
         """
         return self._awaited_external_count > self.runtime.scheduler.secondary_caller_count
 
     def _is_waiting_for_external(self) -> bool:
         """Return whether the loop should keep waiting in real time for a socket or thread that a coroutine awaits.
 
-        It must not if another thread is ready to continue, because that thread needs the loop to give up control.
+        Only one thread at a time controls the simulation, and the loop keeps that control while it waits. It must
+        therefore stop waiting if another thread is ready to continue and needs control.
         """
         return self._awaits_independent_work() and not self.runtime.scheduler.has_ready_waiter
 
@@ -366,6 +370,9 @@ class HandoffLoop(ABC):
 
 
 def ceil_ms(moment_s: float) -> int:
-    """Return the first millisecond at which a loop considers ``moment_s`` to have been reached."""
+    """Round a timer's time in seconds up to the first whole millisecond at which an event loop would fire the timer.
+
+    The loop compares times as floats in seconds, so the result is checked with that same comparison.
+    """
     at_ms = round(moment_s * 1000)
     return at_ms if at_ms / 1000 >= moment_s else at_ms + 1

@@ -282,7 +282,11 @@ class Context(AttemptState):
         return checkpoints.asave_checkpoint(self, data)
 
     def ensure_step_log(self) -> StepLog:
-        """Return the step history, creating it on first use. Raises ``Snooze`` if the cluster cannot store one yet."""
+        """Return the task's step history, creating it on first use.
+
+        If some brokers are too old to store a step history, this raises a ``Snooze`` exception. That postpones the
+        task, so that it can run after the brokers have been upgraded.
+        """
         if self.step_log is not None:
             return self.step_log
         with LAZY_INIT_LOCK:
@@ -294,9 +298,10 @@ class Context(AttemptState):
 
 
 def is_last_attempt(context: Context) -> bool:
-    """Return whether this is the task's last attempt.
+    """Return whether a failure of this attempt would use up the task's ``max_attempts``.
 
-    The count starts again when a durable task makes progress in its steps, so such a run counts as attempt 1.
+    A durable task's attempt count is reset when the task records progress in its steps. An attempt that has recorded
+    progress therefore counts as attempt 1.
     """
     attempt = 1 if context.step_log is not None and context.step_log.has_progressed else context.attempt
     return attempt >= context.max_attempts
@@ -320,7 +325,9 @@ CURRENT: Final[ContextVar[Context]] = ContextVar("tq_current")
 
 @contextmanager
 def waiting_for_tasks(untimed_task_id: bytes | None = None) -> Iterator[None]:
-    """Mark the running handler, if any, as waiting for other tasks, so that the worker can warn if all its slots are.
+    """Mark the running handler, if there is one, as waiting for other tasks during the block.
+
+    If the handlers in all slots are waiting, the worker has no slot left for the awaited tasks, and logs a warning.
 
     ``untimed_task_id`` is the task that is awaited without a timeout. Raises ``InvalidState`` if that is the handler's
     own task, because the wait would never end.
@@ -346,10 +353,10 @@ _worker_checks: Final[list[Callable[[], bool]]] = []
 
 @contextmanager
 def running_as_worker(is_active: Callable[[], bool] = lambda: True) -> Iterator[None]:
-    """Mark this process as a worker during the block, so that steps called outside a task are rejected.
+    """Mark this process as a worker during the block, so that a step that is called outside any task raises an error.
 
-    ``is_active`` is checked on each such call. It lets a process that also does other things, such as a test, exempt
-    them.
+    The error is raised only if ``is_active`` returns True at the time of the call. A test that runs a worker in its own
+    process can use that to keep calling steps as ordinary functions.
     """
     _worker_checks.append(is_active)
     try:

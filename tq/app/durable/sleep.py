@@ -68,10 +68,8 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
 def _sleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -> Effects[None]:
     """Sleep inside a task, unless the step history shows that this sleep has already ended.
 
-    If the code has changed, the sleep can still match a record that follows the same step but has another duration, or
-    a record that has the same duration but follows another step.
-
-    A sleep has no result, so the only outcome that can be stored is an error, which is raised again.
+    The sleep lasts ``for_ms``, or until the time ``until_ms``. Its record is normally found by its duration and by the
+    step before it. So that the task's code can change, a record that matches only one of the two is accepted too.
     """
     previous_key = DurableOperation.previous_key()
     operation = DurableOperation(
@@ -82,6 +80,8 @@ def _sleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -
         same_call=lambda record: record.kind is Kind.SLEEP and record.for_ms == for_ms,
     )
     is_recorded = yield from operation.begin()
+    # A sleep stores no result, so a stored outcome is an error, which `replay` raises again. A sleep that ended
+    # normally in an earlier run has only `has_ended` set, and returns immediately.
     if operation.has_outcome:
         operation.replay()
     elif not operation.has_ended:
@@ -89,13 +89,14 @@ def _sleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -
 
 
 def _follows(previous_key: bytes, record: StepRecord) -> bool:
-    """Return whether the record is a sleep, of any duration, that directly followed the step with this key.
+    """Return whether ``record`` is a sleep, of any duration, that came directly after the step with ``previous_key``.
 
-    A sleep's key is computed from the previous step's key, so that is checked first. Records of an
-    ``@app.durable_task`` also name the previous step in ``after``.
+    A replay uses this test to find a sleep's record after the duration in the task's code has changed.
     """
     if record.kind is not Kind.SLEEP:
         return False
+    # A sleep's key is a hash of its duration and the previous step's key, so recomputing the key tests the predecessor.
+    # The records of an `@app.durable_task` also name their predecessor directly, in `after`.
     return record.key == _sleep_key(record.for_ms, previous_key) or (
         bool(record.after) and record.after == previous_key
     )
@@ -104,12 +105,17 @@ def _follows(previous_key: bytes, record: StepRecord) -> bool:
 def _wait_for_timer(
     operation: DurableOperation, for_ms: int | None, until_ms: int | None, *, is_recorded: bool
 ) -> Effects[None]:
-    """Record the sleep on the first run, then wait for its wake-up time. The task may be suspended meanwhile."""
+    """Wait until the sleep's wake-up time. The task may be suspended meanwhile.
+
+    ``is_recorded`` means that an earlier run started this sleep, and its record determines the wake-up time. Otherwise
+    the sleep is recorded first.
+    """
     step_log = operation.step_log
     if is_recorded:
         wake_ms = operation.ends_ms or 0
-        # If the code now sleeps longer, the sleep is extended, but not while later records remain to be replayed. Those
-        # records show that the sleep has ended, which release 0.3.0 did not record.
+        # If the task's code now asks for a longer sleep, extend it. Do not extend it while the history has further
+        # records to replay (`is_rerun`), because the task then already got past this sleep. Histories from release
+        # 0.3.0 show the end of a sleep in no other way.
         if for_ms is not None and not step_log.is_rerun:
             wake_ms = max(wake_ms, operation.recorded_ms + for_ms)
     else:

@@ -33,9 +33,10 @@ class Source(Protocol):
         """The name of the signal that must wake the task if it is suspended, or None."""
 
     def peek(self, wait_s: float) -> Effects[int | None]:
-        """Return the log time at which the source became ready, or None if it is not ready within ``wait_s``.
+        """Return the cluster time in milliseconds at which the awaited task finished or the signal arrived.
 
-        This consumes nothing. None must reflect a response from the broker, not a request that timed out.
+        A signal stays available, because this only looks at it. Return None if the broker reports that nothing has
+        happened within ``wait_s``. A request that times out proves nothing, so it must not result in None.
         """
 
 
@@ -74,7 +75,10 @@ class TaskSource:
 
 
 def retry_during_outages(step_log: StepLog, request: Callable[[], Effects[T]]) -> Effects[T]:
-    """Perform an idempotent request, and repeat it for as long as no broker responds."""
+    """Perform an idempotent request, and repeat it for as long as no broker responds.
+
+    Between tries, ``check_open`` raises if the task has been cancelled or is stopping, which ends the loop.
+    """
     while True:
         try:
             return (yield from request())

@@ -51,7 +51,8 @@ class _BaseStep(Generic[P, R]):
     ) -> None:
         """Wrap ``function``. The options are those of ``step``.
 
-        ``second_key`` is a fallback that identifies a call whose name and arguments (or ``key``) match no record.
+        A replay finds a call's record by the step's name and its arguments (or ``key``). If no record matches, it tries
+        ``second_key``. The AI agent integrations use that to find a call by its position in the agent's run.
         """
         wrapper: Any = self
         functools.update_wrapper(wrapper, function)
@@ -79,10 +80,13 @@ class _BaseStep(Generic[P, R]):
         return type(self)(self.function.__get__(instance, owner), self.key, self.undo, **self._options)
 
     def _recording_context(self) -> Context | None:
-        """Return the context of the task that records this call, or None if the call is not recorded.
+        """Return the context of the task whose step history records this call, or None for an ordinary function call.
 
-        Calls outside a worker and calls inside another step are ordinary function calls. A call in a worker process
-        without a task context raises ``NotInHandler``. A call after the task function has returned logs a warning.
+        A call is ordinary, and is not recorded, inside another step or in a program that is not a worker.
+
+        Raises:
+            NotInHandler: This process is a worker, but the calling code belongs to no task.
+            InvalidState: A step that has an ``undo`` is called inside another step.
         """
         context = CURRENT.get(None)
         if context is None and is_worker():
@@ -93,6 +97,7 @@ class _BaseStep(Generic[P, R]):
             )
         if CURRENT_STEP.get() is None:
             if context is not None:
+                # Warn if the task function has already returned, because the step will then never run.
                 check_not_dropped(context, self.identity.name)
             return context
         if self.undo is not None and context is not None and context.channel is not None:
@@ -103,20 +108,20 @@ class _BaseStep(Generic[P, R]):
         return None
 
     def _call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, R]:
-        """Return the coroutine for an async step call, and warn if the calling task discards it without ``await``."""
+        """Return the coroutine for an async step call, and warn if the calling code discards it without ``await``."""
         if (context := CURRENT.get(None)) is not None:
             check_awaited(context, self.identity.name, sys._getframe(2))
-            # Register the calling coroutine now. If the returned coroutine is run as a separate asyncio or trio task,
-            # that task can then find its parent.
+            # tq tracks which coroutine started which, to know where a step's error is caught. The returned coroutine
+            # may be run as a separate asyncio or trio task, so register the calling coroutine now as its parent.
             current_branch()
         return self._run(args, kwargs)
 
     async def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         """Return an async step's recorded outcome, or else await its function and record the result or error.
 
-        All earlier records, including the step's compensation, are stored before the function starts. When steps run
-        concurrently, each one returns only after the outcomes that were recorded before it, so that a replay sees the
-        same order.
+        Before the function starts, the broker must have stored all earlier records and this step's compensation.
+        Concurrent steps return in the order in which their outcomes were recorded, so that a replay can repeat that
+        order. ``deliver`` and ``deliver_error`` wait for this step's turn.
         """
         context = self._recording_context()
         if context is None:
@@ -132,6 +137,7 @@ class _BaseStep(Generic[P, R]):
             if self.undo is not None:
                 call.record_undo(self.undo, args, kwargs)
             await aflush(call.step_log)
+            # Warn if the task function returned during that wait, because the step will then never run.
             check_not_dropped(context, call.name)
             if self._try_policy is None:
                 with call:
@@ -181,9 +187,11 @@ class Step(_BaseStep[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the step's recorded outcome, or else call its function and record the result or error.
 
-        All earlier records, including the step's compensation, are stored before the function starts. Steps in
-        concurrent threads return in the order in which their outcomes were recorded. Outside a worker or inside another
-        step, this is an ordinary call.
+        Before the function starts, the broker must have stored all earlier records and this step's compensation.
+        Concurrent steps return in the order in which their outcomes were recorded, so that a replay can repeat that
+        order. ``deliver`` and ``deliver_error`` wait for this step's turn.
+
+        Outside a worker or inside another step, this is an ordinary call.
         """
         # The task started this thread without passing on its context, so use the context in which the step was created.
         if self._creator_variables is not None and CURRENT.get(None) is None:
@@ -201,9 +209,11 @@ class Step(_BaseStep[P, R]):
                 "block the event loop. Run it in a thread with `asyncio.to_thread(step(f), ...)`, or with "
                 "`to_thread.run_sync` from trio or anyio."
             )
+        # Reject a call inside a Django transaction, because a rollback would not remove the stored result.
         _check_transaction(self.identity.name)
         call = StepCall(self.identity, context, args, kwargs, self._creator_branch)
         call.has_undo = self.undo is not None
+        # Register this thread, so that the task is not suspended while the thread is still working.
         call.step_log.waits.note_thread()
         if not call.begin_immediately():
             run_effects(call.begin())
@@ -227,7 +237,11 @@ class Step(_BaseStep[P, R]):
         return value
 
     def _call_from_thread(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Register this thread as a concurrent part of the task that created the step, and call the step."""
+        """Call the step from a thread that the task started itself, such as a thread of a pool.
+
+        tq tracks each concurrent thread or coroutine of a task as a "branch". This thread is first registered as a
+        child of the branch that created the step.
+        """
         enter_thread(self._creator_branch)
         return self(*args, **kwargs)
 
@@ -350,7 +364,10 @@ def step(
 
 @contextmanager
 def standalone_context(name: str) -> Iterator[None]:
-    """Provide a placeholder context for a step outside a worker, so that ``current()`` works and has no effect."""
+    """Provide a placeholder context while a step runs outside a worker, as in a unit test.
+
+    The step can then call ``current()`` as usual, but nothing is sent to a broker. An existing context is kept.
+    """
     if CURRENT.get(None) is not None:
         yield
         return

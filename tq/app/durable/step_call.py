@@ -92,24 +92,26 @@ class DurableOperation(Call):
         same_place: RecordTest | None = None,
         same_call: RecordTest | None = None,
     ) -> None:
-        """Create the operation, and start the task's step log if this is its first one.
+        """Create the operation, and create the task's step log (its recorded history) if it does not exist yet.
 
         Args:
-            key: Identifies the operation in the step history. Equal calls in one run are numbered.
+            key: Identifies the operation in the step history. If one run makes equal calls, each gets a number too.
             hint: The type of the result.
             owner: The function's module or instance, used to detect different functions with the same key.
             creator_branch: The coroutine or thread that created the step, if it was created inside a task.
             second_key: A fallback key for finding the record if ``key`` matches none.
-            same_place: Accepts a record of a changed call that was made at the same point in the function.
-            same_call: Accepts a record of the same call that was made at another point in the function.
+            same_place: Tests whether a record comes from the same point in the function, although the call has changed.
+            same_call: Tests whether a record is of the same call, although the call has moved within the function.
         """
         self.step_log = step_log = context.ensure_step_log()
         self._sequencer, self._errors = step_log.sequencer, step_log.errors
-        # This code may belong to a finished comparison of the function with a failed attempt's history.
+        # Before a retry, the function is replayed once only to check that it still matches the failed attempt. A
+        # coroutine or thread that is left over from that check must not start anything.
         if (check := CHECK.get()) is not None and check.is_stopped:
             raise create_stop_error()
         if context.early_submissions is not None:  # The task submitted tasks before its first step.
             record_early_submissions(context)
+        # Enclosing code, such as an AI agent's tool call, may be collecting the names of the operations that it starts.
         for names in STARTED_OPERATIONS.get():
             names.append(name)
         self.name = name
@@ -137,23 +139,27 @@ class DurableOperation(Call):
     # ---- Replay --------------------------------------------------------------------------------------
 
     def begin(self, *, is_step: bool = True) -> Effects[bool]:
-        """Look the operation up in the history, wait until it may continue, and return whether an earlier run did it.
+        """Look this operation up in the step history, and wait until it may continue. Return whether it was recorded.
 
-        A recorded operation waits until the outcomes that were recorded before it have been replayed. A recorded
-        cancellation is repeated. In an ``@app.durable_task``, a new operation waits until the whole history has been
-        replayed. Step errors that the calling code has caught become final, because the code is continuing past them.
+        If an earlier run recorded the operation's outcome, wait until all earlier outcomes have been replayed. If that
+        run cancelled the operation, the cancellation is repeated. A new operation in an ``@app.durable_task`` waits
+        until the whole history has been replayed.
 
-        A step for which only the start was recorded (``BEGUN``) counts as not done.
+        The result is False for a step of which only the start (``BEGUN``) was recorded, because it must run again.
 
         Args:
-            is_step: Whether the next step names this operation as the one before it. Pass False for a plain submission,
+            is_step: Whether the next step records this operation as its predecessor. Pass False for a plain submission,
                 which can happen before the task is known to be durable.
         """
         if not self._is_matched:
             self._match(is_step=is_step)
         try:
+            # This coroutine or thread may have caught errors of earlier steps. What it does next can depend on those
+            # errors, so they become final: every replay and retry raises them instead of rerunning the failed steps.
             if self.step_log.has_seen_errors(self._branch):
-                yield YIELD_TO_LOOP  # A nursery may be about to propagate these errors and cancel this branch.
+                # First let other coroutines run, because a nursery may be about to propagate the errors and cancel this
+                # one.
+                yield YIELD_TO_LOOP
                 self.step_log.record_seen_errors(self._branch)
             yield from self._await_start(is_step=is_step)
         except BaseException as error:
@@ -176,18 +182,19 @@ class DurableOperation(Call):
         return True
 
     def _match(self, *, is_step: bool) -> None:
-        """Find this operation's entry in the step history, if an earlier run recorded one.
+        """Find this operation's entry in the step history, if an earlier run recorded one, and set ``self.entry``.
 
-        Repeated equal calls have numbered keys. If the entry with this call's key was already matched to another call,
-        the next number is tried.
+        Equal calls are told apart by a number in their key: the first call, the second call, and so on.
 
-        With ``is_step``, the next step in this branch of the task function records this operation as its predecessor.
+        With ``is_step``, this operation's key is remembered for the current coroutine or thread, whose next step
+        records that key as its predecessor.
         """
         self._is_matched = True
         step_log = self.step_log
         step_log.check_open()
         step_log.match(self)
-        # A changed call was matched to this key's record.
+        # After a change to the task's code, a different call may already have taken this key's entry. Try the next
+        # number.
         while self.entry is None and self._sequencer.matcher.is_taken(self.key):
             self.key = occurrence_key(self._first_key, step_log.count_call(self._first_key, None))
             step_log.match(self)
@@ -195,14 +202,13 @@ class DurableOperation(Call):
             PREVIOUS_STEP_KEY.set(self.key)
 
     def _await_start(self, *, is_step: bool) -> Effects[None]:
-        """Wait until the operation's recorded outcome is next to be replayed, or until it may start if it has none.
+        """Wait until this operation may either return its recorded outcome or start running.
 
-        An entry's ``order`` is the position of its outcome among all recorded outcomes, or None if it never ended. A
-        call without an outcome may have to wait until the replay ends. It can be matched to a history entry during that
-        wait, so the loop then checks the call again.
+        If an earlier run ended the operation (its history entry has an ``end_order``), wait until all outcomes that
+        were recorded before it have been replayed.
 
-        A ``CUT`` record means that an earlier run cancelled this call. If the cancellation does not happen again, the
-        call continues from the record before the ``CUT``.
+        Otherwise the operation may be held back until the replay ends. During that wait it can still be matched to a
+        history entry, and the loop then starts over with that entry.
         """
         while True:
             entry = self.entry
@@ -212,7 +218,9 @@ class DurableOperation(Call):
                 if entry.step.kind is not Kind.CUT:
                     self.has_ended = True
                     return
-                self.entry = entry.before_failure  # Nothing cancelled the call this time.
+                # A `CUT` record means that an earlier run cancelled the call. Nothing has cancelled it this time, so
+                # continue from the entry that it had before the cancellation.
+                self.entry = entry.before_failure
                 self._errors.unhandled_keys.pop(self.key, None)
                 continue
             waiter = self._sequencer.hold(self)
@@ -230,13 +238,13 @@ class DurableOperation(Call):
 
         There are three cases:
 
-        - An earlier run recorded a cancellation here too (``CUT``). This cancellation is then delayed until the
-          outcomes before it have been replayed, so that the replay keeps the same order.
-        - A replay is in progress, but the history has no such cancellation. The cancellation is not recorded.
+        - An earlier run also cancelled this operation, and stored a ``CUT`` record. The cancellation is delayed until
+          the outcomes before that record have been replayed, so that the replay keeps the original order.
+        - The history is still being replayed, but it has no such record. The cancellation is not recorded.
         - The replay has ended. The cancellation is a new outcome, and is recorded.
 
-        In the first two cases, an ``@app.durable_task`` tracks the cancellation until the function handles it, unless
-        an earlier run has already handled it.
+        In the first two cases, an ``@app.durable_task`` keeps the cancellation in its list of unhandled errors
+        (``_add_pending``) until the task function catches it. That is skipped if an earlier run already caught it.
         """
         entry = self.entry
         if entry is not None and entry.step.kind is Kind.CUT:
@@ -255,10 +263,15 @@ class DurableOperation(Call):
             yield from self.deliver_error(error)
 
     def _wait(self, waiter: Waiter | None) -> Effects[None]:
-        """Wait until the sequencer serves the waiter, and withdraw it if interrupted. None means no wait is needed."""
+        """Wait for this operation's turn, so that concurrent operations continue in the same order in every run.
+
+        The sequencer enforces that order. ``waiter`` is this operation's place in the sequencer's queue, or None if it
+        need not wait. The place is given up afterwards, even if the wait is interrupted.
+        """
         if waiter is not None:
             sequencer = self._sequencer
             try:
+                # The first form blocks a thread, and the second form is awaited on an event loop.
                 yield Effect(partial(sequencer.wait, waiter), partial(sequencer.wait_on_loop, waiter))
             finally:
                 sequencer.withdraw(waiter)
@@ -274,10 +287,12 @@ class DurableOperation(Call):
             yield from self._wait(waiter)
 
     def _check_open(self) -> None:
-        """Raise an exception that stops the task function if this run must not continue.
+        """Raise an exception that stops the calling code if this run of the task function must not continue.
 
-        That is the case when the run is stopping. It is also the case when the run existed only to compare the code
-        with a failed attempt's history, and that comparison has finished.
+        A run must not continue once it is finished, cancelled, suspended or paused.
+
+        Before a retry, the function is also replayed once only to check that it still matches the failed attempt
+        (``is_verifying_code``). That extra run is stopped as soon as the check is complete.
         """
         if self._sequencer.is_verifying_code and self._sequencer.is_stopped and not self.step_log.is_stopping:
             raise create_stop_error()
@@ -320,7 +335,7 @@ class DurableOperation(Call):
 
     @property
     def recorded_ms(self) -> int:
-        """The log time at which the record was stored."""
+        """The time at which this operation's latest record was stored, according to the cluster's clock."""
         assert self.entry is not None
         return self.entry.time_ms
 
@@ -330,11 +345,11 @@ class DurableOperation(Call):
         return self.record.ends_ms(self.recorded_ms)
 
     def replay(self) -> Any:
-        """Return the recorded result, or raise the recorded error.
+        """Return the result that an earlier run recorded, or raise the error that it recorded.
 
-        In an ``@app.durable_task``, a recorded error is provisional until the task function catches it and continues.
-        If the error fails the attempt instead, the next attempt runs the step again. An error that an earlier run
-        caught is final, so every replay raises it.
+        In an ``@app.durable_task``, a recorded error becomes final only when the task function catches it and
+        continues. Every later replay then raises it. If the error fails the attempt instead, the next attempt runs the
+        step again.
         """
         assert self.entry is not None
         record = self.entry.step
@@ -343,8 +358,9 @@ class DurableOperation(Call):
                 return self._decode_result(record.content_type, record.result)
             except InvalidRequest as mismatch:
                 raise unreadable_result_error(self.name, mismatch) from mismatch
-        # In a thread pool, the error could cancel items that have not started yet, such as those of `pool.map`. Their
-        # steps ran in the failed attempt, so a run that compares the code with that attempt lets them start first.
+        # Before a retry, the function is replayed to check that it still makes every call of the failed attempt. In a
+        # thread pool, raising this error could cancel items that have not started yet, such as those of `pool.map`. The
+        # check would then miss their calls, so this thread first lets the other threads make them.
         is_retried = self._sequencer.is_verifying_code and self.key in self.step_log.history.attempts[-1].retried
         if is_retried and self._branch.task is None and not self.step_log.is_main_branch():
             self._sequencer.let_threads_catch_up()
@@ -358,11 +374,10 @@ class DurableOperation(Call):
     # ---- New outcomes --------------------------------------------------------------------------------
 
     def perform(self, effects: Effects[T]) -> Effects[T]:
-        """Run the operation, and return its value once all earlier outcomes have been passed to the task function.
+        """Run ``effects``, the generator that does this operation's work, and return its value. Record any error.
 
-        That order is recorded, so that a replay of concurrent operations behaves the same. If the operation raises an
-        error, the error is recorded. The end of a sleep has no record of its own. It is noted in the next record that
-        the task writes.
+        Concurrent operations must return in the same order in every replay. The value is therefore returned only after
+        the task function has received all outcomes that were recorded earlier.
         """
         self._started_ms = self.step_log.now_ms
         try:
@@ -370,26 +385,32 @@ class DurableOperation(Call):
         except BaseException as error:
             yield from self.deliver_error(error)
             raise
+        # A sleep has no result record. A replay still needs to know when it ended relative to other operations, so its
+        # end is noted in the next record that the task writes.
         if not self._is_end_recorded and (self._is_sleeping or self.kind is Kind.SLEEP):
             self.step_log.note_end_in_next_record(self.key)
         yield from self.deliver()
         return value
 
     def append(self, record: bytes, undo: bytes | None = None, *, continues: bool = True, **extras: Any) -> None:
-        """Queue one of this operation's records, with the data by which a replay matches it."""
+        """Queue an encoded record for storage, adding the fields by which a replay matches it to this operation.
+
+        ``undo`` is an encoded compensation task to store with the record. A new record can count as progress, which
+        resets the task's attempt count. Pass ``continues=False`` to prevent that. ``extras`` are further fields.
+        """
         # The second byte of an encoded record is its kind.
         self._is_sleeping = record[1] == Kind.SLEEP
         self.step_log.append(record, undo, continues=continues, **self._extras(), **extras)
 
     def _extras(self) -> dict[str, Any]:
-        """Return the optional fields of this operation's records, which help a replay to match and order it.
+        """Return the optional fields of this operation's records, by which a replay matches records to calls.
 
-        - ``after`` and ``ordinal``: the previous step's key, and the call's number in the run.
+        - ``after`` and ``ordinal``: the previous step's key, and the call's sequence number in this run.
         - ``is_bare``: the step has neither arguments nor an explicit key.
-        - ``resolution``: an operator allowed the call to run as a new one.
+        - ``resolution``: the call matched no record and paused the task, and an operator then allowed it to run.
         - ``second_key``: the fallback key for finding the record.
-        - ``timeout_depth``: which enclosing timeout cancelled the call.
-        - ``is_late``: this failure follows an end that is already recorded.
+        - ``timeout_depth``: which of the nested timeouts around the call cancelled it.
+        - ``is_late``: the call had finished, but was cancelled before the task function received its outcome.
         """
         extras: dict[str, Any] = {}
         if self.step_log.is_durable:
@@ -412,29 +433,32 @@ class DurableOperation(Call):
         return self._sequencer.can_deliver_now()
 
     def deliver(self) -> Effects[None]:
-        """Wait until the task function may receive the outcome that was just recorded.
+        """Wait until the task function may receive the result or error that this operation has just recorded.
 
-        Concurrent operations return one at a time, in recorded order. A cancellation during this wait is recorded in
-        place of the outcome.
+        Concurrent operations return one at a time, in the order of their records, so that a replay can repeat that
+        order. If the operation is cancelled during this wait, the cancellation is recorded and supersedes the outcome.
         """
         try:
             yield from self._wait(self._sequencer.queue_new_outcome(self))
         except BaseException as error:
             if is_cancellation(error):  # The function never sees the outcome, so a replay must not deliver it either.
                 if self._failure is not None and self.step_log.is_durable:
-                    self._is_end_recorded = True  # A durable task stores an error as soon as it occurs.
+                    # An `@app.durable_task` has already stored the error, so the cancellation is a second outcome.
+                    self._is_end_recorded = True
+                # Forget the error, so that `deliver_error` records the cancellation instead.
                 self._failure = None
                 yield from self.deliver_error(error)
             raise
 
     def deliver_error(self, error: BaseException) -> Effects[BaseException]:
-        """Record an error or cancellation, wait until earlier outcomes have been delivered, and return what to raise.
+        """Record this operation's error or cancellation, and return the exception for the caller to raise.
 
-        In an ``@app.durable_task``, a step's error is replaced with a copy restored from the record, so that the first
-        run and its replays see the same exception.
+        This first waits until the task function has received all earlier outcomes, so that replays keep the same order.
+        The error is then listed as unhandled until the function catches it and continues. An ``@app.durable_task``
+        stores the record immediately, but a plain ``@app.task`` stores it only at that point.
 
-        The error is then tracked until the task function catches it and continues. A plain ``@app.task`` stores the
-        record only at that point. An exception that is not the operation's own outcome is returned immediately.
+        An exception that only interrupts the operation, such as the worker stopping the task, is not recorded and is
+        returned immediately.
         """
         record = self._failure or self._record_failure(error)
         if record is None:
@@ -444,7 +468,8 @@ class DurableOperation(Call):
             yield from self._wait_cancelled(self._sequencer.queue_new_outcome(self))
         else:
             yield from self.deliver()
-            if self.is_step and self.step_log.is_durable:  # The function sees the same exception on every run.
+            # A replay restores the error from its record. Do the same now, so that every run sees the same exception.
+            if self.is_step and self.step_log.is_durable:
                 original = error
                 error = restore_error(self._codec, step_record.decode(record)).with_traceback(error.__traceback__)
                 self._errors.add_original(error, original)
@@ -457,14 +482,14 @@ class DurableOperation(Call):
         return not (self._context.cancelled or self._sequencer.is_stopped or self.step_log.is_stopping)
 
     def _record_failure(self, error: BaseException) -> bytes | None:
-        """Encode the record of an error or cancellation, and return it.
+        """Record that this operation raised an error or was cancelled, and return the encoded record.
 
-        An ``@app.durable_task`` stores the record now, without counting it as progress. A plain ``@app.task`` stores it
-        only if the function handles the error, and for now only notes that the operation has ended. Either way, this
-        determines the failure's order relative to concurrent outcomes.
+        An ``@app.durable_task`` stores the record now. A plain ``@app.task`` stores it later, and only if the task
+        function catches the error. For now it only notes that the operation has ended. Either way, a replay learns when
+        the operation ended relative to concurrent operations.
 
-        Return None for an exception that is not the operation's own outcome, such as the worker stopping the task or a
-        failed write to the history.
+        Return None, and record nothing, for an exception that only interrupts the operation. Examples are the worker
+        stopping the task and a failed write to the history.
         """
         step_log = self.step_log
         if not self._is_recording or error is step_log.writer.failure:
@@ -485,17 +510,21 @@ class DurableOperation(Call):
         self._failure = record
         if step_log.is_durable:
             self._errors.unhandled_keys[self.key] = None
+            # A failure is not progress, so it must not reset the task's attempt count.
             self.append(record, continues=False)
         else:
             step_log.note_end_in_next_record(self.key, has_failed=True)
         return record
 
     def _add_pending(self, error: BaseException, record: bytes = b"") -> None:
-        """Track a raised error until the task function handles it by continuing to another operation.
+        """Add an error that this operation raises to the list of errors that the task function has not handled yet.
 
-        At that point, ``record`` is appended to the history. Omit ``record`` if there is nothing more to store.
+        The error counts as handled once the function has caught it and starts another operation. ``record`` is appended
+        to the step history at that point. Omit ``record`` if nothing remains to be stored.
         """
         with self.step_log.writer.lock:
+            # The frames and the event loop's tasks are saved in order to find out later which code has caught the
+            # error.
             errors = self._errors
             errors.pending.append(
                 PendingError(
@@ -539,17 +568,20 @@ class DurableOperation(Call):
         return None if data is None else decode(self._codec, content_type, data, self._hint)
 
     def record_start(self, key: bytes, name: str, step_id: str, undo: TaskSpec) -> None:
-        """Record that an action with a compensation is starting, together with the ``undo`` task to submit for it.
+        """Record that a step or child task is starting, together with ``undo``, the task that compensates for it.
 
-        The action is either this step, or one task of the workflow that this operation submits. Such a task has its own
-        ``key``, and its record names this operation as its parent. The compensation sees ``step_id`` as its
-        ``current().step_id``.
+        For a step, ``key`` is this operation's own key. If this operation submits a workflow, this method is instead
+        called for each child task that has a compensation. ``key`` then identifies the child, and the record names this
+        operation as its parent.
+
+        The compensation sees ``step_id`` as its ``current().step_id``.
         """
         headers = {**(undo.headers or {}), STEP_HEADER: step_id}
         undo_id = id_with_same_time(self._context.id_bytes, digest(self._context.id_seed, key, b"undo"))
         is_this_step = key == self.key
         parent_key = b"" if is_this_step else self.key
-        append = self.append if is_this_step else self.step_log.append  # Only a step's record is matched to a call.
+        # `self.append` adds the fields by which a replay matches a record to a call. A child's record needs none.
+        append = self.append if is_this_step else self.step_log.append
         append(
             step_record.encode_begun(key, name, undo_id, parent_key),
             specs.encode(attrs.evolve(undo, headers=headers), undo_id),
@@ -574,7 +606,10 @@ class StepCall(DurableOperation):
         kwargs: dict[str, Any],
         creator_branch: Branch | None = None,
     ) -> None:
-        """Identify the call by its step and arguments, and track it to detect equal calls that run concurrently."""
+        """Compute the keys by which a replay finds this call's record, from the step's name and the call's arguments.
+
+        ``creator_branch`` is the coroutine or thread that created the step, if it was created inside a task.
+        """
         key, second_key, self.is_bare = identity.keys_for(args, kwargs, PREVIOUS_STEP_KEY.get())
         definition = identity.definition
         uses_json = context.codec is None or isinstance(context.codec, JsonCodec)
@@ -582,9 +617,11 @@ class StepCall(DurableOperation):
         hint = identity.result_hint if uses_json else definition.result_hint
         super().__init__(context, identity.name, key, hint, identity.owner, creator_branch, second_key=second_key)
         self.arguments = (args, kwargs)
+        # A "bare" call has neither arguments nor a key, so a replay could not tell such calls on two objects apart.
         if self.is_bare and identity.is_method:
             self._check_owner(identity)
         self._iterable_type = definition.result_iterable_type
+        # A replay could swap the results of equal calls that run concurrently, so calls are tracked to warn about that.
         self._tracked_call = self.step_log.ambiguous_calls.record_call(key, self._branch)
 
     def _check_owner(self, identity: StepIdentity) -> None:
@@ -609,24 +646,29 @@ class StepCall(DurableOperation):
             warn_ambiguous_calls(self._context, self.name)
 
     def record_undo(self, undo: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Record the step's start and its compensation, unless an earlier run did. Raises ``InvalidRequest``."""
-        # A `BEGUN` record means that an earlier run already stored the compensation.
+        """Record that the step is starting, together with the compensation task ``undo`` for these arguments.
+
+        Nothing is recorded if an earlier run has already done so. Raises ``InvalidRequest``.
+        """
+        # The compensation is stored with a `BEGUN` record, which can be the step's first or its latest record.
         if self.entry is None or Kind.BEGUN not in (self.kind, self.entry.first_record.kind):
             self.record_start(self.key, self.name, to_text(self.step_id()), undo.spec(*args, **kwargs))
 
     def __enter__(self) -> None:
-        """Mark the step as running while its function executes."""
+        """Mark the step as running, and make its ID available as ``current().step_id`` while its function executes."""
         self.step_log.begin_step(self)
         self._started_ms = self.step_log.now_ms
+        # This flag is used to detect equal calls that run concurrently.
         self._tracked_call.is_running = True
         self._token = CURRENT_STEP.set(self.step_id)
 
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Record the step's error if it raised one, and stop counting the step as running."""
+        """Record the error of the step's function, if it raised one, and then mark the step as no longer running."""
         try:
-            if error is not None:  # Record it before the step stops counting as running.
+            # `end_step` wakes the code that waits for all steps to finish, so the error must be recorded first.
+            if error is not None:
                 self._record_failure(error)
         finally:
             CURRENT_STEP.reset(self._token)

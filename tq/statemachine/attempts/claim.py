@@ -116,10 +116,12 @@ def _grant_batch(
     response: _ClaimResponse,
     aging_cache: priority_aging.FirstTaskCache,
 ) -> bool:
-    """Select up to ``max_count`` more tasks, lease them to the session, and add their grants to ``response``.
+    """Select up to ``max_count`` more tasks, lease them to the worker session, and add them to ``response``.
 
-    Paused queues and queues at their limit are skipped. While a task has waited longer than its queue's ``wait_max``,
-    tasks are granted one at a time, so that priority aging can choose the overdue task.
+    Paused queues and queues at their rate or concurrency limit are skipped.
+
+    A queue's ``wait_max`` setting prevents starvation: an overdue task periodically starts ahead of higher priorities
+    ("priority aging"). While a task is overdue, a batch holds only one task, so that aging is decided for each grant.
 
     Args:
         seq: The claim's number within the session.
@@ -127,8 +129,8 @@ def _grant_batch(
         slots: How many tasks the worker can start now. Further tasks must be safe to prefetch.
 
     Returns:
-        Whether another batch might find more. A batch can end early at a task with a key limit, because granting that
-            task can change which tasks are ready.
+        Whether another batch might find more tasks. That is so if this batch was full, or if it met a task with a
+        per-key limit. Granting such a task can change which tasks are ready, which ends the batch early.
     """
     settings, queue_capacity = ctx.queue_settings, {}
     if settings.paused or settings.limited:
@@ -173,10 +175,14 @@ def _select_rows(
     max_count: int,
     queue_capacity: dict[int, int],
 ) -> list[Pair]:
-    """Return the next ``max_count`` rows of the READY table in grant order, within each queue's remaining capacity.
+    """Return the index rows of the next ``max_count`` ready tasks, in the order in which they must be leased.
 
-    ``ranked_queues`` holds ``(position in the claim, queue)``. A lane holds the ready tasks of one type that require
-    the same worker features. A single lane is scanned directly, and several lanes are merged.
+    The READY index is divided into lanes. A lane holds one queue's tasks that have the same type and need the same
+    worker features. ``lanes`` are those that the worker can run. A single lane is read directly, and several are
+    merged.
+
+    ``ranked_queues`` holds ``(position in the worker's list of queues, queue number)``. ``queue_capacity`` limits how
+    many tasks each queue may contribute, and is empty if no queue is limited.
     """
     if len(ranked_queues) == 1:
         queue = ranked_queues[0][1]
@@ -262,7 +268,11 @@ class _ClaimResponse:
         self._bytes = 0  # The size of those grants.
 
     def count_bytes(self) -> int:
-        """Return an upper bound on the size of the grants' specs and checkpoints."""
+        """Return an upper bound on the size of the task specs and checkpoints in the response so far.
+
+        A grant is the list of fields that hands one task to the worker. Only the grants that were added since the last
+        call are measured. A grant that has a checkpoint field is assumed to hold a checkpoint of the maximum size.
+        """
         for grant in self.grants[self._counted_grants :]:
             self._bytes += len(grant[GRANT_SPEC]) + (
                 limits.CHECKPOINT_BYTES_MAX if len(grant) > GRANT_CHECKPOINT else 0
@@ -280,16 +290,20 @@ def _grant_rows(
     slots: int,
     response: _ClaimResponse,
 ) -> bool:
-    """Start a lease for each of ``ready_rows`` in order, and add the grants to ``response``.
+    """Lease the tasks in ``ready_rows`` to a worker session, in order, and add a grant for each one to ``response``.
 
-    This is the hot loop of a claim. Tasks whose packed headers start with the same bytes have the same queue, type,
-    priority and flags, and share a ``HeaderClass``. For a task without special options, the loop patches the packed
-    header. The rows are written in bulk afterwards, and the task counters are updated once per class. Other tasks
-    (``header_class`` is None) are unpacked and go through ``to_running``.
+    This is the hot loop of a claim, so most tasks take a fast path that patches their packed header without unpacking
+    it. Tasks with the same queue, type, priority and flags share a ``HeaderClass``, and the task counters are updated
+    once per class. Tasks with special options have no class, and are started one by one with ``to_running``.
 
-    ``ready_rows`` contains every candidate up to ``last_position``. Granting a task with a key limit can add another
-    task to READY before that position, or remove one, which ``ctx.first_ready_change`` reports. The loop then stops, so
-    that the caller selects the rows again.
+    Some tasks have a key limit, which restricts the tasks that share a concurrency, rate or order key. Granting one can
+    add a task to the READY index or remove one, and ``ctx.first_ready_change`` then holds the position of that change.
+    If it lies before ``last_position``, ``ready_rows`` is outdated. The loop then stops, and the caller selects again.
+
+    Args:
+        seq: The claim's number within the session, which is stored so that a repeated claim gets the same tasks.
+        last_position: The position in READY up to which ``ready_rows`` contains every candidate.
+        slots: How many tasks the worker can start now. Further tasks must be safe to prefetch.
 
     Returns:
         Whether any of the tasks had a key limit.
@@ -391,10 +405,12 @@ def _grant_rows(
 
 
 def _parse_header_class(prefix: bytes, id: bytes) -> HeaderClass | None:
-    """Parse the first bytes of a pending task's header into the data needed to start similar tasks in bulk.
+    """Parse the leading bytes of a pending task's packed header, or return None if the task cannot be started in bulk.
 
-    The result includes the replacement for those bytes, in which the state is RUNNING. Returns None if the task has
-    options, such as a timeout, that require it to be started individually.
+    Tasks with the same ``prefix`` have the same flags, priority, queue and type, and share one ``HeaderClass``. That
+    object provides the new prefix to write when such a task starts, which has the state RUNNING instead of PENDING.
+
+    A task with options such as a timeout must be started individually, so it has no ``HeaderClass``.
     """
     version, state, flags, _, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
     assert (version, state) == (RECORD_VERSION, _PENDING), f"task {id.hex()} is in the ready index but is not pending"
@@ -409,8 +425,9 @@ def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
 def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int) -> list[bytes]:
     """Return the leading task IDs that may be sent to a worker with ``slots`` free slots.
 
-    Tasks beyond the free slots must wait at the worker. The list ends before the first of those whose start time
-    matters, such as a task with a deadline or a key limit.
+    Tasks beyond the free slots are prefetched, which means that they wait at the worker before they start. Some tasks
+    must start promptly, such as those with a deadline or a per-key rate limit. The list is cut before the first such
+    task that would have to wait.
     """
     for index, id in enumerate(ids[slots:], slots):
         if not t.is_prefetchable(headers[id]):

@@ -20,19 +20,21 @@ from tq.store.tables import Table
 
 
 def submit_slice(ctx: ApplyContext, id: bytes, max_count: int) -> int:
-    """Submit up to ``max_count`` of a task's compensations (undos), newest step first, each after the previous one.
+    """Submit up to ``max_count`` compensations (undos) of task ``id``, starting with that of its newest step.
 
-    The step log's header tracks the progress: the undos of records below ``undos_pending_below`` remain. If any do,
-    another call is queued.
+    Each compensation depends on the one submitted before it, so they run in reverse order of the steps. They are stored
+    under the numbers of their step records, and those below ``undos_pending_below`` are still to be submitted. If any
+    remain after this call, another call is queued.
 
-    If a queue is full, the rest wait for a backoff. Any other rejection is recorded, and that compensation is skipped.
-    Returns how many were attempted, but at least 1, as the cost of this call.
+    If a queue is full, the remaining ones are tried again after a backoff. Any other rejection is recorded, and that
+    compensation is skipped. Return the number of submissions tried, but at least 1, as the cost of this call.
     """
     task = load(ctx, id)
     if task is None:
         return 1
-    # The undos' options may need a newer log format than this entry has, but the state already has that format. All
-    # commands of this entry have been applied, so raising the entry's format affects nothing else.
+    # A submission is rejected if it uses options that the current log entry's format lacks. The stored compensations
+    # may use any option of the state's format, so switch to that format. All commands of this entry have already been
+    # applied, so nothing else is affected.
     ctx.format = ctx.state_format
     header, attempted = step_log.read_header(ctx.txn, task), 0
     previous_undo = _find_previous_undo(ctx, id, header.undos_pending_below)
@@ -43,11 +45,12 @@ def submit_slice(ctx: ApplyContext, id: bytes, max_count: int) -> int:
         attempted += 1
         ctx.read_bytes += len(raw)
         undo_spec = step_log.build_undo(raw, id, previous_undo, lambda other: read_state(ctx.txn, other)[0] is not None)
-        # The response is abbreviated to 0 only for a task that is pending at once, and an undo has dependencies.
+        # A submission returns a bare 0 only for a task that is ready immediately. A compensation always has
+        # dependencies, so its response is always a full tuple.
         outcome, _state, submitted_id, error = submit_undo(ctx, undo_spec)
         if outcome in (SubmitOutcome.CREATED, SubmitOutcome.DUPLICATE):
             previous_undo = submitted_id
-            # The undo's key matched an existing task, which replaces it from now on.
+            # The compensation was deduplicated against an existing task, so store that task's ID in its place.
             if outcome == SubmitOutcome.DUPLICATE:
                 ctx.txn.put(Table.HISTORY, keys.undo(id, number), encode(parse(raw)._replace(id=submitted_id)))
         else:
@@ -80,10 +83,11 @@ def _lacks_capacity(ctx: ApplyContext, outcome: int, spec: Spec) -> bool:
 
 
 def _find_previous_undo(ctx: ApplyContext, id: bytes, pending_below: int) -> bytes | None:
-    """Return the ID of the most recently submitted compensation, or None if it does not exist.
+    """Return the ID of the compensation that was most recently submitted for task ``id``, or None if none exists.
 
-    Compensations are submitted from the highest record number down, and those below ``pending_below`` remain. The first
-    one at or above that number is therefore the most recent.
+    Each compensation is stored under the number of its step's record, and they are submitted from the highest number
+    down. Those below ``pending_below`` have not been submitted yet. The first one at or above that number is therefore
+    the most recent.
     """
     row = ctx.txn.first(Table.HISTORY, keys.undo(id, pending_below), keys.undo(id, limits.STEP_LOG_ROWS_MAX))
     undo_id = None if row is None else parse(row[1]).id

@@ -34,8 +34,8 @@ class NameTable:
     def __init__(self, txn: ReadTxn, kind: bytes, sweep: int = 0) -> None:
         """Load the mapping between names and numbers for queues or for task types (``kind``).
 
-        ``sweep`` is the number of a running garbage collection of unused names, or 0. The names that it has marked as
-        in use are loaded too. Those marks are in the name-to-number rows, whose keys start with ``kind`` in upper case.
+        The number of names is limited, so a mark-and-sweep garbage collection deletes unused ones. ``sweep`` is the
+        number of the collection in progress, or 0. The marks that it has already set are loaded too.
         """
         self._kind: Final = kind
         rows = txn.scan(Table.NAMES, kind, keys.prefix_end(kind), limits.NAMES_MAX)
@@ -47,6 +47,7 @@ class NameTable:
         self.sweep = sweep
         self.marked: set[int] = set()
         if sweep:
+            # The marks are stored in the name-to-number rows, whose keys start with `kind` in upper case.
             reverse_prefix = kind.upper()
             for _, value in txn.scan(Table.NAMES, reverse_prefix, keys.prefix_end(reverse_prefix), limits.NAMES_MAX):
                 number, marked_by = keys.unpack_number(value)
@@ -86,14 +87,21 @@ class NameTable:
     # ---- Garbage collection (interning_gc.py) ----
 
     def mark(self, txn: Txn, number: int) -> None:
-        """Protect a name from the garbage collection in progress."""
+        """Mark a name as in use, so that the running mark-and-sweep collection of unused names does not delete it.
+
+        The mark is the collection's number, ``self.sweep``. It is stored with the name, so that it survives a restart.
+        """
         if number not in self.marked:
             self.marked.add(number)
             key = keys.number_by_name(self._kind, self.names[number])
             txn.put(Table.NAMES, key, keys.pack_number(number, self.sweep))
 
     def delete(self, txn: Txn, number: int) -> None:
-        """Delete an unused name, unless it has the highest number, which must stay reserved."""
+        """Delete a name that no task or queue uses any longer, unless it has the highest number.
+
+        Numbers must never be reused. After a restart, numbering continues from the highest stored number, so that name
+        stays.
+        """
         if number == self._highest_number:
             return
         name = self.names.pop(number)
@@ -101,6 +109,7 @@ class NameTable:
         self.version += 1
         txn.delete(Table.NAMES, keys.name_by_number(self._kind, number))
         txn.delete(Table.NAMES, keys.number_by_name(self._kind, name))
+        # Remember the name for a while, because events that are replayed to subscribers can still carry its number.
         self._recently_deleted[number] = name
         if len(self._recently_deleted) > RECENTLY_DELETED_MAX:
             del self._recently_deleted[next(iter(self._recently_deleted))]

@@ -218,10 +218,12 @@ def _add_to_count(ctx: ApplyContext, delta: int) -> int:
 def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manual: bool) -> Schedule | TqError:
     """Create a schedule or replace its definition (``plan``). Repeating the current definition changes nothing.
 
-    ``by`` names the user or worker that makes the change.
+    ``by`` names the user or worker that makes the change. ``is_manual`` is true if a user sets the schedule, and false
+    if a worker declares it from its app's code.
     """
     existing = find(ctx.txn, name)
     if existing is None:
+        # Adding 0 only reads the number of schedules.
         schedule_count = _add_to_count(ctx, 0)
         if schedule_count >= limits.CRONS_MAX:
             return Backpressure(
@@ -251,12 +253,13 @@ def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manu
 def _new_revision(ctx: ApplyContext, schedule: Schedule) -> Schedule:
     """Return a copy of the schedule whose next run time is marked as unknown, so that the leader recomputes it.
 
-    ``next_ms`` becomes the time from which the leader searches. That is now, or just before an overdue run so that this
-    run is not lost.
+    While the next run time is unknown, ``next_ms`` holds the time after which the leader searches for it. That is
+    normally the current time. If a run is overdue, the search starts just before that run, so that it is not lost.
     """
     from_ms = ctx.time_ms
     if schedule.next_ms is not None:
-        # The search excludes its start time. An unknown `next_ms` is already such a start time.
+        # The search finds only later times, so start 1 ms before a known run. Otherwise `next_ms` is already the start
+        # of a pending search.
         from_ms = min(from_ms, schedule.next_ms - 1 if schedule.is_next_known else schedule.next_ms)
     return attrs.evolve(schedule, revision=ctx.index, next_ms=from_ms, is_next_known=False)
 
@@ -287,7 +290,7 @@ def remove_schedule(ctx: ApplyContext, command: CronRemove) -> object:
 
 
 def pause_schedule(ctx: ApplyContext, command: CronPause) -> object:
-    """Pause or resume a schedule. Runs that fall within the pause are not counted as missed."""
+    """Pause or resume a schedule. Runs that fall within the pause are skipped, and are not counted as missed."""
 
     def apply_change() -> TqError | None:
         existing = find(ctx.txn, command.name)
@@ -298,7 +301,8 @@ def pause_schedule(ctx: ApplyContext, command: CronPause) -> object:
             since_ms = ctx.time_ms if existing.paused is None else existing.paused.since_ms
             save(ctx, existing, attrs.evolve(existing, paused=Pause(command.by, since_ms, command.reason)))
         elif existing.paused is not None:
-            # The leader computes the next run time from now on. The new revision invalidates ticks already proposed.
+            # Mark the next run time as unknown, so that the leader computes the first one after now. Commands that the
+            # leader has already proposed for this schedule carry the old revision, so they will be ignored.
             resumed = attrs.evolve(existing, paused=None, revision=ctx.index, next_ms=ctx.time_ms, is_next_known=False)
             save(ctx, existing, resumed)
         return None
@@ -307,7 +311,11 @@ def pause_schedule(ctx: ApplyContext, command: CronPause) -> object:
 
 
 def _run_once(ctx: ApplyContext, operation: bytes, op: Op, apply_change: Callable[[], object]) -> object:
-    """Apply a change at most once per operation ID. Return True or an error. Errors are not saved."""
+    """Call ``apply_change``, unless the same request was applied before. Return True or an error.
+
+    ``operation`` is the ID that the client gave its request, and ``op`` is the type of the command. A success is saved
+    under that ID, so a resent request changes nothing. An error is not saved, so the request can be tried again.
+    """
     saved_response = find_response(ctx, operation, op)
     if saved_response is not None:
         return saved_response
@@ -367,9 +375,10 @@ def move_next_run(ctx: ApplyContext, command: CronMove) -> str | TqError:
 
 
 def run_now(ctx: ApplyContext, command: CronRun) -> object:
-    """Submit a schedule's task immediately, ignoring its overlap policy. The next run time is unchanged.
+    """Submit a schedule's task immediately, even if earlier runs are unfinished. The next run time is unchanged.
 
-    The new task's ID also deduplicates the request. The schedule is updated only if the task was created.
+    ``command.id`` becomes the new task's ID. It also serves as the operation ID, so a resent request submits nothing.
+    The schedule's record of its runs is updated only if the task was created.
     """
 
     def apply_change() -> TqError | None:
@@ -385,11 +394,13 @@ def run_now(ctx: ApplyContext, command: CronRun) -> object:
 
 
 def _load_if_current(ctx: ApplyContext, command: CronTick | CronMove) -> Schedule | str | TqError:
-    """Return the schedule for a command that runs it or moves its next run time, or STALE if the command is outdated.
+    """Return the schedule that a command from the leader refers to, or STALE if the command must be ignored.
 
-    A command is outdated if the schedule was removed, changed or advanced after the leader read it. A run is also STALE
-    if its time is not computed yet or is in the future. Returns an error if the proposed next time is not later than
-    the current one.
+    The leader proposes ``CronTick`` to start a due run, and ``CronMove`` to store a computed next run time. Either is
+    STALE if the schedule was removed, changed or advanced after the leader read it. A ``CronTick`` is also STALE if the
+    run time has not been computed yet or is still in the future.
+
+    Return an error if the proposed next run time is not later than the current one.
     """
     schedule = find(ctx.txn, command.name)
     if schedule is None or (schedule.revision, schedule.timer_ms) != (command.revision, command.time):
@@ -405,10 +416,13 @@ def _load_if_current(ctx: ApplyContext, command: CronTick | CronMove) -> Schedul
 def _submit_run(
     ctx: ApplyContext, schedule: Schedule, id: bytes, time_ms: int, earlier_runs: list[bytes]
 ) -> tuple[Schedule, str, TqError | None]:
-    """Submit the task for one run of a schedule, which waits until the tasks in ``earlier_runs`` have finished.
+    """Submit the task for one run of a schedule. The task waits until those in ``earlier_runs`` have finished.
 
-    Returns the updated schedule, which the caller saves, the outcome, and an error or None. The outcome is RAN, SKIPPED
-    if another task holds the unique key, or REJECTED.
+    Return ``(updated schedule, outcome, error or None)``. The caller must save the schedule. The outcome is one of:
+
+    - RAN: The task was created.
+    - SKIPPED: The task has a ``unique`` key, and another task with that key exists.
+    - REJECTED: The submission failed for another reason, such as a full queue.
     """
     last_ids = [*_unfinished_runs(ctx.txn, schedule), id][-limits.CRON_RUNS_SEEN_MAX :]
     item = submit(ctx, Submit([schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs)]))[0]
@@ -436,7 +450,8 @@ def _unfinished_runs(txn: ReadTxn, schedule: Schedule) -> list[bytes]:
 def _is_waiting_for_earlier_run(txn: ReadTxn, id: bytes) -> bool:
     """Return whether a schedule's task has not started because it is waiting for an earlier run.
 
-    A task is also WAITING while it is suspended or has delegated its result, but such a task has already started.
+    The state WAITING alone does not prove that. A task that has already started is also WAITING while it is suspended,
+    or while it waits for another task (its delegate) to produce its result.
     """
     raw = txn.get(Table.TASKS, id)
     return (
@@ -460,6 +475,7 @@ def to_view(txn: ReadTxn, schedule: Schedule) -> dict[str, Any]:
     plan, spec = schedule.plan, parse(schedule.plan.task)
     # If the latest run was rejected, it has no task, and `last_id` would name the task of an earlier run.
     last_id = None if schedule.last_error else schedule.last_id
+    # Workers declare the schedules that their app defines. Each declaration counts the worker sessions that made it.
     declarations = [cbor.loads(raw) for _, raw in scan(txn, Table.KEYS, keys.declared(schedule.id))]
     state = _read_state(txn, last_id)
     return {

@@ -78,10 +78,12 @@ def original_content_hash(txn: ReadTxn, id: bytes) -> bytes | None:
 
 
 def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> None:
-    """Delete a finished task and all its rows. Leave a tombstone, by which a late resubmission is recognized.
+    """Delete a finished task and all rows that belong to it, and leave a tombstone.
 
-    ``is_explicit`` means that a user purged this task by ID. A promise whose ID was derived from a key then leaves no
-    tombstone, so that the user can create the promise again and replace a wrong result.
+    The tombstone is a temporary record of the task's ID and content hash, by which a late resubmission is recognized.
+
+    ``is_explicit`` means that a user purged this task by ID. If the task is a promise whose ID was derived from a key,
+    no tombstone is left. The user can then create the same promise again, for example to replace a wrong result.
     """
     txn = ctx.txn
     task_inputs: Inputs = ()
@@ -91,7 +93,8 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
         txn.delete(Table.KEYS, keys.inputs(task.id))
         txn.delete(Table.KEYS, keys.followed(task.id))
         suspend.clear(ctx, task)
-    # Dependencies and inputs are stored separately. Put them back, so that the hash is that of the submitted task.
+    # The tombstone needs the hash of the task as it was submitted. Dependencies and inputs are stored outside the spec,
+    # so put them back into it.
     spec = read_spec(ctx, task.id)._replace(depends_on=dependencies.delete_edges(ctx, task), inputs=task_inputs)
     if spec.kept_for is not None:  # The task was retained for the durable task that submitted it.
         txn.delete(Table.KEYS, keys.dependent(task.id, spec.kept_for))
@@ -99,6 +102,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     if not (is_explicit and spec.promise and key is None and task.id.startswith(PROMISE_ID_PREFIX)):
         put_tombstone(ctx, task, original_content_hash(txn, task.id) or content_hash(spec), key)
     delete_state_rows(ctx, task)
+    # A task that debouncing replaced is linked to its replacement, so unlink it.
     if task.reason == Reason.REPLACED:
         debounce.leave_chain(txn, task.id)
     if task.member is not None:
@@ -126,10 +130,14 @@ def put_tombstone(ctx: ApplyContext, item: Task | Group, content: bytes, key: by
 
 
 def expire_task(ctx: ApplyContext, task: Task, *, is_over_capacity: bool = False) -> None:
-    """Purge a finished task whose retention has ended, or extend the retention if the task is still needed.
+    """Purge a finished task whose retention has ended, or postpone the purge if the task is still needed.
 
     A task is still needed if it belongs to a group, if something else refers to it, or if its compensations are
-    pending. ``is_over_capacity`` means that the task is expiring early because too many finished tasks are stored.
+    pending.
+
+    ``is_over_capacity`` means that the task is expiring early because too many finished tasks are stored. A member of a
+    group cannot be purged alone. To free space, the purge of its whole group is then started, provided that the group
+    has finished and nothing refers to it.
     """
     # Older state formats keep their simpler rule, so that old logs replay identically.
     if ctx.state_format < WORKFLOW_RULES_FORMAT:
@@ -146,7 +154,7 @@ def expire_task(ctx: ApplyContext, task: Task, *, is_over_capacity: bool = False
             and outermost.state in FINISHED_STATES
             and not retention_refs.find_referrer(ctx, outermost, is_over_capacity=True)
         ):
-            group.purge(ctx, outermost)  # Members cannot be purged singly, so purge the whole group.
+            group.purge(ctx, outermost)
     if is_referenced or undo.is_pending(ctx.txn, task):
         extend_retention(ctx, task)
     else:
@@ -166,12 +174,15 @@ def expire_tombstone(ctx: ApplyContext, id: bytes) -> None:
 def enforce_retention(ctx: ApplyContext, limit: int) -> int:
     """Purge finished tasks that are too old or exceed the number to retain, oldest first.
 
-    Returns how many tasks were purged or skipped, at most ``limit``. The work also stops when this log entry has read
+    This scans the index of tasks by finish time. A task with the flag ``OWN_RETENTION`` is purged by its own timer
+    instead, so the scan skips it. The scan's position is stored, so that each such task is skipped only once.
+
+    Return how many tasks were purged or skipped, at most ``limit``. The work also stops when this log entry has read
     its maximum number of bytes.
     """
-    done = 0
+    handled_count = 0
     scan_positions = _read_scan_positions(ctx.txn)
-    while done < limit and not ctx.is_read_budget_spent:
+    while handled_count < limit and not ctx.is_read_budget_spent:
         finished = ctx.counts.value(keys.COUNT_FINISHED)
         id = _find_expired(ctx.txn, scan_positions, ctx.settings, finished, ctx.time_ms)
         if id is None:
@@ -182,28 +193,30 @@ def enforce_retention(ctx: ApplyContext, limit: int) -> int:
                 task.state is State.DEAD or task.ended_ms + ctx.settings.finished_keep_ms <= ctx.time_ms
             )
             expire_task(ctx, task, is_over_capacity=not has_outlived_retention)
-            # If the task is still needed, `expire_task` keeps it and sets OWN_RETENTION, so it is skipped below. Older
-            # state formats skip it only in the next iteration, which must not change, so that old logs replay
-            # identically.
+            # If the task is still needed, `expire_task` has kept it and set OWN_RETENTION, so fall through to skip it.
+            # Older state formats count it here and skip it in the next iteration. That must not change, so that old
+            # logs replay identically.
             if ctx.state_format < WORKFLOW_RULES_FORMAT or not task.flags & t.OWN_RETENTION:
-                done += 1
+                handled_count += 1
                 continue
-        # A task with OWN_RETENTION is purged separately, by a timer. Move the stored scan position past it.
+        # Skip the task by moving the stored scan position past it.
         if task.ended_ms >= ctx.time_ms:
             break  # Other tasks that end in this millisecond could still sort before it.
         position = scan_positions[task.state] = keys.pack_ended(task.state, task.ended_ms, id)
         ctx.txn.put(Table.META, keys.RETAINED + bytes((task.state,)), position)
-        done += 1
-    return done
+        handled_count += 1
+    return handled_count
 
 
 def _find_expired(
     txn: ReadTxn, scan_positions: dict[int, bytes], settings: Settings, finished: int, now_ms: int
 ) -> bytes | None:
-    """Return the ID of the next task to purge because it is too old or too many are retained, or None.
+    """Return the ID of the next task to purge, or None if no task is due.
 
-    ``finished`` is the number of tasks that count toward the retention limit. ``scan_positions`` holds, for each state,
-    the key in the ENDED index after which the search starts.
+    Dead tasks are purged after ``dead_keep_ms``. Other finished tasks are purged after ``finished_keep_ms``, or oldest
+    first while their number, ``finished``, exceeds the limit.
+
+    ``scan_positions`` holds, for each final state, where to resume in the index of tasks by finish time.
     """
     oldest = _oldest_finished(txn, scan_positions)
     if oldest is not None and (
@@ -217,10 +230,10 @@ def _find_expired(
 
 
 def next_due_ms(txn: ReadTxn, settings: Settings, finished: int) -> int | None:
-    """Return the log time at which the next finished task must be purged, or None. It may be in the past.
+    """Return the cluster time at which the next finished task must be purged, or None. It may be in the past.
 
-    ``finished`` is the number of tasks that count toward the retention limit. Above that limit, the oldest task is due
-    immediately.
+    Dead tasks are due after ``dead_keep_ms``. Other finished tasks are due after ``finished_keep_ms``. If their number,
+    ``finished``, exceeds the limit, the oldest one is due immediately.
     """
     scan_positions = _read_scan_positions(txn)
     oldest = _oldest_finished(txn, scan_positions)
@@ -250,7 +263,10 @@ def _oldest_finished(txn: ReadTxn, scan_positions: dict[int, bytes]) -> _Finishe
 
 
 def _oldest(txn: ReadTxn, scan_positions: dict[int, bytes], state: State) -> _FinishedTask | None:
-    """Return ``(end time, ID)`` of the oldest task in a final state, after that state's scan position, or None."""
+    """Return ``(end time, ID)`` of the task in ``state`` that finished first, or None if there is none.
+
+    The index entries up to ``scan_positions[state]`` are ignored. Those tasks are purged by their own timers.
+    """
     position = scan_positions.get(state)
     start = bytes((state,)) if position is None else position + b"\x00"
     row = txn.first(Table.ENDED, start, bytes((state + 1,)))

@@ -90,7 +90,11 @@ def list_durable_tasks(get_txn: Callable[[], ReadTxn], query: DurableQuery) -> G
 
 
 def _read_candidates(txn: ReadTxn, before: bytes | None) -> tuple[list[bytes], bytes | None]:
-    """Scan one chunk of headers. Return the unfinished tasks that may have steps, and where the next chunk starts."""
+    """Scan one chunk of tasks with IDs below ``before``, newest first, for unfinished ones that may be durable.
+
+    Return their IDs, and the ``before`` of the next chunk (None at the end). ``CHECKPOINT_BIT`` is set for a task with
+    a checkpoint or a step history, so the caller must still check which of the two it has.
+    """
     rows = txn.scan_back(Table.TASKS, b"\x00", before, _CHUNK_ROWS)
     ids = [id for id, raw in rows if raw[t.FLAGS_OFFSET] & t.CHECKPOINT_BIT and t.state_of(raw) not in FINAL_STATES]
     return ids, rows[-1][0] if len(rows) == _CHUNK_ROWS else None

@@ -39,12 +39,13 @@ class PrefetchQueue:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._by_fence: dict[int, tuple[int, RunningAttempt]] = {}  # (time of arrival, attempt), oldest first.
+        # Maps each attempt's fencing token to `(time of arrival, attempt)`, oldest first.
+        self._by_fence: dict[int, tuple[int, RunningAttempt]] = {}
         # `(255 - priority, arrival number, fence)`. Removed attempts stay here until they are popped.
         self._heap: list[tuple[int, int, int]] = []
         self._sequence = 0  # The last arrival number, which orders attempts of equal priority.
-        # Throughput is measured in windows of `RATE_WINDOW_MS`, counting only tasks that are shorter than a window.
-        # This is the count for the previous window.
+        # The worker prefetches as many tasks as it recently finished in one time window of `RATE_WINDOW_MS`. Only tasks
+        # that are shorter than a window count. `_rate` is the count for the previous window.
         self._rate = 0
         self._window_start_ms = 0
         self._finished_in_window = 0
@@ -55,10 +56,13 @@ class PrefetchQueue:
     def capacity(self, now_ms: int) -> int:
         """Return how many more tasks to prefetch.
 
-        The target is the number of short tasks that finished in the previous or the current measuring window, up to the
-        limit. The result is 0 while more than half of the target is still queued, so that tasks are claimed in batches.
+        The worker aims to hold as many tasks as it finishes in one time window of ``RATE_WINDOW_MS``, up to the limit.
+        That target is the count for the previous window, or for the current window if that is already higher.
+
+        The result is 0 while more than half of the target is still queued, so that tasks are claimed in batches.
         """
         span_ms = now_ms - self._window_start_ms
+        # The current window has ended. Scale its count to the nominal window length, and start a new window.
         if span_ms >= RATE_WINDOW_MS:
             self._rate, self._finished_in_window, self._window_start_ms = (
                 self._finished_in_window * RATE_WINDOW_MS // span_ms,
@@ -66,8 +70,8 @@ class PrefetchQueue:
                 now_ms,
             )
         target = min(self._limit, max(self._rate, self._finished_in_window))
-        count = len(self._by_fence)
-        return target - count if count <= target // 2 else 0
+        queued_count = len(self._by_fence)
+        return target - queued_count if queued_count <= target // 2 else 0
 
     def lower_limit(self, limit: int) -> None:
         """Lower the limit. A worker that is close to ``--max-tasks`` must not prefetch beyond it."""
@@ -82,7 +86,10 @@ class PrefetchQueue:
         self._window_start_ms = min(to_ms, self._window_start_ms + to_ms - from_ms)
 
     def record_finished(self, duration_ms: int) -> None:
-        """Count a finished task toward the rate if it was short, whatever its outcome."""
+        """Count a finished task toward the worker's throughput, which determines how many tasks are prefetched.
+
+        Failed tasks count too. Long tasks do not, because prefetching is meant only for short ones.
+        """
         if duration_ms < RATE_WINDOW_MS:
             self._finished_in_window += 1
 

@@ -125,7 +125,11 @@ class _DryRunChannel:
     def fetch_page(
         self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
-        """Respond as if the attempt had ended, with no rows and no cursor, because a dry run has no broker."""
+        """Answer a request for more step history or dependency results, which a dry run has no broker to fetch from.
+
+        ``done`` receives no rows and no cursor. That is the response that a real worker gives after the attempt has
+        ended.
+        """
         done((None, None))
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
@@ -147,7 +151,13 @@ def replay_history(
     patience_s: float = PATIENCE_S_DEFAULT,
     timeout_s: float = TIMEOUT_S_DEFAULT,
 ) -> ReplayReport:
-    """Replay one history on a new thread, and report the result. Call this inside ``read_only``.
+    """Run the local task function against one exported step history, and report whether they still match.
+
+    Call this inside ``read_only``, so that the function cannot change anything in a cluster.
+
+    Args:
+        patience_s: How long to wait for the function to make the next recorded call before reporting a mismatch.
+        timeout_s: The time limit for the whole replay.
 
     Raises:
         ResourceFailed: A resource of the task could not be created.
@@ -237,6 +247,7 @@ def _prepare(loaded: LoadedApp, handler: Handler, resources: dict[str, Any]) -> 
 
 
 def _build_report(history: ExportedHistory, step_log: StepLog, outcome: AttemptOutcome | None) -> ReplayReport:
+    """Build the report of a finished dry run. It lists the "held" calls, which had no record and were not started."""
     status, message = _classify(history, step_log, outcome)
     calls = tuple([_format_call(*call) for call in step_log.held_calls])
     return ReplayReport(history.id, history.type, status, message, calls)
@@ -245,9 +256,11 @@ def _build_report(history: ExportedHistory, step_log: StepLog, outcome: AttemptO
 def _classify(history: ExportedHistory, step_log: StepLog, outcome: AttemptOutcome | None) -> tuple[ReplayStatus, str]:
     """Return the verdict of a dry run, with the reason if it is not OK.
 
-    ``outcome`` is None if the replay timed out. A failure is acceptable if the dry run itself stopped the function, or
-    if the original task failed too.
+    ``outcome`` is how the task function ended, or None if the replay timed out. Two kinds of errors are expected and
+    count as OK. The dry run itself raises ``Stopped`` to end the function, and the replay of a task that originally
+    failed (a dead task) may fail again.
     """
+    # A divergence is a mismatch between the function's calls and the recorded ones.
     if step_log.divergence is not None:
         message = Divergence(*step_log.divergence.to_body()).describe()
         if not step_log.is_durable:

@@ -44,11 +44,16 @@ def expired_timeout_depth() -> int | None:
 
 
 def expire_timeout(task: Any, context: object, cancellation: StepRecord, ended_s: Callable[[bytes], float]) -> Expiry:
-    """Make the timeout around a waiting trio or asyncio task expire now, because it cancelled this call earlier.
+    """During a replay, expire the timeout that cancelled a step or wait in an earlier run, instead of waiting for it.
 
-    ``cancellation`` is the earlier run's record of that event, and ``context`` is the current attempt's ``Context``.
-    ``ended_s`` returns the cluster time, in seconds, at which the step with a given key ended. The result tells whether
-    the timeout was expired, no longer exists, or could not be identified.
+    Args:
+        task: The trio or asyncio task that has made the same call again and is now waiting in it.
+        context: The current attempt's ``Context``.
+        cancellation: The earlier run's record of the cancellation.
+        ended_s: Returns the cluster time, in seconds, at which the step with a given key ended.
+
+    Returns:
+        Whether the timeout was expired, no longer exists in the code, or could not be identified.
     """
     # The earlier run found no expired timeout, so something else cancelled the call.
     if cancellation.timeout_depth == NOT_A_TIMEOUT:
@@ -60,7 +65,11 @@ def expire_timeout(task: Any, context: object, cancellation: StepRecord, ended_s
 
 
 def _trio_timeouts(task: Any) -> list[Any] | None:
-    """Return the cancel scopes with a deadline that apply to a task, innermost first."""
+    """Return the cancel scopes with a deadline that can cancel a trio task, innermost first.
+
+    The search ends at a shielded scope, because outer scopes cannot cancel through it. Return None if this version of
+    trio lacks the private attribute that leads to the scopes.
+    """
     status = getattr(task, "_cancel_status", None)
     if status is None:
         return None
@@ -92,28 +101,30 @@ def _expire_on_trio(task: Any, depth: int | None) -> Expiry:
 def _expire_on_asyncio(
     task: Any, context: object, cancellation: StepRecord, ended_s: Callable[[bytes], float]
 ) -> Expiry:
-    """Fire the asyncio timeout that most likely cancelled this task's call in an earlier run.
+    """During a replay, fire the asyncio timeout that most likely cancelled this task's call in an earlier run.
 
-    Asyncio does not list a task's timeouts, so the loop's timers are searched for those that would interrupt the task,
-    and the one that originally expired first is fired. ``cancellation.ms`` is how long the call ran before it was
-    cancelled. Nothing is fired if an ordinary sleep followed by ``cancel()`` explains that duration better. ``ended_s``
-    returns when the step with a given key ended.
+    Asyncio does not list a task's timeouts, so this searches the loop's timers for those that would interrupt the task.
+    The one that originally expired first is fired.
+
+    The task's code may instead have cancelled the call itself, with a sleep followed by ``cancel()``. Nothing is fired
+    if such a sleep fits the call's original duration, ``cancellation.ms``, and the timeout does not.
     """
     loop = task.get_loop()
     scheduled = getattr(loop, "_scheduled", None)
     if scheduled is None:
         return Expiry.UNKNOWN
-    waiters, now = futures_waiting_for(task), loop.time()
+    waiting_futures, now = futures_waiting_for(task), loop.time()
     timers = [timer for timer in scheduled if not timer.cancelled() and attempt_context_of(timer._context) is context]
-    timeouts = [timer for timer in timers if _target_of(timer) in waiters and not _is_sleep(timer)]
-    # The code may cancel the call after an ordinary sleep.
+    timeouts = [timer for timer in timers if _target_of(timer) in waiting_futures and not _is_sleep(timer)]
+    # Look for an ordinary sleep that is short enough to have ended before the original cancellation.
     may_cancel_after_sleep = any(
         _is_sleep(timer) and timer.when() - now <= cancellation.ms / 1000 + SLACK_S for timer in timers
     )
     if not timeouts:
         return Expiry.UNKNOWN if may_cancel_after_sleep else Expiry.REMOVED
-    # Estimate when each timeout originally expired: it was set when its coroutine's previous step ended, and a replay
-    # takes no time, so a timer's remaining time is its whole duration.
+    # Estimate when each timeout originally expired. It was set when the previous step of its coroutine ended, and
+    # `ended_s` returns that time. A replay takes almost no time, so all timers were just set, and `timer.when()`
+    # differs between them only by their durations.
     timer = min(timeouts, key=lambda timer: ended_s(timer._context.get(PREVIOUS_STEP_KEY, b"")) + timer.when())
     # This timeout is longer than the call originally ran, so the sleep is the more likely cause.
     if may_cancel_after_sleep and timer.when() - now > cancellation.ms / 1000 + SLACK_S:

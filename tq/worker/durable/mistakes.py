@@ -29,11 +29,13 @@ def check_submitted(context: Context, name: str, caller: FrameType) -> None:
 
 
 def check_not_dropped(context: Context, name: str) -> None:
-    """Warn if a coroutine or thread needs the step or wait ``name`` after the task function has already returned.
+    """Warn if the step or wait ``name`` is reached after the task function has already returned.
 
-    That work will never be done. Only the first such call in a run is logged.
+    That happens in a coroutine or thread (a "branch") that the function started but did not wait for. Its remaining
+    work will never be done.
     """
     waits = None if context.step_log is None else context.step_log.waits
+    # This flag is set when the task function returns. It is cleared here, so that each run warns only once.
     if waits is not None and waits.reports_dropped_branch:
         waits.reports_dropped_branch = False
         hint = "await the branch before the task function returns, or cancel it if it is no longer needed."

@@ -62,8 +62,8 @@ def main(
 ) -> None:
     """Load the app, report readiness or the load error to the worker, and run handlers until the pipe closes.
 
-    ``shared_memory_fd`` is the worker's descriptor for the ``SharedMemoryFile``, or -1. An empty ``log_level``
-    leaves logging unconfigured.
+    ``target`` is the app's ``MODULE[:NAME]``. ``shared_memory_fd`` is the worker's descriptor for a shared memory file
+    that outlives this process, or -1. An empty ``log_level`` leaves logging unconfigured.
     """
     die_with_parent(parent_pid)
     forks.install_fork_hooks()
@@ -76,7 +76,9 @@ def main(
         try:
             if log_level:
                 configure_logging(log_level, log_format)
-                with suppress(OSError):  # Without shared memory, only failed attempts keep their last lines.
+                # Copy log lines to the shared memory, if it exists, so that the worker can read the last ones after a
+                # crash.
+                with suppress(OSError):
                     mirror_to(shared_log_buffer.RingWriter(shared_memory_path).write)
                 stack.enter_context(pinned_logger())  # The app must not be able to reconfigure tq's own logger.
             loaded = load(target)
@@ -105,6 +107,11 @@ class WorkerPipe:
     """The child's end of the pipe. A handler may have closed it, and its descriptor may since have been reused."""
 
     def __init__(self, fd: int, shared_memory_path: str) -> None:
+        """Take over the pipe's descriptor ``fd``.
+
+        ``shared_memory_path`` is a file that the worker can also read. If a handler closes the pipe, the attempt's
+        outcome is written to that file instead.
+        """
         # Move the pipe to the highest descriptor, where handlers are least likely to close it.
         self._socket = socket.socket(fileno=os.dup2(fd, high_fd(0), inheritable=False))
         os.close(fd)
@@ -112,7 +119,7 @@ class WorkerPipe:
         forks.close_on_fork(self._socket)
         # Identifies the pipe, in case its descriptor is closed and reused.
         self._inode = os.fstat(self._socket.fileno()).st_ino
-        self._shared_memory_path = shared_memory_path  # The shared memory file, for an outcome that cannot be sent.
+        self._shared_memory_path = shared_memory_path
         self._lock = threading.Lock()  # Keeps frames from interleaving.
 
     @property
@@ -165,17 +172,21 @@ class ChildRunner:
         self._checkpoint_callbacks: dict[int, CheckpointCallback] = {}  # By request number.
         self._page_callbacks: dict[int, PageCallback] = {}  # By request number.
         self._step_callbacks: dict[tuple[int, int], WriteCallback] = {}  # By fence and record number.
-        self.suspend_after_ms = 0  # A process is expensive, so suspend a waiting task immediately.
-        self.supports_steps = False  # The worker sends this with each attempt.
+        # A durable task that waits is suspended immediately, because it would otherwise occupy this whole process.
+        self.suspend_after_ms = 0
+        # Whether the brokers can store step records. The worker sends this with each attempt.
+        self.supports_steps = False
         self._clock = RealClock()
         self._progress_sender = ProgressSender(pipe.send)
 
     def run(self) -> None:
         """Run attempts on the main thread until the worker closes the pipe while this process is idle.
 
-        After each attempt, the outcome is sent and the process state that the handler changed is restored. The process
-        reports itself as tainted, so that the worker replaces it, if a handler lowered a hard resource limit or leaked
-        too much. If a handler closed the pipe, the outcome is left in shared memory and this method returns.
+        After each attempt, send its outcome, and restore any process-wide state that the handler changed. A lowered
+        hard resource limit and leaked threads or descriptors cannot be restored. The outcome therefore also tells the
+        worker whether it must replace this process.
+
+        If a handler closed the pipe, the outcome is written to shared memory instead, and this method returns.
         """
         threading.Thread(target=self._listen, name="tq-worker-pipe", daemon=True).start()
         self._progress_sender.start()
@@ -195,20 +206,21 @@ class ChildRunner:
                     outcome = invoke(handler, payload, context)
                 self._leave_handler()
             except Stopped:
-                # The interrupt arrived after the handler returned. An attempt is interrupted only once, so this call is
-                # safe.
+                # Another thread stops a handler by raising `Stopped` in this thread. This time the exception arrived
+                # just after the handler had returned. It is raised only once per attempt, so it cannot interrupt this
+                # call.
                 self._leave_handler()
             if outcome == STOPPED_OUTCOME and context.step_log is not None:
                 # The worker cannot see this process's step log, so tell it which child tasks to cancel.
                 outcome = (STOPPED, context.step_log.waits.children_to_cancel())
             initial_state.limits.restore()
-            is_tainted = initial_state.limits.is_unrestorable or has_too_many_leaks(own_threads)
+            must_be_replaced = initial_state.limits.is_unrestorable or has_too_many_leaks(own_threads)
             frame = [
                 pipe_protocol.OUTCOME,
                 context.fence,
                 outcome[OUTCOME_KIND],
                 outcome[OUTCOME_BODY],
-                is_tainted,
+                must_be_replaced,
                 *context.side_state.observed_errors,  # Middleware has seen these, so they are not reported twice.
             ]
             try:
@@ -236,7 +248,11 @@ class ChildRunner:
             done(BrokerUnavailable(f"cannot send the checkpoint to the worker's main process: {error}"))
 
     def exit_with_outcome(self, context: Context, outcome: AttemptOutcome) -> None:
-        """Report this outcome and exit the process, if the handler is still running. Called on another thread."""
+        """End an attempt whose handler is still running: send ``outcome`` to the worker, and exit this process.
+
+        This is called on another thread, because the handler occupies the main thread. Nothing happens if the attempt
+        of ``context`` has already finished.
+        """
         with self._lock:
             if context is self._context and self._is_in_handler:
                 # The final True tells the worker not to reuse this process.
@@ -267,7 +283,12 @@ class ChildRunner:
     def _on_steps_stored(
         self, fence: int, number: int, time_ms: int, statuses: list[Any], error: list[Any] | None
     ) -> None:
-        """Pass the worker's reply to the callback that is waiting for these step records, if there still is one."""
+        """Handle the worker's reply to ``append_steps``, which asked it to store step records in the cluster.
+
+        The attempt's fencing token ``fence`` and the first record's ``number`` identify the request. Its callback
+        receives the broker's response or the error. A late reply for an earlier attempt has no callback, and is
+        ignored.
+        """
         done = self._step_callbacks.pop((fence, number), None)
         if done is not None:
             done((time_ms, statuses) if error is None else from_wire(error))
@@ -331,7 +352,11 @@ class ChildRunner:
                     self._on_run_frame(frame)
 
     def _on_pipe_closed(self) -> None:
-        """Exit immediately if a handler is running, and otherwise let the main thread shut down cleanly."""
+        """Shut this process down, because the worker has closed its end of the pipe.
+
+        If an attempt is in progress, exit immediately, because nobody is left to receive its outcome. Otherwise put
+        None into the main thread's queue, which makes it close the app's resources and exit.
+        """
         with self._lock:
             if self._is_busy:
                 os._exit(1)
@@ -351,7 +376,7 @@ class ChildRunner:
                 interrupt(self._main_thread_id)
 
     def _on_run_frame(self, frame: list[Any]) -> None:
-        """Build the attempt's context and pass it to the main thread."""
+        """Handle the worker's request to run an attempt: build its context, and queue it for the main thread."""
         (
             _kind, id, type_, queue, attempt, crashes, fence, deadline, headers, payload, checkpoint, content_type, inputs, order_key,
             max_attempts, history, self.supports_steps,
@@ -363,6 +388,7 @@ class ChildRunner:
                 "it is imported."
             )
             outcome = build_failure("ConfigError", message, "")
+            # The final False tells the worker that it need not replace this process.
             self._pipe.send([pipe_protocol.OUTCOME, fence, *outcome, False])
             return
         context = Context(

@@ -27,7 +27,7 @@ class RingWriter:
     """The child's side. It uses a memory map, which keeps working if a task closes file descriptors."""
 
     def __init__(self, path: str) -> None:
-        """Raises OSError if the system has no shared memory at ``path``."""
+        """Map the shared memory file at ``path`` as a ring buffer of log lines. Raises OSError if it does not exist."""
         descriptor = os.open(path, os.O_RDWR)
         try:
             os.ftruncate(descriptor, RING_BYTES)
@@ -51,10 +51,12 @@ class RingWriter:
 
 
 def read(descriptor: int, fence: int) -> tuple[list[str], int]:
-    """Return an attempt's last log lines from a child's shared memory, and how many lines its rate limit dropped.
+    """Return an attempt's last log lines from a child's shared memory, and the number of lines that were dropped.
 
-    Each slot stores the count of dropped lines that the child had not logged yet, so the newest slot's count is
-    returned. Slots of other attempts, and partly written ones, are skipped.
+    The fencing token ``fence`` identifies the attempt. Slots of other attempts, and partly written ones, are skipped.
+
+    The child limits the rate of log lines. Each slot stores how many lines the child had dropped without reporting them
+    yet, so the newest slot has the current number.
     """
     ring = os.pread(descriptor, RING_BYTES, 0)
     entries = []

@@ -30,10 +30,11 @@ class BacklogProbe:
         self._next_request_ms = self._valid_until_ms = clock.monotonic_ms()
 
     def has_backlog(self) -> bool:
-        """Return whether the broker recently reported tasks that are ready in this worker's queues.
+        """Return whether the broker recently reported tasks that are ready to start in this worker's queues.
 
-        If all slots are in use and another query is due, ``is_wanted`` is set so that the worker sends one. Safe to
-        call from any thread.
+        This returns the cached answer without contacting the broker. If all slots are in use and the minimum interval
+        since the last query has passed, it also sets ``is_wanted``, which makes the worker query the broker again. Safe
+        to call from any thread.
         """
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._next_request_ms and self._is_full():
