@@ -99,7 +99,7 @@ def submit_singly(plan: LoadPlan) -> tuple[int, list[float]]:
 
 
 def read_singly(plan: LoadPlan) -> tuple[int, list[float]]:
-    """Read the same task repeatedly from one blocking client."""
+    """Read the same task repeatedly from one blocking client. Return the number of reads and their durations."""
     with Client(plan.address) as client:
         task = client.submit(plan.type, plan.payload)
         return _time_calls(plan, lambda: client.get(task.id, parts=0))
@@ -117,7 +117,10 @@ def _time_calls(plan: LoadPlan, call: Callable[[], object]) -> tuple[int, list[f
 
 
 def submit_batches(plan: LoadPlan) -> tuple[int, list[float]]:
-    """Submit batches from one blocking client as fast as the broker responds."""
+    """Submit batches from one blocking client as fast as the broker responds.
+
+    Return the number of tasks submitted, and the duration of each batch in seconds.
+    """
     times = []
     with Client(plan.address) as client:
         client.stats()  # Connect before the measurement starts.

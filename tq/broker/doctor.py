@@ -199,8 +199,9 @@ def _try_lock(disk: RealDisk) -> bool:
 def _check_log(disk: RealDisk, *, is_stopped: bool) -> Finding:
     """Verify the checksums of all Raft log segments, and report the first corrupt one.
 
-    Invalid data at the end of the last segment can be an unfinished write. It counts as corruption only if the broker
-    is stopped and the file shows that later entries had been synced.
+    Invalid data at the end of the last segment can be a harmless unfinished write, so it is ignored while the broker is
+    running. If the broker is stopped, the valid records after the invalid data are examined. Each one stores how far
+    the log had been synced. If the invalid data had been synced, its write had finished, so it is corruption.
     """
     names = [name for name in disk.list(JOURNAL_DIRECTORY) if name.endswith(SEGMENT_SUFFIX)]
     size, last_entry_text = 0, ""

@@ -79,7 +79,8 @@ def choose_addresses(
         if count == 1:
             nodes.append(NodeAddresses(client, metrics_address, web=web_address))
         else:
-            # If the user chose the client addresses, the default peer ports are left free too.
+            # With `--listen`, the brokers do not use the default client ports. They then avoid the default peer ports
+            # too, and let the kernel choose.
             peer = choose_free_address(ANY_PORT if client_addresses else limits.PORT_PEER + index * PORT_STRIDE)
             nodes.append(NodeAddresses(client, metrics_address, peer, f"n{index + 1}", web_address))
     return nodes

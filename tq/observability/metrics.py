@@ -37,9 +37,11 @@ class Encoder:
     """
 
     def __init__(self, accept: str = "") -> None:
-        """Use OpenMetrics if the Accept header lists it.
+        """Choose OpenMetrics 1.0.0 if the ``Accept`` header lists OpenMetrics, and the Prometheus text format
+        otherwise.
 
-        The header is not passed on to ``choose_encoder``, because only these two versions are known to allow paging.
+        Large metric families are encoded in pieces that are concatenated afterwards. That is known to work only for
+        these two formats, so the caller's header is not passed on to ``choose_encoder``.
         """
         is_openmetrics = OPENMETRICS_TYPE in accept
         self._encode: Callable[[Any], bytes]
@@ -51,7 +53,10 @@ class Encoder:
         return self._encode(_FamilyCollector(family)).removesuffix(self.end)
 
     def encode_samples(self, family: Metric) -> bytes:
-        """Return only a family's samples, to continue a family that an earlier page has started."""
+        """Encode a metric family without its HELP and TYPE lines.
+
+        A large family is encoded in several pieces, and those two lines must appear only once, before the first piece.
+        """
         _help, _type, samples = self.encode(family).split(b"\n", 2)
         return samples
 
@@ -102,14 +107,18 @@ def render(
 def _encode_pages(
     encoder: Encoder, pages: Rows, build_families: Callable[[Sequence[Any]], Iterable[Metric]]
 ) -> Generator[None, None, list[bytes]]:
-    """Encode the families that ``build_families`` makes from rows, and yield after every ``ROWS_PER_CHUNK`` rows.
+    """Encode the metrics for many rows, such as one row per queue, and return the pieces of text in output order.
 
-    Prometheus requires each family's lines to be contiguous, so the parts are grouped by family. Each group starts with
-    the HELP and TYPE lines, even if there are no rows.
+    ``build_families`` turns a list of rows into metric families. This generator yields after every ``ROWS_PER_CHUNK``
+    rows, so that the event loop can run.
+
+    Prometheus requires each family's lines to be contiguous, so the pieces are grouped by family. Each group starts
+    with the HELP and TYPE lines, even if there are no rows.
     """
     parts_by_name = {family.name: [encoder.encode(family)] for family in build_families(())}
     for page in pages:
-        for start in range(0, len(page) or 1, ROWS_PER_CHUNK):  # Also yield after a page whose rows are all hidden.
+        # A page is empty if the caller may see none of its queues. Filtering it took time, so yield after it too.
+        for start in range(0, len(page) or 1, ROWS_PER_CHUNK):
             for family in build_families(page[start : start + ROWS_PER_CHUNK]):
                 parts_by_name[family.name].append(encoder.encode_samples(family))
             yield

@@ -65,9 +65,9 @@ class Problem:
     count: int = 0
 
     def __str__(self) -> str:
-        """Return the description, prefixed with the affected node, queue or worker unless it already names that.
+        """Return the description, prefixed with the affected node, queue or worker (``about``) unless it names that.
 
-        Failures get no prefix, because they are identified by their error rather than by their queue.
+        Problems about dead or failing tasks get no prefix, because their error identifies them better than their queue.
         """
         return (
             self.text if self.code in ("dead", "failing") or self.about in self.text else f"{self.about}: {self.text}"
@@ -119,7 +119,9 @@ def format_reason(reason: object) -> str:
 
 
 def describe_membership(node: NodeStatus) -> str:
-    """Describe a node's membership status and its progress in catching up. The result is empty for an up-to-date
+    """Describe a node's role in the cluster, followed by its progress if it is still copying the leader's data.
+
+    The status field ``standing`` holds that role, such as joining or standby. The result is empty for an up-to-date
     voter.
     """
     return ": ".join(filter(None, [MEMBERSHIP_LABELS.get(str(node.get("standing")), ""), describe_copy_progress(node)]))
@@ -287,8 +289,9 @@ class _ClusterView:
         return [node["id"] for node in self.nodes if ((node.get("peers") or {}).get(name) or {}).get("reachable")]
 
     def get_rejection_kind(self, node: NodeStatus) -> str | None:
-        """Return the ``RejectionKind`` that explains why the responding node rejects this node, or None if it does
-        not.
+        """Return why connections from ``node`` are being rejected, as a ``RejectionKind``, or None if they are not.
+
+        This is the view of the node that produced the cluster status.
         """
         connection = self.connections.get(node["id"]) or {}
         if "refused_kind" in connection:
@@ -417,7 +420,10 @@ def _check_newcomers(status: ClusterStatus) -> Iterator[Problem]:
 
 
 def _format_add_command(status: ClusterStatus) -> str:
-    """Return the command that adds the reachable waiting nodes, or a template if there are none."""
+    """Return the ``tq cluster add`` command for the reachable nodes that are running but are not members yet.
+
+    If there are no such nodes, return the command with a placeholder for the node's name.
+    """
     ready = [node["id"] for node in list_newcomers(status) if node["reachable"]]
     return quote_command("tq cluster add" + " {}" * len(ready), *ready) if ready else ADD_COMMAND
 

@@ -123,8 +123,8 @@ class AddressRotation:
     def next_address(self) -> Address:
         """Return the next broker address to connect to.
 
-        If the client is checking whether its cluster has been replaced by another one, the attempt is recorded for that
-        check.
+        If a different cluster has responded, the client switches to it only after looking for its own cluster at every
+        known address. While that search is in progress, the returned address is recorded as attempted.
         """
         address = self._advance()
         if self._replacement_search is not None:
@@ -151,11 +151,14 @@ class AddressRotation:
         return address
 
     def admit(self, hello: HelloReply, address: Address, now_ms: int) -> None:
-        """Check that the broker at ``address`` belongs to the cluster that this program uses (the pinned cluster).
+        """Check that the broker that sent ``hello`` from ``address`` belongs to the cluster that this program uses.
 
-        The program may switch to a different cluster, such as one restored from a backup. Normally, it switches only
-        after it has tried every known address without finding the pinned cluster. If the pinned cluster has never
-        reported a leader or served a request, the program switches to a working restored cluster immediately.
+        A program is "pinned" to the first cluster that it reaches, so that it never uses another one by accident. That
+        cluster may have been replaced, for example by a restore from a backup. The program therefore moves the pin to a
+        different cluster in two cases:
+
+        - It has tried every known address without finding the pinned cluster.
+        - It has reached a working restored cluster, and the pinned one never reported a leader or served a request.
 
         Raises:
             WrongBroker: the caller must close the connection and try the next address.

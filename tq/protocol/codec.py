@@ -108,9 +108,14 @@ def _convert_integral_floats(value: Any) -> Any:
 def _reject_shape(
     type_: int, cls: type[Message], checks: tuple[f.Check, ...], fields_min: int, fields: Any
 ) -> NoReturn:
-    """Raise the error for a body that is not an array with a valid number of fields."""
+    """Raise the error for a message body that is not an array with a valid number of fields.
+
+    A request with too many fields may come from a newer client, so only that request fails, with ``Unsupported``.
+    Anything else raises ``ProtocolError``, which ends the connection. ``checks`` holds one validator per field.
+    """
     fields_max, name = len(checks), message_name(cls)
     if type_ <= REQUEST_TYPE_MAX and type(fields) is list and len(fields) > fields_max:
+        # Validate the first field, the request ID, because the error reply must carry it.
         checks[0](fields[0])
         message = f"{name} has {len(fields)} fields, but this broker supports only {fields_max}. Upgrade the broker"
         raise Unsupported(message, detail={"type": type_, "rid": fields[0]})
@@ -177,13 +182,14 @@ def _build_field_check(cls: type[Message], name: str, hint: Any) -> f.Check:
 def _build_encoder(cls: type[Message]) -> tuple[int, Callable[[Message], Any]]:
     """Return a message class's type number, and a function that returns the field values to send for a message.
 
-    ``cls.LATER`` is the number of trailing fields that were added in later versions. They are omitted while all of them
-    have their defaults. The last ``cls.LATEST`` of them are also omitted if only they have their defaults.
+    Older peers reject fields that they do not know, so newer fields are sent only when they are needed. The last
+    ``cls.LATER`` fields were added after the first release, and the last ``cls.LATEST`` of those were added later
+    still. Each of these two trailing groups is omitted if all of its fields have their default values.
     """
     fields = attrs.fields(cls)
     names = [field.name for field in fields]
     get = operator.attrgetter(*names)
-    if cls.LATER:  # older peers reject unknown fields, so newer fields are sent only when one is set
+    if cls.LATER:
         original_count = len(names) - cls.LATER
         defaults = tuple([field.default for field in fields[original_count:]])
 

@@ -121,7 +121,10 @@ class FrameReader:
 
     @property
     def missing_description(self) -> str:
-        """A description of what the incomplete frame lacks, or an empty string if there is none."""
+        """The part of a partly received frame that has not arrived, as text for an error message.
+
+        An example is ``"4 of its 20 bytes"``. The text is empty if no frame is partly received.
+        """
         if self._missing_bytes:
             return f"{self._missing_bytes:,} of its {self._missing_bytes + self._received_bytes + 1:,} bytes"
         return "" if self.is_at_boundary else "part of its 5-byte header"

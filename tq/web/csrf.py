@@ -67,9 +67,11 @@ class CsrfGuard:
     def is_same_origin(self, headers: Mapping[str, str]) -> bool:
         """Return whether the request comes from one of this server's pages, or not from a browser.
 
-        The browser's ``Sec-Fetch-Site`` header decides if it is present. Otherwise ``Origin`` is compared with ``Host``
-        and ``X-Forwarded-Host``. A proxy may have rewritten those, so an origin whose host name the operator has listed
-        also counts.
+        The browser's ``Sec-Fetch-Site`` header decides if it is present. A request with neither that header nor
+        ``Origin`` does not come from a browser.
+
+        Otherwise ``Origin`` must match ``Host`` or ``X-Forwarded-Host``. A proxy may have rewritten both, so an origin
+        whose host name the operator has listed is accepted too.
         """
         site, origin = headers.get("sec-fetch-site"), headers.get("origin")
         if site is not None:
@@ -84,13 +86,16 @@ class CsrfGuard:
             if port in (None, origin_port):
                 return True
             if port == self._port:
-                return False  # There is no proxy, so the page was served from another port.
+                # The browser addressed this server's own port, so no proxy has changed the port. The origin has a
+                # different port, so the page comes from another server on the same host.
+                return False
         return origin_name in self._hosts
 
     def _is_allowed_host(self, host: str) -> bool:
         """Return whether a ``Host`` header is safe from DNS rebinding: an IP address, localhost or a listed name.
 
-        If the operator has listed any names, a name without a dot is accepted too.
+        A server with listed names may be behind a proxy that rewrites the header, so it also accepts a name without a
+        dot.
         """
         name, _port = _split_host_port(f"//{host.strip()}")
         try:
@@ -98,7 +103,8 @@ class CsrfGuard:
         except ValueError:
             if name.rstrip(".") in {"localhost", *self._hosts}:
                 return True
-            # By default, nginx sends the name of its upstream block. No attacker can register a name without a dot.
+            # By default, nginx sends the name of its upstream block, such as "backend". That is safe to accept, because
+            # an attacker cannot register a domain name without a dot.
             return bool(self._hosts) and re.fullmatch(r"[\w-]+", name) is not None
         return True
 

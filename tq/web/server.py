@@ -90,11 +90,13 @@ class Settings:
 
 
 def create_client_factory(settings: Settings) -> ClientFactory:
-    """Return a function that creates a broker client for a caller's API key and address.
+    """Return a function that creates a broker client for a web caller's API key and network address.
 
-    The address is appended to the client's name, from which the brokers take it for the audit log.
+    A caller without a key uses ``settings.visitor_key``. The caller's address is appended to the client's name, so that
+    the brokers can record it in the audit log.
     """
-    pins: Pins = {}  # Shared, so that all callers stay with one cluster.
+    # A client stays with (is "pinned" to) the first cluster that it reaches. All clients share that choice.
+    pins: Pins = {}
 
     def create_client(key: str | None, address: str) -> AsyncClient:
         return AsyncClient(
@@ -223,7 +225,10 @@ class PathPrefixMiddleware:
 
 
 def _has_route(routes: Sequence[BaseRoute], path: str) -> bool:
-    """Return whether a path matches a route, ignoring a trailing slash. An ``id`` parameter must be a UUID."""
+    """Return whether a path matches a route, ignoring a trailing slash.
+
+    A route such as ``/tasks/{id}`` would match any word, so a match counts only if its ``id`` is a UUID.
+    """
     scope = {"type": "http", "method": "GET", "path": path.rstrip("/") or "/"}
     for route in routes:
         match, child_scope = route.matches(scope)
@@ -338,6 +343,10 @@ async def _exit_when_idle(server: uvicorn.Server, app: IdleTracker, idle_s: floa
 
 
 async def _exit_with_parent(server: uvicorn.Server, pipe: int) -> None:
-    """Exit when the parent process does, because the restarted parent needs to bind the same listening socket."""
+    """Stop the server when the parent process exits.
+
+    The parent holds the other end of ``pipe``, so the pipe becomes readable when the parent exits. A server that kept
+    running would keep the listening socket open, and the parent could not bind that address again after a restart.
+    """
     await anyio.wait_readable(pipe)
     server.should_exit = True

@@ -172,6 +172,10 @@ class LiteralConverter(Converter):
     """The converter for a ``Literal``. The constructor takes the allowed values and the JSON form of each."""
 
     def __init__(self, values: Sequence[Any], data: Sequence[Any]) -> None:
+        """Build the lookup tables for both directions. ``data`` holds the JSON form of each of the allowed ``values``.
+
+        Each table key includes the value's class, because ``1 == True`` would otherwise make two literals collide.
+        """
         self._names = ", ".join(map(repr, values))
         self._json_by_value = {
             (value.__class__, value): json_value for value, json_value in zip(values, data, strict=True)

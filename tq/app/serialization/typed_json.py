@@ -238,7 +238,11 @@ class _ConverterBuilder:
         self._built: dict[tuple[int, str], Converter] = {}  # By class or alias, for types that may be recursive.
 
     def build(self, hint: Any) -> Converter:
-        """Return the converter for a hint. Raises ``ConversionError`` if the type cannot be serialized."""
+        """Return the converter for a hint. Raises ``ConversionError`` if the type cannot be serialized.
+
+        A recursive type refers to itself by a quoted name. The names that are needed to resolve it are collected first.
+        They come from the module of a type alias, or from a ``Namespace`` in the hint's ``Annotated`` metadata.
+        """
         if _is_alias(hint):
             self._add_namespace(Namespace(vars(sys.modules.get(hint.__module__, typing))))
             return self._build_once(hint, lambda: self._build_unwrapped(unwrap_hint(hint)))
@@ -248,8 +252,9 @@ class _ConverterBuilder:
         return self._build_unwrapped(unwrap_hint(hint))
 
     def _add_namespace(self, metadata: Any) -> None:
-        """Make the names in this ``Annotated`` metadata available for resolving quoted types. Other metadata is
-        ignored.
+        """Remember the names in a ``Namespace``, so that quoted types such as ``list["Json"]`` can be resolved later.
+
+        ``metadata`` can be any metadata of an ``Annotated`` hint. It is ignored unless it is a ``Namespace``.
         """
         if isinstance(metadata, Namespace):
             self._namespace.update(metadata.names)

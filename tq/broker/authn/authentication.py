@@ -85,8 +85,10 @@ class Authenticator:
     ) -> None:
         """Create an authenticator that has no connections yet.
 
-        ``secrets`` are the cluster secrets that sign login tokens. ``handle_request`` dispatches the request with which
-        this node catches up with the leader before it rejects a credential.
+        ``secrets`` are the cluster secrets that sign login tokens.
+
+        This node's copy of the API keys may be out of date, so it catches up with the leader before it rejects a key.
+        It sends the request for that through ``handle_request``, the broker's handler for client requests.
         """
         clock, random = context.clock, context.random
         self.is_required = context.config.requires_api_keys
@@ -219,9 +221,10 @@ class Authenticator:
             requester.send_error(rid, rejection)
 
     def authenticate_http(self, text: str | None) -> Principal:
-        """Return the principal for an HTTP request with this API key, or without a key if ``text`` is None.
+        """Return the identity and permissions for an HTTP request with the API key ``text``, or None for no key.
 
-        This uses the local state without catching up, because probes and scrapers repeat their requests anyway.
+        This node's copy of the API keys may lag behind the leader's, so a new key can be rejected briefly. That is
+        acceptable here, because health probes and metrics scrapers repeat their requests anyway.
         """
         if text is None:
             return UNAUTHENTICATED if self.is_required else UNRESTRICTED
@@ -286,7 +289,11 @@ class Authenticator:
             self._unlogged_rejections, self._next_log_ms = 0, now_ms + REJECTION_LOG_INTERVAL_MS
 
     def _resolve(self, key: ApiKey | Login) -> Principal | None:
-        """Return the principal for a credential according to the local state, or None if it is not valid."""
+        """Return the identity and permissions (the principal) for an API key or login token, or None if it is invalid.
+
+        This checks this node's copy of the stored API keys, which may be out of date. An ID that is not among them is
+        looked up in the admin key file.
+        """
         stored_key = self._keyring.keys.get(key.id)
         if stored_key is not None:
             matching_hashes = [
@@ -424,7 +431,11 @@ def _cannot_validate_error(key: str, error: TqError) -> BrokerUnavailable:
 
 
 def principal_id(principal: Principal) -> PrincipalId:
-    """Return the ID that identifies a client to other nodes: its API key's ID, or a constant if none is stored."""
+    """Return the ID by which this node tells other nodes who an authenticated client (a principal) is.
+
+    That is normally the ID of the client's API key. A client that used the admin key file or no key at all has no key
+    in the cluster's state, so a constant identifies its kind instead.
+    """
     if principal is ADMIN_KEY_FILE_CLIENT:
         return FILE_ADMIN_ID
     if principal is KEYLESS_LOCAL_CLIENT:

@@ -42,8 +42,10 @@ class PasswordChecker:
         self._clock = clock
         self._verify = verify
         self._random = random
-        self._salt = b""  # The salt for cached fingerprints. It is generated on first use.
-        self._verified: dict[bytes, bytes] = {}  # Maps a stored hash to the fingerprint of its password.
+        # The real password check is slow, so a correct password is cached as a fast salted hash (a "fingerprint"). The
+        # salt is generated on first use.
+        self._salt = b""
+        self._verified: dict[bytes, bytes] = {}  # The fingerprints of correct passwords, by their stored slow hash.
         self._pending: deque[_Check] = deque()
         self._current: _Check | None = None  # The check that is running in the background.
         self._was_correct = False  # The result of that check, which the background thread sets.

@@ -98,7 +98,11 @@ class ClockSkewMonitor:
             self._on_change(previous_state)
 
     def is_too_skewed(self, peer: str) -> bool:
-        """Return whether a peer's clock is too far off for it to be the leader."""
+        """Return whether a peer's clock is so far from the median of the voters' clocks that it must not be the leader.
+
+        The result is False if the peer's time is unknown. It is also False with fewer than ``CLOCKS_MIN`` clocks,
+        including this node's, because the median then cannot show which clock is wrong.
+        """
         offsets_ms = self._offsets_ms()
         if peer not in offsets_ms or len(offsets_ms) + 1 < CLOCKS_MIN:
             return False

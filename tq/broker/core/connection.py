@@ -142,6 +142,9 @@ class Connection:
     def send_events(self, subscription: int, events: bytes) -> None:
         """Queue an ``Event`` frame for a subscription. ``events`` is already encoded as CBOR.
 
+        The body is assembled by hand from three encoded parts: the start of the array with the subscription's ID, the
+        events, and ``_NOT_LAST``, the flag which says that the subscription continues.
+
         Large ``events`` are queued as a separate buffer, so that all subscribers share one copy.
         """
         if self.protocol.state in (State.OPEN, State.LEAVING) and not self.is_closed:
@@ -241,7 +244,11 @@ class Connection:
     # ---- closing -----------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close the sink, release undelivered grants, and run the close callbacks. Idempotent."""
+        """Close the socket, discard unsent output, and run the close callbacks. Idempotent.
+
+        The unsent output may include replies that lease tasks to a worker (``grants``). The worker will never receive
+        those tasks, so they are released for other workers.
+        """
         if self.is_closed:
             return
         self.is_closed = True
@@ -252,7 +259,7 @@ class Connection:
         self._unsent.clear()
         self._unsent_bytes = 0
         while self._unsent_grants:
-            _delivered_at, session, grants = self._unsent_grants.popleft()
+            _reply_end, session, grants = self._unsent_grants.popleft()
             self._release_undelivered(session, grants)
         self.run_close_callbacks()
 

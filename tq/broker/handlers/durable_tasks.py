@@ -54,7 +54,8 @@ class DurableTaskHandlers:
     def resolve(self, requester: Requester, message: m.Resolve) -> None:
         """Propose an operator's decision on how paused durable tasks continue, and reply with a result for each task.
 
-        Tasks in queues that the caller's API key may not see are left out of the command and reported as not found.
+        A durable task pauses when its code no longer matches its step history. Tasks in queues that the caller's API
+        key may not see are left out of the command, and are reported as not found at their positions in the reply.
         """
         rid = message.rid
         check_range("tasks", len(message.tasks), 1, limits.BATCH_TASKS_MAX)
@@ -63,11 +64,12 @@ class DurableTaskHandlers:
         )
         hidden = {position: [None, to_wire(error)] for position, error in not_found.items()}
         tasks = [item for position, item in enumerate(message.tasks) if position not in hidden]
-        operation, by = queue_filter.scope_operation_id(requester, message.operation), requester.principal.name
+        operation_id, by = queue_filter.scope_operation_id(requester, message.operation), requester.principal.name
+        # After the command come its cost in operations, its approximate size in bytes, and the callback that replies.
         self._auditor.propose(
             requester,
             commands.Resolve(
-                operation, tasks, message.recorded, message.action, message.call, by, message.allow_repeat
+                operation_id, tasks, message.recorded, message.action, message.call, by, message.allow_repeat
             ),
             max(1, len(tasks)),
             len(tasks) * RESOLVE_ITEM_BYTES + text_bytes([message.recorded, message.action, message.call, by]),

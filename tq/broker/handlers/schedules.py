@@ -83,11 +83,15 @@ class CronHandlers:
         self._replica.chunked_replies.reply(requester, message.rid, self._validate_and_propose(requester, message))
 
     def _validate_and_propose(self, requester: Requester, message: m.DeclareCrons) -> Iterator[None]:
-        """Validate the declared schedules in chunks, and propose the valid ones."""
+        """Validate the schedules that a worker declares, propose the valid ones, and reply with a result for each.
+
+        This generator yields regularly, so that the broker can serve other clients during a long list.
+        """
         rejected: dict[int, TqError] = {}
         size = 0
         for position, (name, fields) in enumerate(message.crons):
             try:
+                # Reject a schedule whose text contains a secret, such as an API key.
                 secret_scan.check_text([name, fields])
                 size += len(_validate_plan(fields, requester).task) + COMMAND_BYTES
             except TqError as error:
@@ -104,6 +108,7 @@ class CronHandlers:
 
         def reply(results: Any, index: int) -> m.Message:
             errors = {position: to_wire(error) for position, error in rejected.items()}
+            # Insert the errors at their original positions among the results of the accepted schedules.
             return m.DeclareCronsReply(message.rid, index, merge_hidden(results, errors))
 
         command = commands.CronsDeclare(message.session, accepted)
@@ -126,12 +131,13 @@ class CronHandlers:
     def _reserve_names(
         self, plans: Sequence[Sequence[Any]], propose: Callable[[ResultCallback], object], done: ResultCallback
     ) -> None:
-        """Call ``propose``, and record which queue each ``[name, definition]`` schedule belongs to until the command is
-        applied.
+        """Propose a command that sets schedules, and reserve their names until the command has been applied.
 
-        An API key that is restricted to some queues must not overwrite another queue's schedule. The store does not
-        show a proposed schedule yet, so two such callers could otherwise both pass that check for the same name.
-        ``done`` receives the command's result.
+        An API key that is restricted to some queues must not overwrite another queue's schedule. A proposed schedule is
+        not in the store yet, so a second caller would find its name free. ``_pending_queues`` therefore lists each name
+        with its queue in the meantime.
+
+        ``plans`` holds ``[name, definition]`` pairs. ``propose`` submits the command, and ``done`` receives its result.
         """
         reservations = [(name, parse(ScheduleSpec.from_map(fields).task).queue) for name, fields in plans]
 
@@ -157,9 +163,10 @@ class CronNameIndex:
         self._version: tuple[StateMachine | None, int] = (None, 0)
 
     def names_after(self, name: str) -> Generator[None, None, Sequence[str]]:
-        """Return the sorted names that follow ``name``.
+        """Return the sorted schedule names that follow ``name``.
 
-        If a schedule was added or removed, rebuild the index in chunks.
+        If a schedule was added or removed since the last call, the index is rebuilt first. This generator yields
+        regularly during the rebuild, so that the broker can serve other clients.
         """
         machine = self._replica.machine
         version = machine, machine.cron_changes
@@ -178,23 +185,28 @@ def _name_conflict() -> Conflict:
 
 
 def _build_command(message: m.SetCron, actor: str, requester: Requester) -> tuple[commands.Command, int]:
-    """Return the command for an operation, and the approximate size of its task."""
+    """Convert a request to set, remove, run, pause or resume a schedule into a command for the Raft log.
+
+    Return the command, and the approximate size in bytes of the task that it stores or submits. ``actor`` is recorded
+    as the author of the change.
+    """
     name, arguments = message.name, message.arguments
-    # Operation IDs normally get a namespace per restricted API key. For "run", the ID becomes the new task's ID, so it
-    # must stay as the client chose it.
-    operation = message.operation if message.change == "run" else scope_operation_id(requester, message.operation)
+    # The client's operation ID makes a resent request harmless. If the API key is restricted to some queues, the ID is
+    # hashed with the key, so that it cannot collide with another caller's ID. For "run", the ID also becomes the new
+    # task's ID, so it must stay as the client chose it.
+    operation_id = message.operation if message.change == "run" else scope_operation_id(requester, message.operation)
     match message.change:
         case "set":
             plan = arguments.get("plan")
             if not isinstance(plan, dict):
                 raise InvalidRequest.of("plan", plan, "must be a map")
-            return commands.CronSet(operation, name, plan, actor), len(_validate_plan(plan, requester).task)
+            return commands.CronSet(operation_id, name, plan, actor), len(_validate_plan(plan, requester).task)
         case "remove":
-            return commands.CronRemove(operation, name), 0
+            return commands.CronRemove(operation_id, name), 0
         case "run":
-            return commands.CronRun(operation, name), limits.CRON_TASK_BYTES_MAX
+            return commands.CronRun(operation_id, name), limits.CRON_TASK_BYTES_MAX
         case change:
-            return commands.CronPause(operation, name, actor, change == "pause", arguments.get("reason")), 0
+            return commands.CronPause(operation_id, name, actor, change == "pause", arguments.get("reason")), 0
 
 
 def _validate_plan(fields: Mapping[str, Any], requester: Requester) -> ScheduleSpec:

@@ -68,10 +68,10 @@ class StoppedNode:
     _log: OfflineLogReader
 
     def copy_into(self, store: LmdbStore) -> BackupHeader:
-        """Durably copy the node's whole state into ``store``.
+        """Durably copy the node's stored state into ``store``, and apply the node's remaining Raft log entries to it.
 
-        Returns the header, updated with the time and the cluster name from the log. Raises ConfigError, DataDamaged,
-        StorageFailed, Unsupported or OSError.
+        Return a ``BackupHeader`` that describes the result, including its cluster ID, cluster name and latest time.
+        Raises ConfigError, DataDamaged, StorageFailed, Unsupported or OSError.
         """
         self._copy_state(store)
         apply_log(self._log, store, persist=True)
@@ -165,7 +165,10 @@ def _read_cluster(txn: ReadTxn) -> tuple[str, str]:
 
 
 def _read_members(disk: RealDisk, voters: MembershipList | None) -> list[list[str]]:
-    """Return the members in the form of ``BackupHeader.members``. Addresses are empty if the log has none."""
+    """Return each cluster member as a list of its node ID and its two addresses, which are empty if unknown.
+
+    ``voters`` is the latest member list in the node's Raft log, or None if the log has none.
+    """
     if voters is not None and voters.records:
         return [[id, *(record.addresses or ("", ""))] for id, record in sorted(voters.records.items())]
     # The log has no member list, so the cluster still has the initial members from the node's identity file.

@@ -30,6 +30,11 @@ class FollowerRead:
     def __init__(
         self, applier: Applier, waits: WaitRegistry, handle_request: Callable[[Requester, m.Message], None]
     ) -> None:
+        """Create an object that sends requests through ``handle_request`` as if it were a client of this node.
+
+        The public attributes are those that the broker expects of a client connection. They describe an open connection
+        with admin permissions.
+        """
         self.peer = "this node"
         self.principal = ADMIN_KEY_FILE_CLIENT
         self.is_local = False
@@ -41,6 +46,7 @@ class FollowerRead:
         self._waits = waits
         self._handle_request = handle_request
         self._rid = 0
+        # The callbacks that wait for the request that has already been sent.
         self._in_flight: list[CatchUpCallback] = []
         self._queued: list[CatchUpCallback] = []  # Callbacks that wait for the next request.
 
@@ -60,7 +66,11 @@ class FollowerRead:
             self._handle_request(self, m.Keys(self._rid, "index"))
 
     def _finish(self, error: TqError | None) -> None:
-        """Call the callbacks of the finished request, and send the next request if any caller is queued."""
+        """Tell the waiting callers that this node has caught up with the leader, or pass them the ``error``.
+
+        Callers that arrived after the request for the commit index was sent need a newer index, so send another
+        request.
+        """
         callbacks, self._in_flight = self._in_flight, []
         for done in callbacks:
             done(error)
@@ -69,10 +79,12 @@ class FollowerRead:
     # ---- the Requester interface ------------------------------------------------------------------------
 
     def send(self, message: m.Message) -> bool:
-        """Handle the leader's response to this node's request for the commit index, which arrives in a ``KeysReply``.
+        """Receive the leader's response to this node's request for the commit index.
 
-        The waiting callers are notified once this node has applied that index, or when an error occurs. The method is
-        named ``send`` because the broker treats this object as a client connection.
+        The broker treats this object as a client connection, so it delivers the response by calling ``send``. The
+        response is a ``KeysReply``, because the index is requested through the message for API keys.
+
+        The waiting callers are notified once this node has applied that index, or when an error occurs.
         """
         if isinstance(message, m.ErrorReply):
             error = from_wire(message.error)

@@ -65,10 +65,13 @@ class SubscriptionHandlers:
     def _subscribe(
         self, requester: Requester, message: m.Subscribe, resume_after: list[int] | None, *, has_gap: bool = False
     ) -> None:
-        """Register an event subscription, reply, and replay the buffered events after ``resume_after``.
+        """Register an event subscription, reply, and resend the buffered events that follow ``resume_after``.
 
-        ``resume_after`` is a ``[log index, ordinal]`` position, or None for only new events. The reply reports whether
-        any events since that position are unavailable. ``has_gap`` forces that report.
+        ``resume_after`` identifies the last event that the client received, as ``[log index, number of the event within
+        that entry]``. None requests only new events.
+
+        The reply tells the client whether it has missed events that are no longer buffered. With ``has_gap``, the reply
+        always reports missed events.
         """
         after, applied_index, committed_index = resume_after, self._applier.applied_index, self._committed_index
         if after is None and committed_index > applied_index:

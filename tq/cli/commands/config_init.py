@@ -112,9 +112,10 @@ def create_shared_config(
 
 
 def read_shared_config(folder: Path, authority: Any) -> SharedConfig:
-    """Read an existing cluster's shared settings from the node directories in ``folder``.
+    """Read an existing cluster's name, CA, secret, admin key and members from the node directories in ``folder``.
 
-    Raises ``ConfigError`` or ``OSError``.
+    ``authority`` is the ``certificate_authority`` module, which is passed in because its dependency is optional. Raises
+    ``ConfigError`` or ``OSError``.
     """
     configs = [load(file, {}).config for file in sorted(folder.glob(f"*/{CONFIG_FILE}"))]
     if not configs:
@@ -142,10 +143,13 @@ def write_node_dirs(
     now_s: float,
     future_hosts: Sequence[str] = (),
 ) -> list[Path]:
-    """Write a directory for each machine, and return the paths of the configuration files.
+    """Write a directory with a configuration, certificates and secrets for each machine. Return the configurations'
+    paths.
 
-    Every certificate is valid for all hosts, including ``future_hosts``, so that one directory can serve deployments
-    that give every machine the same files.
+    ``authority`` is the ``certificate_authority`` module, which is passed in because its dependency is optional.
+
+    Some deployments give every machine the same files. Every certificate is therefore valid for all hosts, including
+    ``future_hosts``, which will join later.
 
     Raises:
         ConfigError: The machines cannot form a cluster with the existing nodes. Nothing was written.
@@ -159,6 +163,7 @@ def write_node_dirs(
     hosts = [parse_address("client", peer.client)[0] for peer in peers]
     certificate_hosts = list(dict.fromkeys([*hosts, *future_hosts, *LOOPBACK_HOSTS]))
     ca = shared.ca
+    # The nodes may bootstrap a new cluster only if they neither join an existing one nor expand an existing node.
     is_new = not shared.peers and all(machine.existing_config is None for machine in machines)
     configurations = []
     for machine in machines:
@@ -185,11 +190,12 @@ def write_node_dirs(
 def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is_new: bool) -> str:
     """Return the text of one node's TOML configuration file, for the cluster ``name`` with the members ``nodes``.
 
-    ``is_new`` is true for a new cluster, and allows the node to bootstrap it.
+    ``is_new`` is true for a new cluster, and allows the node to bootstrap it. Two kinds of nodes get special settings:
 
-    A node on a loopback address gets a relative data directory, and is explicitly set to require TLS and API keys. A
-    single node that is being expanded into a cluster keeps its data directory and other settings, and still accepts its
-    current clients.
+    - A single node that is being expanded into a cluster (``existing_config``) keeps its data directory and other
+      settings, and still accepts its current clients.
+    - A node on a loopback address gets a relative data directory. The file explicitly requires TLS and API keys,
+      because by default a cluster that only this machine can reach needs neither.
     """
     peers = "".join(
         f'    {{id = "{entry.id}", peer = "{entry.peer}", client = "{entry.client}"}},\n' for entry in nodes

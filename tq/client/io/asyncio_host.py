@@ -20,7 +20,10 @@ class AsyncioHost:
         return self
 
     async def start(self, function: Callable[..., Any]) -> None:
-        """Run ``function`` in a new asyncio task, and wait until it reports that it has started."""
+        """Run ``function`` in a new asyncio task, and wait until it calls ``task_status.started()`` or fails.
+
+        This mirrors anyio's ``TaskGroup.start``. If the wait is cancelled, the new task is cancelled too.
+        """
         started = asyncio.Event()
         self._task = asyncio.create_task(self._run(function, started))
         try:

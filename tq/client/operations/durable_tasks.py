@@ -175,11 +175,11 @@ class DurableTaskOperations(BaseOperations):
     def _resolve_similar(
         self, example: TaskInfo, choice: _Choice, resolved: Resolved, timeout: float | None
     ) -> Operation[None]:
-        """Apply an operator's choice for the paused task ``example`` to all other tasks that are paused in the same
-        way.
+        """Resolve all other paused durable tasks that have the same problem as the task ``example``.
 
-        These tasks have the same type, and the same mismatch between their code and their step history. Successes and
-        rejections are added to ``resolved``.
+        A durable task pauses when its code no longer matches its step history. ``choice`` is the operator's decision on
+        how to continue. It is applied to every task with the same type and the same mismatch. The IDs of the resolved
+        tasks, and any rejections, are added to ``resolved``.
         """
         cursor = None
         while True:

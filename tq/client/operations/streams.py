@@ -131,7 +131,8 @@ def next_page(
 ) -> Operation[StreamPage]:
     """Wait for a task's next partial results, and check whether it has finished. This implements ``Client.streamed``.
 
-    ``after`` is the previous page, an offset to resume from, or None to receive only future parts.
+    ``after`` is the previous page, an offset to resume from, or None to receive only future parts. The reader's
+    position is kept in a ``StreamListener``, which the first call creates and each page carries to the next call.
     """
     raw_id, final_state, wait = to_bytes("id", id), None, 0.0
     if isinstance(after, StreamPage):
@@ -155,7 +156,8 @@ def next_page(
             final_state = (yield from operations.wait(raw_id, listener.finish_wait_s)).state
         except WaitTimeout:
             pass  # The task will run again.
-    # Parts can arrive after the task has finished. A resumed listener waits briefly for the end marker.
+    # A worker sends parts in the background, so they can arrive after the task has finished. A reader that resumed from
+    # an offset therefore waits briefly, unless it has already seen the entry that ends the task's run.
     if final_state is not None:
         wait = LATE_PARTS_WAIT_S if listener.started_from_offset and not listener.has_run_ended else 0
     try:
@@ -173,8 +175,11 @@ def _read_retained(
 ) -> Operation[StreamPage]:
     """Return the next page of a task's partial results from the leader's buffer, waiting up to ``wait`` seconds.
 
-    ``final_state`` is the task's state if it is known to have finished. The page reports that state only when no more
-    entries can follow. The page also carries the listener's new position, for the next call.
+    ``listener`` holds the reader's position in the stream. The page carries an updated copy for the next call, whose
+    ``finish_wait_s`` tells that call how long to wait for the task to finish before it reads.
+
+    ``final_state`` is the task's state if it is known to have finished. The caller stops reading when a page reports
+    that state, so the page reports it only when no more entries can follow.
     """
     queue, task_id = listener.topic
     raw_id, wait_ms = to_bytes("id", task_id), round(wait * 1000)

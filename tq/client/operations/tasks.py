@@ -118,7 +118,11 @@ class Operations(
         return (yield from self._with_celery_result(info, timeout)) if info.celery and parts & PARTS_RESULT else info
 
     def _with_celery_result(self, info: TaskInfo, timeout: float | None) -> Operation[TaskInfo]:
-        """Substitute Celery's stored result for the tq result, which is always empty for a Celery task."""
+        """Return ``info`` with the result and state that Celery stored for the task.
+
+        The tq result of a Celery task is always empty. Celery's result backend writes the real one to the cluster's
+        key-value store, which ``notes`` reads.
+        """
         assert info.celery is not None
         try:
             _index, (stored_result,) = yield from self.notes(
@@ -780,7 +784,11 @@ class TaskPager:
 
 
 def expect_bulk(reply: Any) -> Any:
-    """Check that ``reply`` is a response to RETRY or PURGE, which has either ``items`` or ``job``."""
+    """Return ``reply`` if it is a response to a retry or purge request, and raise ``ProtocolError`` otherwise.
+
+    Such a response is recognized by its attribute ``job``. It reports either the outcome for each task, in ``items``,
+    or a bulk operation that runs in the background, in ``job``.
+    """
     if not hasattr(reply, "job"):
         raise ProtocolError(f"the broker sent an unexpected response ({type(reply).__name__}) to a retry or purge")
     return reply

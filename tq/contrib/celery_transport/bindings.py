@@ -47,13 +47,16 @@ class Bindings:
         self._client = client
         self._clock = SteadyClock()
         self._cache: dict[str, ExchangeSnapshot] = {}
-        self._unsaved: dict[tuple[str, Binding], None] = {}  # Declared in an outbox while no broker was reachable.
+        # An ordered set of `(exchange, binding)` that could not be stored yet. They were declared while a task was
+        # being written to a transactional outbox, which must work even if no broker is reachable.
+        self._unsaved: dict[tuple[str, Binding], None] = {}
 
     def add(self, exchange: str, binding: Binding) -> None:
-        """Store a queue's binding to an exchange in the cluster.
+        """Store a queue's binding to an exchange in the cluster. ``binding`` is ``(routing key, pattern, queue)``.
 
-        Writing to a transactional outbox must work while the broker is unavailable. In that case, a binding without a
-        pattern (``binding[1]``) is kept in memory and stored later.
+        Celery may declare the binding while it writes a task to a transactional outbox (a table in the user's
+        database), which must work without a broker. If no broker is reachable then, a binding without a pattern is kept
+        in memory, and ``find_queues`` stores it later.
         """
         try:
             self._save(exchange, binding)
@@ -65,14 +68,14 @@ class Bindings:
     def _save(self, exchange: str, binding: Binding) -> None:
         """Store a queue's binding to an exchange in the cluster's key-value store, where other publishers can find it.
 
-        An existing binding is not stored again. A binding whose queue name and routing key both equal the exchange name
-        is not stored either, because publishers assume it.
+        Each binding is stored under its own number. An existing binding is not stored again. A binding whose queue name
+        and routing key both equal the exchange name is not stored either, because publishers assume it.
         """
         implicit_binding = (exchange, None, exchange)  # The routing key, the pattern and the queue.
         if binding != implicit_binding and binding not in self._read(exchange).bindings:
             text = json.dumps(binding)
-            # The exchange's counter numbers distinct values. Counting the binding's hash therefore gives the same
-            # number to all processes that store this binding.
+            # The "count" operation gives each new value the next number, and returns the same number for a repeated
+            # value. Passing the binding's hash therefore gives all processes the same number for this binding.
             (number,) = self._client.change_notes(
                 [("count", _build_key(exchange), blake2b(text.encode(), digest_size=16).hexdigest(), MAX_TTL_S)]
             )
@@ -91,9 +94,15 @@ class Bindings:
             del self._cache[exchange]
 
     def add_fanout(self, exchange: str) -> None:
-        """Record in the cluster's key-value store (``change_notes``) that an exchange delivers to all listeners."""
+        """Record in the cluster's key-value store that an exchange is a fanout exchange, which delivers to all
+        listeners.
+
+        A process that sends a Celery ``Broadcast`` does not declare the exchange, so it learns the type from this
+        entry.
+        """
         if not self._read(exchange).is_fanout:
-            with suppress(PermissionDenied):  # Senders must then declare the exchange themselves.
+            # If this API key may not write the entry, senders have to declare the exchange themselves.
+            with suppress(PermissionDenied):
                 self._client.change_notes([("set", _build_key(exchange, "kind"), FANOUT, MAX_TTL_S)])
             del self._cache[exchange]
 
@@ -103,11 +112,13 @@ class Bindings:
     def find_queues(self, exchange: str, routing_key: str) -> list[str]:
         """Return the queues that receive a message with this exchange and routing key.
 
-        Bindings that this process has declared but not yet stored in the cluster are stored first.
+        This first stores any bindings that this process declared while no broker was reachable.
 
-        Writing to a transactional outbox must work while the broker is unavailable. In that case the lookup uses the
-        bindings that this process last read or declared, and raises only if no queue matches. A queue whose name equals
-        both the exchange and the routing key needs no binding.
+        The message may be going to a transactional outbox (a table in the user's database), which must work without a
+        broker. If no broker is reachable then, this uses the bindings that this process last read or declared, and
+        raises only if no queue matches.
+
+        A queue whose name equals both the exchange and the routing key needs no binding.
         """
         try:
             for unsaved in list(self._unsaved):
@@ -115,10 +126,11 @@ class Bindings:
                 del self._unsaved[unsaved]
             return _match_queues(self._read(exchange), exchange, routing_key)
         except BrokerUnavailable:
-            last = self._cache.get(exchange, ExchangeSnapshot(read_s=0))
-            # These bindings have no number yet, and matching does not need one.
+            cached = self._cache.get(exchange, ExchangeSnapshot(read_s=0))
+            # `bindings` maps each binding to the number under which it is stored. Matching ignores that number, so use
+            # 0.
             declared = {binding: 0 for name, binding in self._unsaved if name == exchange}
-            queues = _match_queues(attrs.evolve(last, bindings=last.bindings | declared), exchange, routing_key)
+            queues = _match_queues(attrs.evolve(cached, bindings=cached.bindings | declared), exchange, routing_key)
             if current_outbox() is None or not queues:
                 raise
             return queues

@@ -19,8 +19,12 @@ def batch_parent_checks(app: Any) -> None:
 
 
 def _raise_parent_error(result: Any) -> None:
-    """Raise the error of a failed parent task as Celery does, but read the parents' states in batches first."""
-    reading_ahead = getattr(result.backend, "reading_ahead", None)  # A task may have a backend of its own.
+    """Raise the error of a failed parent task as Celery does, but without one request per parent.
+
+    The ``reading_ahead`` block of tq's result backend fetches the parents' states in batches, and answers Celery's
+    individual reads from them.
+    """
+    reading_ahead = getattr(result.backend, "reading_ahead", None)  # The task may use another result backend.
     with nullcontext() if reading_ahead is None else reading_ahead(list(_iter_unfinished_ids(result._parents()))):
         AsyncResult._maybe_reraise_parent_error(result)
 

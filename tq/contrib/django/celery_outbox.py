@@ -58,7 +58,11 @@ def _wrap_with_outbox(original: Callable[..., None], immediate: str) -> Callable
 
 
 def _publishes_to_tq(task: Any, options: dict[str, Any]) -> bool:
-    """Return False for eager tasks and other brokers, which must still wait for the commit."""
+    """Return whether calling this Celery task with these ``apply_async`` options sends its message to tq.
+
+    Only such a message can go into tq's outbox. An eager task, or a task for another broker, would take effect
+    immediately, so it must still wait for the commit in Celery's usual way.
+    """
     if task.app.conf.task_always_eager:
         return False
     producer = options.get("producer")

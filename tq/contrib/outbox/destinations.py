@@ -78,12 +78,17 @@ class Destinations:
         self._checks: dict[str, _Check] = {}
 
     def find_objection(self, client: Client, destination: str, created_ms: int) -> str | None:
-        """Return why an outbox row must not be sent through ``client``, or None if it may be sent.
+        """Return why an outbox row must not be submitted through ``client``, or None if it may be submitted.
 
-        ``destination`` holds the broker addresses for which the row was written. The row may be sent if it has no
-        destination, or if the addresses belong to the client's cluster. In two cases a match cannot be proven and is
-        assumed, with one warning: the brokers are too old to identify their cluster, or the addresses are unreachable
-        and the row was written before or shortly after this cluster was restored from a backup.
+        A row must reach only the cluster for which it was written. ``destination`` holds that cluster's broker
+        addresses. The row may be submitted if it has no destination, or if the addresses belong to the client's
+        cluster.
+
+        In two cases that cannot be proven. It is then assumed, and a warning is logged once:
+
+        - The brokers on both sides are too old to identify their cluster (``Match.ALIKE``).
+        - Nothing responds at the addresses, and the client's cluster was restored from a backup after the row was
+          written or shortly before. The addresses are then probably those that the cluster had before the restore.
 
         Raises:
             TqError: the client's own cluster did not respond.

@@ -24,18 +24,22 @@ class ToolSteps(AbstractCapability[Any]):
     """Wraps all tools of a run, so that toolsets of any class need no ID and can be added at run time."""
 
     def __init__(self, waiting: frozenset[str], runs: Runs, make_durable: MakeDurable) -> None:
-        """Create the capability. ``waiting`` names the tools that must not become steps, and ``make_durable`` wraps the
-        rest.
+        """Create the Pydantic AI capability (a plug-in for an agent) that turns tool calls into steps.
+
+        Args:
+            waiting: The names of the tools that must not become steps, because they wait for tasks or contain steps.
+            runs: Looks up the state that tq keeps for each agent run.
+            make_durable: Wraps a toolset so that each of its tool calls is recorded.
         """
         self._waiting = waiting
         self._runs = runs
         self._make_durable = make_durable
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
-        """Wrap a run's toolset so that its tool calls become steps."""
+        """Wrap an agent run's toolset so that each tool call becomes a step, whose result is stored for replays."""
         if task_context() is not None:
-            # Register the calling coroutine as a concurrent branch of the task. The tools run in other coroutines, but
-            # tq must know which branch receives their errors.
+            # The tools run in other coroutines, but their errors are raised in this one. tq tracks which coroutine
+            # catches a step's error, so register this coroutine now, before the others are started from it.
             current_branch()
         return _StepToolset(toolset, self._waiting, self._runs, self._make_durable)
 
@@ -61,6 +65,7 @@ class _StepToolset(WrapperToolset[Any]):
             entry = (ctx.run_step, anyio.Event())
             run.running_tools.append(entry)
             try:
+                # Outside a worker, provide a placeholder task context, so that the tool can still call `current()`.
                 with standalone_context(name):
                     return await self.make_durable(self.wrapped).call_tool(name, tool_args, ctx, tool)
             finally:
@@ -80,9 +85,10 @@ def _ends_run(error: Exception, ctx: RunContext[Any]) -> bool:
 
 
 async def _wait_for_siblings(run: Run, run_step: int) -> None:
-    """Wait for the other tool calls of the same model response.
+    """After a tool call has failed, wait for the other calls that the model requested in the same response.
 
-    Pydantic AI cancels them when one call fails. The task's retry would then repeat effects that were in progress.
+    ``run_step`` identifies that response. As soon as the error propagates, Pydantic AI cancels the other calls. They
+    would store no result, so the task's retry would run them again and repeat their side effects.
     """
     while ended := next((event for step, event in run.running_tools if step == run_step), None):
         await ended.wait()

@@ -46,9 +46,11 @@ class KeyLimitChecker:
         self.seen: Counter[str] = Counter()
         self._last_checked_index = 0
         self._running: dict[Key, set[bytes]] = {}  # The running tasks of each concurrency key.
+        # Tasks with the same order key run one after another. This is the started, unfinished task of each key.
         self._order_key_holders: dict[Key, bytes] = {}
         self._starts: dict[Key, list[tuple[int, bytes]]] = {}  # The recent (time, task ID) starts of each rate key.
-        self._limited: dict[bytes, Spec] = {}  # Started tasks that have a limit
+        # The specs of the started tasks that have any of these keys, by task ID.
+        self._limited: dict[bytes, Spec] = {}
 
     def watch(self, broker: Broker) -> None:
         """Check the entries that ``broker`` applies. Each entry is checked once, on the first node that applies it."""
@@ -136,7 +138,11 @@ class KeyLimitChecker:
 
 
 def find_leftover_limits(txn: ReadTxn) -> list[str]:
-    """Describe each key that still has waiting tasks or used slots. Call this after all tasks have finished."""
+    """Describe any state of per-key limits that is still stored although all tasks have finished.
+
+    Tasks that share a concurrency, rate or order key are limited together. Once they have all finished, no task may be
+    queued under the key, and the key's count of running tasks must be 0. Anything else is a leak.
+    """
     leftovers = [
         f"key {key!r} remains after all tasks have finished"
         for prefix in keys.KEY_LIMIT_PREFIXES

@@ -199,7 +199,7 @@ def enforce_retention(ctx: ApplyContext, limit: int) -> int:
             if ctx.state_format < WORKFLOW_RULES_FORMAT or not task.flags & t.OWN_RETENTION:
                 handled_count += 1
                 continue
-        # Skip the task by moving the stored scan position past it.
+        # The task has OWN_RETENTION, so skip it by moving the stored scan position past it.
         if task.ended_ms >= ctx.time_ms:
             break  # Other tasks that end in this millisecond could still sort before it.
         position = scan_positions[task.state] = keys.pack_ended(task.state, task.ended_ms, id)

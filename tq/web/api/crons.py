@@ -32,7 +32,11 @@ async def list_crons(context: RequestContext) -> Crons:
 
 
 async def load_page(context: RequestContext, name: str, after: str) -> dict[str, Any]:
-    """Return the template variables for a page of schedules that starts at ``name`` or follows the name ``after``."""
+    """Return the template variables for one page of the web UI's list of schedules, which is sorted by name.
+
+    With ``name``, the page starts with that schedule. With ``after``, it starts with the schedule that follows that
+    name. One extra schedule is fetched to find out whether there is a next page.
+    """
     crons = await context.client.crons(limit=PAGE_SIZE + 1, after=after or name)
     if name:
         with suppress(NotFound, InvalidRequest):

@@ -34,13 +34,13 @@ async def apply_idempotency_key(
 ) -> tuple[RequestContext, bool]:
     """Apply a request's ``Idempotency-Key`` header. Return the context to use, and whether the key was seen before.
 
-    With the returned context's client, the brokers respond to a repeated request with their first response.
-
-    The key must not be reused for a different request. The cluster's key-value store therefore numbers the distinct
-    request hashes for each key, and a number above 1 raises IdempotencyKeyReused. ``caller`` is the request's API key,
-    which keeps different callers' keys apart.
+    The returned context has a client for which the brokers answer a repeated request with their first response.
+    ``caller`` is the request's API key, which keeps different callers' idempotency keys apart.
 
     Submissions and worker requests have their own deduplication, so their context is returned unchanged.
+
+    Raises:
+        IdempotencyKeyReused: The key was already used for a different request.
     """
     if context.idempotency_key is None or operation.method != "POST" or operation.permissions is Permission.WORK:
         return context, False
@@ -55,6 +55,8 @@ async def apply_idempotency_key(
         if STATUS_CREATED in operation.statuses:
             _index, (stored_entry,) = await context.client.notes([entry_name])
             is_repeat = stored_entry is not None
+        # The "count" operation of the cluster's key-value store gives each new request hash the next number, and
+        # returns the same number for a repeated hash. A number above 1 means that the key has had another request.
         (request_number,) = await context.client.change_notes([("count", entry_name, request_hash, KEY_TTL_S)])
     except (PermissionDenied, Unsupported):  # The API key is read-only, or the brokers are too old.
         request_number = 1

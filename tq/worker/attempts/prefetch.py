@@ -62,7 +62,7 @@ class PrefetchQueue:
         The result is 0 while more than half of the target is still queued, so that tasks are claimed in batches.
         """
         span_ms = now_ms - self._window_start_ms
-        # The current window has ended. Scale its count to the nominal window length, and start a new window.
+        # If the current window has ended, scale its count to the nominal window length, and start a new window.
         if span_ms >= RATE_WINDOW_MS:
             self._rate, self._finished_in_window, self._window_start_ms = (
                 self._finished_in_window * RATE_WINDOW_MS // span_ms,

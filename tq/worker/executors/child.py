@@ -250,8 +250,8 @@ class ChildRunner:
     def exit_with_outcome(self, context: Context, outcome: AttemptOutcome) -> None:
         """End an attempt whose handler is still running: send ``outcome`` to the worker, and exit this process.
 
-        This is called on another thread, because the handler occupies the main thread. Nothing happens if the attempt
-        of ``context`` has already finished.
+        This enforces a hard time limit, such as Celery's ``time_limit``. It is called on another thread, because the
+        handler occupies the main thread. Nothing happens if the attempt of ``context`` has already finished.
         """
         with self._lock:
             if context is self._context and self._is_in_handler:
