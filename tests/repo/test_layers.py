@@ -154,8 +154,9 @@ ALLOWED_IO: dict[str, set[str]] = {
     "observability.log_bridge": {"inspect", "io", "logging", "signal", "structlog", "sys", "threading", "traceback", "weakref"},
     "model.cbor": {"cbor2"},
     "model.cron": {"cronsim", "datetime", "importlib.resources", "tzdata", "zoneinfo"},
-    "auth.password_scheme": {"bcrypt", "passlib", "warnings"},
-    "auth.passwords": {"passlib.context.CryptContext"},
+    "auth.bcrypt_sha256": {"bcrypt"},
+    "auth.password_scheme": {"passlib", "warnings"},
+    "auth.passwords": {"importlib.util.find_spec", "passlib.context.CryptContext"},
     "store": {"lmdb", "os", "threading"},
     "raft": {"socket", "ssl", "trio", "threading", "queue", "pysyncobj", "structlog.get_logger"},
     "broker": {

@@ -9,39 +9,36 @@ Importing passlib takes about 100 ms, so ``passwords.py`` imports this module on
 
 from __future__ import annotations
 
-import hmac
 import re
 import warnings
-from base64 import b64encode
 from functools import cache
 from typing import Any, Final, Self
+
+from tq.auth import bcrypt_sha256
 
 # passlib 1.7.4 imports the deprecated `crypt` module. `catch_warnings` is not thread-safe, so this filter stays.
 warnings.filterwarnings("ignore", "'crypt' is deprecated", DeprecationWarning, r"passlib\.")
 
-import bcrypt  # noqa: E402
 from passlib.context import CryptContext  # noqa: E402
 from passlib.utils.handlers import GenericHandler, HasRounds, HasSalt  # noqa: E402
 
 ROUNDS_MAX: Final = 14
 """The highest accepted cost. A client supplies the hash, and could otherwise make each check take days."""
-SALT_CHARS: Final = 22
-DIGEST_CHARS: Final = 31
-_PREFIX: Final = "$bcrypt-sha256$v=2,t=2b,r="
 _PATTERN: Final = re.compile(
-    re.escape(_PREFIX) + r"(?P<rounds>[1-9][0-9]?)\$(?P<salt>[./0-9A-Za-z]{22})\$(?P<checksum>[./0-9A-Za-z]{31})"
+    re.escape(bcrypt_sha256.PREFIX)
+    + r"(?P<rounds>[1-9][0-9]?)\$(?P<salt>[./0-9A-Za-z]{22})\$(?P<checksum>[./0-9A-Za-z]{31})"
 )
 
 
 class BcryptSha256(HasRounds, HasSalt, GenericHandler):  # type: ignore[misc]  # The stubs of the mixins conflict.
-    """A passlib handler that applies bcrypt to an HMAC of the password, because bcrypt reads only 72 bytes."""
+    """The passlib handler for the ``bcrypt-sha256`` format."""
 
     salt: str
     name = "tq_bcrypt_sha256"
-    ident = _PREFIX
+    ident = bcrypt_sha256.PREFIX
     setting_kwds = ("salt", "rounds")
-    checksum_size = DIGEST_CHARS
-    min_salt_size = max_salt_size = SALT_CHARS
+    checksum_size = bcrypt_sha256.CHECKSUM_CHARS
+    min_salt_size = max_salt_size = bcrypt_sha256.SALT_CHARS
     min_rounds = 4
     max_rounds = ROUNDS_MAX
     rounds_cost = "log2"
@@ -55,17 +52,16 @@ class BcryptSha256(HasRounds, HasSalt, GenericHandler):  # type: ignore[misc]  #
         return cls(rounds=int(match["rounds"]), salt=match["salt"], checksum=match["checksum"])
 
     def to_string(self) -> str:
-        return f"{_PREFIX}{self.rounds}${self.salt}${self.checksum}"
+        return bcrypt_sha256.format_hash(str(self.checksum), self.salt, self.rounds)
 
     @classmethod
     def _generate_salt(cls) -> str:
         """Return a salt from bcrypt, which rejects most of passlib's own salts because of their padding bits."""
-        return bcrypt.gensalt()[-SALT_CHARS:].decode("ascii")
+        return bcrypt_sha256.new_salt()
 
     def _calc_checksum(self, secret: str | bytes) -> str:
-        salt = self.salt.encode("ascii")
-        prehash = b64encode(hmac.digest(salt, secret.encode() if isinstance(secret, str) else secret, "sha256"))
-        return bcrypt.hashpw(prehash, b"$2b$%02d$%s" % (self.rounds, salt))[-DIGEST_CHARS:].decode("ascii")
+        encoded = secret.encode() if isinstance(secret, str) else secret
+        return bcrypt_sha256.compute_checksum(encoded, self.salt, self.rounds)
 
 
 @cache

@@ -6,6 +6,7 @@ loop.
 
 from __future__ import annotations
 
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final
 
 import attrs
@@ -39,7 +40,7 @@ def hash_password(secret: str) -> bytes:
 
     Raises:
         InvalidRequest: The password is too short, too long or not valid Unicode.
-        Unsupported: passlib or bcrypt is not installed.
+        Unsupported: bcrypt is not installed.
     """
     if not SECRET_CHARS_MIN <= len(secret) <= SECRET_CHARS_MAX:
         bound = f"{SECRET_CHARS_MIN} to {SECRET_CHARS_MAX} characters"
@@ -48,6 +49,13 @@ def hash_password(secret: str) -> bytes:
         encoded = secret.encode()
     except UnicodeEncodeError:  # This exception contains the secret, so it is not chained.
         raise InvalidRequest("a password must be valid UTF-8 text", detail={"field": "secret"}) from None
+    # tq-client installs neither package, and its users need to add only bcrypt.
+    if find_spec("bcrypt") is None:
+        raise Unsupported("cannot hash a chosen secret: bcrypt is not installed. Run `pip install bcrypt`")
+    if find_spec("passlib") is None:
+        from tq.auth.bcrypt_sha256 import create_hash
+
+        return create_hash(encoded, ROUNDS).encode("ascii")
     return _load_context().hash(encoded).encode("ascii")
 
 
@@ -64,11 +72,7 @@ def verify(secret: str, hash_: bytes) -> bool:
 
 
 def _load_context() -> CryptContext:
-    """Import passlib and bcrypt, which tq-client does not install, and return the hashing context."""
-    try:
-        from tq.auth.password_scheme import crypt_context
-    except ModuleNotFoundError as error:
-        raise Unsupported(
-            f"cannot hash a chosen secret: {error.name} is not installed. Run `pip install passlib bcrypt`"
-        ) from error
+    """Import passlib and bcrypt, and return the hashing context."""
+    from tq.auth.password_scheme import crypt_context
+
     return crypt_context(ROUNDS)

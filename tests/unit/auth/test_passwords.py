@@ -46,10 +46,18 @@ def test_new_hash_has_the_format_that_older_nodes_read(monkeypatch: pytest.Monke
 
 
 def test_missing_library_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, "tq.auth.password_scheme", raising=False)
     monkeypatch.setitem(sys.modules, "bcrypt", None)
-    with pytest.raises(Unsupported, match="pip install passlib bcrypt"):
+    with pytest.raises(Unsupported, match="pip install bcrypt"):
         passwords.hash_password("correct horse")
+
+
+def test_client_without_passlib_creates_a_valid_hash(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passwords, "ROUNDS", 4)
+    with monkeypatch.context() as without_passlib:
+        without_passlib.setitem(sys.modules, "passlib", None)
+        without_passlib.setitem(sys.modules, "tq.auth.password_scheme", None)
+        hash_ = passwords.hash_password("correct horse")
+    assert passwords.verify("correct horse", hash_)
 
 
 def test_passlib_is_imported_on_first_use() -> None:
