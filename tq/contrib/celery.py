@@ -237,6 +237,11 @@ class Celery(CeleryEmulation, CopiedByReference):
         """See ``App.use``."""
         return self.tq.use(client)
 
+    @property
+    def has_stand_in(self) -> bool:
+        """Whether ``use`` has replaced the app's client."""
+        return self.tq.has_stand_in
+
     # ---- Celery's interface --------------------------------------------------------------------------
 
     def task(self, function: Callable[..., Any] | None = None, /, **options: Any) -> Any:

@@ -211,7 +211,7 @@ class Simulation:
         if name in self._runtime.hosts or name == "client" or any(name == other.name for other in self._workers):
             raise ConfigError(f"the name {name!r} is already in use. Give the worker another name.")
         # Otherwise the tasks would send their submissions and waits to a real broker.
-        if hasattr(app, "use") and not app.has_stand_in:
+        if hasattr(app, "use") and not getattr(app, "has_stand_in", True):
             self.use(app)
         worker = Worker(
             self._runtime, self._history, app, queues=default_queues(app) if queues is None else queues,
