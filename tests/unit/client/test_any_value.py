@@ -325,4 +325,4 @@ def test_invalid_characters_in_display_text_are_replaced(client: Client, text: s
 def client() -> Iterator[Client]:
     with FakeBroker(Broker()) as broker, Client(broker.address, timeout=10) as client:
         yield client
-        assert broker.connections == 1
+        assert broker.connections <= 1  # The client connects on its first valid call.

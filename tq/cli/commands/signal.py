@@ -64,7 +64,7 @@ def signal(
 
     Example: tq signal --unique customer-17 cancel
 
-    Example: tq signal cart-ana item-added '"pen"' --start carts.cart --payload '{"customer": "ana"}'
+    Example: tq signal cart-17 item-added '"pen"' --start carts.cart
     """
     from tq.client.task_records import Unique  # `tq --help` must not load the client.
 

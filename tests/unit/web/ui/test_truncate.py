@@ -17,6 +17,8 @@ from tq.web.api.steps import SHOWN_MAX, StepTable, build_rows
 from tq.web.ui.render import Renderer
 from tq.web.ui.truncate import ELLIPSIS, ITEM_BYTES_MAX, PAGE_BYTES_MAX, Truncator, to_display_text, to_editable_text
 
+pytestmark = pytest.mark.slow
+
 PAGE_MAX = PAGE_BYTES_MAX + ITEM_BYTES_MAX + 100_000
 """The page's budget, plus the payload's edit form and the markup."""
 
