@@ -641,6 +641,7 @@ class Config:
     log: LogSection = attrs.field(factory=LogSection)
 
     def __attrs_post_init__(self) -> None:
+        """Check the rules that span several sections, and raise ValueError for the first one that is broken."""
         peers = self.cluster.peers
         if not self.tls.is_enabled:
             for field, address in [
@@ -655,6 +656,7 @@ class Config:
             self.tls.validate_client_certificate()
         if self.cluster.join == "true" and len(peers) <= 1:
             raise ValueError("cluster.join = true requires cluster.peers to list the nodes of the cluster to join")
+        # Only a node that is joining an existing cluster may be missing from its own list of peers.
         if peers and self._listed_entry is None:
             if self.cluster.join != "true":
                 raise ValueError(
@@ -681,8 +683,9 @@ class Config:
     def requires_api_keys(self) -> bool:
         """Whether clients and workers need an API key.
 
-        With ``auto``, keys are required as soon as other machines may reach any node. A host name in ``node.listen`` is
-        resolved only when the socket is bound (see ``tq/broker/server/addresses.py``).
+        With ``auto``, keys are required if this node listens on a non-loopback IP address, or if other machines may
+        reach the client address of any peer. A host name in ``node.listen`` counts as loopback here, because it is
+        resolved and checked only when the socket is bound (see ``tq/broker/server/addresses.py``).
         """
         if self.auth.required != "auto":
             return self.auth.required != "false"
@@ -718,6 +721,7 @@ class Config:
 
     @property
     def _listed_entry(self) -> PeerEntry | None:
+        """This node's own entry in ``cluster.peers``, or None if it is not listed there."""
         return next((entry for entry in self.cluster.peers if entry.id == self.node.id), None)
 
     @property
@@ -900,9 +904,10 @@ def _merge_file(path: Path, tree: dict[str, dict[str, Any]], origins: dict[str, 
     except (ValueError, RecursionError) as error:
         raise ConfigError(f"cannot read the configuration file {path}: {error}") from error
     for section, values in document.items():
-        owner = next((name for name, cls in SECTIONS.items() if section in attrs.fields_dict(cls)), None)
-        if section not in SECTIONS and owner is not None:
-            problems.append(f"{section} is not inside a section. Move it below [{owner}]")
+        # A top-level key may be a setting that the user wrote above its section's header.
+        section_with_setting = next((name for name, cls in SECTIONS.items() if section in attrs.fields_dict(cls)), None)
+        if section not in SECTIONS and section_with_setting is not None:
+            problems.append(f"{section} is not inside a section. Move it below [{section_with_setting}]")
             continue
         if section not in SECTIONS:
             problems.append(f"[{section}] is not a section{_suggest(section, SECTIONS)}")

@@ -193,8 +193,10 @@ class Parameters:
         extra_args = [] if self.var_args is None else bound.get(self.var_args, [])
         args: list[Any] = []
         for index, name in enumerate(self.positional):
+            # This parameter and all later ones can be passed by keyword.
             if name in self.keyword and not extra_args:
                 break
+            # This parameter and all later ones were omitted, so they keep their defaults.
             if name not in bound and not extra_args and not any(later in bound for later in self.positional[index:]):
                 break
             args.append(bound[name] if name in bound else self.defaults[name])

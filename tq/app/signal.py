@@ -44,6 +44,8 @@ class Signal(Generic[T]):
         self.app = app
         self.name = check_signal_name(name)
         self.hint = type(None) if hint is None else hint
+        # Fail early if the type cannot be serialized. `may_be_unknown` allows references to names that are defined
+        # later.
         if isinstance(app.codec, JsonCodec):
             try:
                 app.codec.check(self.hint, "the value", may_be_unknown=True)

@@ -122,6 +122,7 @@ class Process:
     def stop(self, timeout: float = EXIT_SECONDS_MAX) -> int:
         """Send SIGTERM, wait for the process to exit, and return its exit code."""
         if self._paused:
+            # A process that was paused with SIGSTOP cannot handle SIGTERM.
             self.resume()
         if self.alive:
             self.terminate()
@@ -169,6 +170,7 @@ class Broker(Process):
             "metrics_listen": self.metrics_address,
         }
         config = folder / f"{name}.toml"
+        # An empty `http.listen` turns the web UI off, unless `settings` overrides it.
         merged = {"http": {"listen": ""}, **settings, "node": {**node, **settings.get("node", {})}}
         config.write_text(render_toml({key: value for key, value in merged.items() if value}), "utf-8")
         super().__init__(name, [*TQ_COMMAND, "broker", "--config", str(config)], folder)

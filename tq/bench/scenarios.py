@@ -89,7 +89,11 @@ Scenario = Callable[[Scale], Iterator[Measurement]]
 
 
 def measure_single_client(scale: Scale) -> Iterator[Measurement]:
-    """S1: measure sequential submissions and reads from one blocking client."""
+    """Measure sequential submissions and reads from one blocking client (scenario S1).
+
+    "one", "reads" and "app-one" name the load generators. Each ``Measurement`` has the scenario, a label, the value,
+    its unit, the target or None, and whether higher or lower is better.
+    """
     with BenchCluster(scale.nodes) as cluster:
         (load,) = cluster.run_load("one", scale.seconds)
         syncs = cluster.describe_syncs()
@@ -119,7 +123,7 @@ def measure_single_client(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_many_connections(scale: Scale) -> Iterator[Measurement]:
-    """S1c: measure single submissions over 64 concurrent connections."""
+    """Measure single submissions over 64 concurrent connections (scenario S1c)."""
     with BenchCluster(scale.nodes) as cluster:
         (load,) = cluster.run_load("singles", scale.seconds, connections=64)
         syncs = cluster.describe_syncs()
@@ -137,7 +141,7 @@ def measure_many_connections(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_batches(scale: Scale) -> Iterator[Measurement]:
-    """S2: measure ``submit_many`` with batches of 500."""
+    """Measure ``submit_many`` with batches of 500, from one and from four processes (scenario S2)."""
     for processes in (1, 4):
         with BenchCluster(scale.nodes) as cluster:
             loads = cluster.run_load("many", scale.seconds, processes, batch=500)
@@ -147,7 +151,9 @@ def measure_batches(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_drain(scale: Scale) -> Iterator[Measurement]:
-    """S3: measure two workers emptying a queue. They are paused while it is filled, so that they start together."""
+    """Measure two workers emptying a queue (scenario S3). They are paused while it is filled, so that they start
+    together.
+    """
     with BenchCluster(scale.nodes) as cluster:
         cluster.start_workers(WORKERS, SLOTS)
         for worker in cluster.workers:
@@ -170,7 +176,10 @@ def measure_drain(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_latency(scale: Scale) -> Iterator[Measurement]:
-    """S4 and S8: submit 1 ms tasks one at a time to an idle worker, and measure the time to start and to the result."""
+    """Submit 1 ms tasks one at a time to an idle worker, and measure two latencies.
+
+    Scenario S4 is the time from submission to the result, and S8 is the time from submission to the task's start.
+    """
     times, start_delays = [], []
     payload = b"x" * 100
     with BenchCluster(scale.nodes) as cluster:
@@ -182,6 +191,7 @@ def measure_latency(scale: Scale) -> Iterator[Measurement]:
             finished_at = time.monotonic()
             if number >= 0:  # Negative numbers are warm-up runs.
                 times.append(finished_at - submitted_at)
+                # The task returns its start time on the monotonic clock, which all local processes share.
                 start_delays.append(float(info.result or b"") - submitted_at)
     to_result, to_start = summarize_latencies(times), summarize_latencies(start_delays)
     yield Measurement(
@@ -311,7 +321,10 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_memory(scale: Scale) -> Iterator[Measurement]:
-    """S6: measure the broker's memory with a growing number of pending tasks."""
+    """Measure the broker's memory with a growing number of pending tasks (scenario S6).
+
+    Anonymous memory excludes the store's memory-mapped file. There is a target only for 100,000 tasks, which is 500 MB.
+    """
     with BenchCluster(scale.nodes) as cluster:
         submitted = 0
         for count in scale.memory_backlogs:
@@ -333,7 +346,10 @@ def measure_memory(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_failover(scale: Scale) -> Iterator[Measurement]:
-    """S7: repeatedly kill the leader under load, and measure the time until a task is accepted again."""
+    """Repeatedly kill the leader under load, and measure the time until a task is accepted again (scenario S7).
+
+    This is done for both Raft timing profiles. "fast" has shorter heartbeat intervals and election timeouts.
+    """
     label = "Failover time after killing the leader"
     if scale.nodes == 1:
         yield Measurement("S7", label, None, "ms", None, "lower", "requires a cluster: run `tq bench --nodes 3 S7`")
@@ -349,7 +365,7 @@ def measure_failover(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_backlog(scale: Scale) -> Iterator[Measurement]:
-    """S9: compare end-to-end throughput with and without a large backlog of low-priority tasks.
+    """Compare end-to-end throughput with and without a large backlog of low-priority tasks (scenario S9).
 
     This also measures the latency of single submissions while two other clients submit batches.
     """
@@ -408,6 +424,7 @@ def measure_idle(scale: Scale) -> Iterator[Measurement]:
         with BenchCluster(scale.nodes) as cluster:
             if workers:
                 cluster.start_workers(workers, 4)
+            # The benchmark's own connection must not add to the broker's work.
             cluster.client.close()
             time.sleep(SETTLE_SECONDS)
             cpu_before, started = sample_cpu_seconds([cluster.broker.pid]), time.monotonic()
@@ -506,6 +523,7 @@ def measure_web_ui_load(scale: Scale) -> Iterator[Measurement]:
             "web-ui", [*TQ_COMMAND, "web", "--brokers", cluster.addresses, "--listen", address]
         )
         web_server.start()
+        # Remember the Raft term, to count the elections that happen during the load.
         term, page_summary = cluster.client.stats()["raft"]["term"], ""
         baseline_rates: list[float] = []
         rates_with_users: list[float] = []

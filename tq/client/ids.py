@@ -38,8 +38,10 @@ class IdGenerator:
     def __init__(self, clock: Clock, random: Random) -> None:
         self._clock = clock
         self._random = random
+        # The highest timestamp used in an ID so far.
         self._latest_ms = -1
         self._counters: dict[int, Iterator[int]] = {}  # The counters of the latest milliseconds.
+        # Reset the generator in a forked child, so that it does not repeat the parent's IDs.
         register_for_fork(self)
 
     def begin_anew(self) -> None:
@@ -91,6 +93,7 @@ class KeyedIdGenerator:
         self._numbers = counter()
 
     def take(self, count: int) -> Sequence[int]:
+        """Return the next ``count`` IDs of this key's sequence, as integers."""
         return [self._derive_id(number) for number in islice(self._numbers, count)]
 
     def _derive_id(self, number: int) -> int:

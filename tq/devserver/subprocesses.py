@@ -44,7 +44,7 @@ class Subprocess:
 
     @property
     def exit_code(self) -> int:
-        """The exit code for ``tq dev``: the process's own if it is one of tq's error codes, and otherwise 1."""
+        """The exit code for ``tq dev``: the process's own if it is one of tq's error codes (1 to 4), or else 1."""
         code = None if self._process is None else self._process.returncode
         return code if code is not None and 0 < code < 5 else EXIT_FAILED
 
@@ -87,6 +87,7 @@ class Subprocess:
             await process.wait()
         if scope.cancelled_caught:
             self._print_line("dev", f"{self.name} did not exit within {STOP_TIMEOUT_S:g} s, sending SIGKILL")
+        # Kill the process group even after a clean exit, so that no child of the process is left behind.
         self.kill()
         await process.wait()
         with trio.move_on_after(OUTPUT_TIMEOUT_S):

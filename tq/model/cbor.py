@@ -56,7 +56,11 @@ def dumps_uint(number: int) -> bytes:
 
 
 def array_header(count: int) -> bytes:
-    """Return the header of an array of ``count`` items, where ``count`` is below 2**16."""
+    """Return the header of an array of ``count`` items, where ``count`` is below 2**16.
+
+    CBOR stores a count below 24 in the first byte, 0x80 plus the count. The first byte 0x98 introduces a one-byte
+    count, and 0x99 a two-byte count.
+    """
     if count < 24:
         return bytes((0x80 | count,))
     return bytes((0x98, count)) if count < 256 else b"\x99" + count.to_bytes(2, "big")

@@ -167,6 +167,7 @@ class Field(NamedTuple):
 
     @property
     def wire_name(self) -> str:
+        """The option's name in the protocol. Durations and times are sent in milliseconds, so they end in ``_ms``."""
         return f"{self.name}_ms" if isinstance(self.form, (Duration, Timestamp)) else self.name
 
 
@@ -257,7 +258,10 @@ FIELDS: Final = (
 
 
 def option_of(field: Field) -> Option:
-    """Return the wire option of a field. Raises KeyError if the field has none of its own."""
+    """Return the ``Option`` that identifies this field in an encoded task.
+
+    Raises KeyError if no ``Option`` has the field's name.
+    """
     return Option[field.wire_name.upper()]
 
 

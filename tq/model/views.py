@@ -183,7 +183,10 @@ class QueueView(TypedDict):
 
 
 def count_in_state(queue: QueueView, state: str) -> int:
-    """Return the number of a queue's tasks in the state with this name."""
+    """Return the number of a queue's tasks in the state with this name.
+
+    Pending tasks are counted separately for each priority range, so those counts are added up.
+    """
     return sum(queue["pending"].values()) if state == "pending" else cast("Mapping[str, int]", queue)[state]
 
 

@@ -62,7 +62,9 @@ class Queue(Protocol):
     @property
     def dead(self) -> int: ...
     @property
-    def diverged(self) -> int: ...
+    def diverged(self) -> int:
+        """The number of durable tasks that are paused because their code no longer matches their step history."""
+
     @property
     def pending_total(self) -> int: ...
     @property
@@ -89,7 +91,8 @@ class Worker(Protocol):
     @property
     def stats(self) -> Mapping[str, Any]: ...
     @property
-    def more(self) -> Mapping[str, Any]: ...
+    def more(self) -> Mapping[str, Any]:
+        """Additional fields from the broker. ``left_out`` is present if it truncated the lists of types or queues."""
 
 
 class Failures(Protocol):
@@ -102,7 +105,9 @@ class Failures(Protocol):
     @property
     def error(self) -> str: ...
     @property
-    def place(self) -> str: ...
+    def place(self) -> str:
+        """Where in the code the error was raised, such as ``shop/mail.py:send``. Empty if that is unknown."""
+
     @property
     def dead(self) -> int: ...
     @property
@@ -110,16 +115,20 @@ class Failures(Protocol):
     @property
     def retrying(self) -> int: ...
     @property
-    def compensated(self) -> int: ...
+    def compensated(self) -> int:
+        """How many of the dead tasks cannot be retried, for example because their steps were undone."""
+
     @property
-    def lately(self) -> Sequence[int]: ...
+    def lately(self) -> Sequence[int]:
+        """The number of failures in each five-minute interval of the last hour."""
 
 
 class History(Protocol):
     """The attributes of the client's ``History`` that the checks use."""
 
     @property
-    def lately(self) -> Mapping[str, tuple[float, float, float]]: ...
+    def lately(self) -> Mapping[str, tuple[float, float, float]]:
+        """The submitted, completed and failed tasks per second of each busy queue, over the last minute."""
 
 
 def list_problems(
@@ -137,8 +146,9 @@ def list_problems(
 def _rank(problem: Problem) -> tuple[int, int, float]:
     """Return a problem's sort key.
 
-    Urgent problems of the cluster itself come first. Problems that affect tasks follow, ordered by the weighted number
-    of tasks and then by age. Problems that affect no tasks come last.
+    Urgent problems of the cluster itself come first. Problems that affect tasks follow, with the most tasks first and
+    then the oldest first. Each task of an urgent problem counts ``URGENT_WEIGHT`` times. Problems that affect no tasks
+    come last.
     """
     is_urgent = problem.urgency == "now"
     if not problem.count:
@@ -177,6 +187,7 @@ def scan_problems(
     elif unserved:
         yield _merge_no_worker_problems([queue for queue, _problem in unserved])
     for group in failures or ():
+        # `lately` has each busy queue's submitted, completed and failed tasks per second.
         recent_rates = None if history is None else history.lately.get(group.queue)
         yield _check_failure_group(group, recent_rates)
     yield from _check_workers(workers or ())

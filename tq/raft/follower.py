@@ -109,6 +109,7 @@ class Follower:
         journal = self._journal
         is_new_round = message.round > self._read_round
         self._read_round = max(self._read_round, message.round)
+        # `commit_index` is this node's own. Committed entries match the log of every leader.
         self.match_index = max(self.match_index, commit_index)
         self.leader_commit = max(self.leader_commit, message.commit_index)
         if self.first_leader_commit is None:

@@ -130,6 +130,7 @@ class Host:
 
     @property
     def is_up(self) -> bool:
+        """Whether the broker's process is running. ``peers`` is set only from its start until its end."""
         return self.peers is not None
 
     @property
@@ -139,6 +140,7 @@ class Host:
 
     @property
     def reachable(self) -> list[str]:
+        """The IDs of the peers that this host can currently reach. The list is empty while its process is down."""
         return self.peers.table.reachable if self.peers is not None else []
 
     @property
@@ -170,6 +172,7 @@ class Host:
         self._network.powered.add(self.name)
         self.disk.lock()
         other_peers = [entry.id for entry in self.config.cluster.peers if entry.id != self.name]
+        # If a crash interrupted a reset of this node's data directory (a rebuild), finish that reset.
         rebuild.resume(self.disk, self.random)
         self.identity = Identity(
             self.disk, self.random.fork(), node_id=self.name, peers=other_peers, has_journal=has_journal(self.disk),
@@ -186,6 +189,7 @@ class Host:
         self._network.listening.add(self.name)
         self._peer_addresses = {entry.id: {entry.peer} for entry in self.config.cluster.peers}
         self._network.addresses[self.name] = self.config.peer_entry.peer
+        # Make the Raft loop, the periodic work and the peer connection timers due immediately.
         self.wake_ms = self.tick_ms = self._peers_due_ms = self._simulation_ms()
         self._attach_if_formed()
 
@@ -196,6 +200,7 @@ class Host:
         assert self.identity.cluster_id is not None
         self._sync = InlineSync(self.clock) if self.sync_ms is None else DelayedSync()
         self.sync_due_ms = 0
+        # If a crash interrupted the installation of a snapshot, complete it before the store is used.
         finish_installation(self.disk, self.store)
         node = new_node(
             self.config, self.identity, self.disk, self.clock, self.random.fork(), self._sync,
@@ -210,7 +215,9 @@ class Host:
         node.wake = self._wake
         self.node, self.broker = node, broker
         self.tick_ms = self._simulation_ms()
+        # Notify the simulation, so that it can observe the new broker.
         self.on_broker(self, broker)
+        # `Member` receives the peers' messages for the Raft node and the broker.
         self._member = Member(self.identity, node, broker, self.peers.table, self._connect)
         self._main_loop = PassRunner(node, broker.before_turn, self._on_committed, broker.on_role, broker.on_reads)
 
@@ -232,6 +239,7 @@ class Host:
     def configure(self, *entries: PeerEntry) -> None:
         """Add entries to ``cluster.peers``, replacing those with the same IDs. They apply from the next start."""
         peers = {entry.id: entry for entry in (*self.config.cluster.peers, *entries)}
+        # A configuration with several peers is valid only if it names a secret file, so give a placeholder.
         cluster = attrs.evolve(self.config.cluster, peers=tuple(peers.values()), secret_file="simulated")
         self.config = attrs.evolve(self.config, cluster=cluster)
 
@@ -303,11 +311,13 @@ class Host:
         for client in self.clients:
             if client.has_broker_input:
                 return self._simulation_ms()
+        # The timers are those of the peer connections, the periodic work (`tick_ms`) and the Raft loop (`wake_ms`).
         due_ms = min(self._peers_due_ms, self.tick_ms)
         if self.node is not None:
             due_ms = min(due_ms, self.wake_ms)
         if self.sync_due_ms:
             due_ms = min(due_ms, self.sync_due_ms)
+        # These Raft messages are being delayed by an injected fault.
         for at_ms, _peer, _message in self._delayed:
             due_ms = min(due_ms, at_ms)
         return due_ms

@@ -28,6 +28,7 @@ class LmdbIntake:
     def __init__(self, disk: RealDisk, directory: str, map_bytes: int, local_rows: list[Pair]) -> None:
         self._disk = disk
         self._directory = directory
+        # The size of LMDB's memory map, which limits the size of the file.
         self._map_bytes = map_bytes
         # Rows that belong to this node and are not replicated. They are added to the snapshot.
         self._local_rows = local_rows
@@ -53,6 +54,8 @@ class LmdbIntake:
         """
         file = self._file if self._file is not None else self._create()
         real_path = self._disk.real_path(self._path)
+        # The file may lack unused pages at its end. Add them, because LMDB crashes if it reads past the end of the
+        # file.
         lmdb_file.extend_file(file, real_path)
         file.sync()
         file.close()

@@ -138,6 +138,7 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
     # `answers` mixes promises and signals. Only a signal has a `receive` method.
     signals = {key: values for key, values in answers.items() if hasattr(key, "receive")}
     answers = {key: value for key, value in answers.items() if key not in signals}
+    # Use a single node, and skip the final check of tq's own guarantees. `count` is the number of writes.
     with _CrashRun(size=1, check=False, answers=answers) as run:
         expected, count = run.run_task(task, args, kwargs, signals, crash_at=NEVER)
         if run.has_failed_unexpectedly:

@@ -53,4 +53,5 @@ class PromiseCompleter:
         return has_completed
 
     def due_ms(self) -> int | None:
+        """Return None, because this participant has no timer for which virtual time must advance."""
         return None

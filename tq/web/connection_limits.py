@@ -36,6 +36,11 @@ class LimitedHttpProtocol(H11Protocol):
         *arguments: Any,
         **options: Any,
     ) -> None:
+        """Create the protocol for one connection. The remaining arguments are passed to Uvicorn.
+
+        All of a server's connections share the two dictionaries, which serve as sets with the oldest item first.
+        ``new_connections`` have not sent a request yet, and ``idle_connections`` are between requests.
+        """
         super().__init__(*arguments, **options)
         self._new_connections = new_connections
         self._idle_connections = idle_connections
@@ -43,6 +48,7 @@ class LimitedHttpProtocol(H11Protocol):
     def connection_made(self, transport: Any) -> None:
         """Start the request timeout. If too many connections have not sent a request yet, abort the oldest of them."""
         super().connection_made(transport)
+        # The limit is the one that a broker applies to connections that have not completed their handshake.
         if len(self._new_connections) >= limits.HANDSHAKES_MAX:
             oldest = next(iter(self._new_connections))
             del self._new_connections[oldest]
@@ -73,6 +79,7 @@ class LimitedHttpProtocol(H11Protocol):
         unparsed_bytes, _is_closed = self.conn.trailing_data
         if self.timeout_keep_alive_task is None or unparsed_bytes:
             return
+        # The limit is the one that a broker applies to connections that have not completed their handshake.
         if len(self._idle_connections) >= limits.HANDSHAKES_MAX:
             oldest = next(iter(self._idle_connections))
             del self._idle_connections[oldest]
@@ -81,7 +88,11 @@ class LimitedHttpProtocol(H11Protocol):
 
     @property
     def _is_request_due(self) -> bool:
-        """Whether the client must send a request, because its connection is new or its request is incomplete."""
+        """Whether the server is waiting for the client to send or complete a request.
+
+        ``cycle`` is Uvicorn's object for the latest request, or None before the first one. A connection that is idle
+        between requests does not count, because Uvicorn's keep-alive timeout applies to it.
+        """
         return (self.cycle is None or self.cycle.response_complete) and self not in self._idle_connections
 
     def _schedule_timeout_check(self) -> None:

@@ -128,7 +128,11 @@ class Context(AttemptState):
 
     @property
     def id_seed(self) -> bytes:
-        """The seed for the IDs of steps and child tasks, which changes when the task continues as new."""
+        """The seed from which the IDs of steps and child tasks are derived.
+
+        A task that continues as new restarts under the same task ID. The seed therefore includes the number of its run
+        (``RUN_HEADER``), so that each run gets different IDs.
+        """
         return self.id_bytes + self.headers.get(RUN_HEADER, "").encode()
 
     @property
@@ -138,6 +142,7 @@ class Context(AttemptState):
         Pass it to external systems as an idempotency key. In a compensation (an ``undo`` task), it is the ID of the
         step being compensated. Anywhere else outside a step, it is the task's ID.
         """
+        # Inside a step, this is a function that computes the step's ID. Otherwise it is None.
         step = CURRENT_STEP.get()
         return self.headers.get(STEP_HEADER, self.id) if step is None else str(uuid.UUID(bytes=step()))
 
@@ -204,6 +209,7 @@ class Context(AttemptState):
         For example, ``current().group.submit(count.task(path))`` adds a ``count`` task. This works even after the group
         has been closed, when other callers can no longer add tasks.
         """
+        # The task ID and the fencing token identify this attempt to the broker.
         return OwnGroup((self.id_bytes, self.fence))
 
     def progress(self, done: float, total: float | None = None, note: str | None = None) -> None:
@@ -226,6 +232,7 @@ class Context(AttemptState):
             None if total is None else _validate_progress_number("total", total),
             None if note is None else replace_surrogates(str(note)[: limits.PROGRESS_NOTE_CHARS_MAX]),
         )
+        # The channel leads to the worker. A process that the handler has forked must not use it.
         if self.channel is not None and not forks.is_forked():
             self.channel.report_progress(self)
 
@@ -242,6 +249,7 @@ class Context(AttemptState):
             InvalidRequest: The value cannot be serialized.
             PayloadTooLarge: The serialized value exceeds 4 MiB.
         """
+        # A process that the handler has forked must not use the worker's connection.
         if self.stream_publisher is not None and not forks.is_forked():
             self.stream_publisher.publish(self, part)
 

@@ -170,6 +170,7 @@ def run_once(
         app_queues=tuple(app_queues),
         crons=loaded.app.cron_plans() if hasattr(loaded.app, "cron_plans") else (),
         prefetch_max=options.prefetch_max,
+        # A worker that restarts itself sets this variable if the brokers had already accepted it.
         has_registered_before=os.environ.pop(reload.HAS_REGISTERED_VARIABLE, "") != "",
     )
     worker = Worker(

@@ -34,7 +34,11 @@ class Alarm:
             self._event.set()
 
     def sleep(self, step_log: StepLog, seconds: float | None) -> Effect:
-        """Return an effect that sleeps for ``seconds``. Only a coroutine can sleep without a limit."""
+        """Return an effect that sleeps for ``seconds``. An effect has a blocking form and an async form.
+
+        In a coroutine, ``ring`` ends the sleep early, and None means no time limit. In a thread, only the task's
+        cancellation ends it early, and None means no sleep at all.
+        """
         return Effect(partial(step_log.context.wait_cancelled, seconds or 0), partial(self._asleep, seconds))
 
     async def _asleep(self, seconds: float | None) -> None:

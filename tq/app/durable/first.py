@@ -67,7 +67,8 @@ class Contender(NamedTuple):
 class Contending(Protocol):
     """A candidate that is neither a task nor a timer, such as a signal."""
 
-    def contend(self, context: Context) -> Contender: ...
+    def contend(self, context: Context) -> Contender:
+        """Return the object through which ``first()`` watches this candidate, and reads its value if it wins."""
 
 
 Candidate = Workflow[Any] | TaskHandle[Any] | Contending | float | timedelta | datetime
@@ -137,10 +138,12 @@ def _parse_timers(candidates: Sequence[object]) -> _Timers:
         raise InvalidRequest("first() needs at least one promise, task, signal or timer")
     durations, absolute_times = [], []
     for index, candidate in enumerate(candidates):
+        # These are prepared calls, task handles and signals, which are not timers.
         if isinstance(candidate, (Workflow, TaskHandle, Contending)):
             continue
         if isinstance(candidate, bool) or not isinstance(candidate, (int, float, timedelta, datetime)):
             if inspect.iscoroutine(candidate):
+                # Avoid Python's "never awaited" warning in addition to the error below.
                 candidate.close()
             raise InvalidRequest(
                 f"argument {index + 1} of first() is a {type(candidate).__name__}. Pass a prepared call such as "
@@ -169,6 +172,7 @@ def _race(context: Context, candidates: Sequence[Candidate], timers: _Timers) ->
     for index, candidate in enumerate(candidates):
         if isinstance(candidate, Workflow):
             handle = yield from submits.submit_to_await(context, candidate)
+            # `is_own` marks a task that this call has created, and that is therefore cancelled with the caller.
             contenders[index] = _task_contender(context, handle, is_own=_is_new_child(context, candidate, handle))
         elif isinstance(candidate, TaskHandle):
             contenders[index] = _task_contender(context, candidate, is_own=False)
@@ -178,11 +182,13 @@ def _race(context: Context, candidates: Sequence[Candidate], timers: _Timers) ->
     # record after a duration was changed in the code.
     keys = [digest(contenders[index].key) if index in contenders else b"timer" for index in range(len(candidates))]
     operation = DurableOperation(context, "first", digest(b"first\0", *keys), int)
+    # `is_recorded` is true if an earlier run recorded this call, even if it recorded only the start of the wait.
     is_recorded = yield from operation.begin()
     if operation.has_outcome:
         winner: int = operation.replay()
     else:
         tasks = [source for _key, source, _read_value in contenders.values() if isinstance(source, TaskSource)]
+        # If the caller is cancelled inside this block, these tasks are cancelled too.
         with step_log.waits.owning(*[task.id for task in tasks if task.is_own]):
             winner = yield from operation.perform(_find_winner(operation, contenders, timers, is_recorded=is_recorded))
     return First(winner, (yield from contenders[winner].read_value()) if winner in contenders else None)
@@ -207,6 +213,7 @@ def _is_new_child(context: Context, workflow: Workflow[Any], handle: TaskHandle[
     another timestamp therefore refers to an existing task.
     """
     id = to_bytes("id", handle.id)
+    # `id_with_same_time` gives `id` the parent's timestamp, so it changes nothing if the timestamps are equal.
     return not workflow.has_own_id and id_with_same_time(context.id_bytes, id) == id
 
 
@@ -222,6 +229,8 @@ def _find_winner(
     timers do not restart.
     """
     step_log, sources = operation.step_log, [contender.source for contender in contenders.values()]
+    # `for_ms` is the duration and `until_ms` is the absolute time. If a replay's record lacks one of them, the
+    # deadlines below use the current argument instead.
     for_ms = None if timers.duration is None else timers.duration[0]
     until_ms = None if timers.absolute is None else timers.absolute[0]
     if is_recorded:

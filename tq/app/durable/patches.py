@@ -48,9 +48,11 @@ def patched(name: str) -> bool:
         )
     step_log = context.ensure_step_log()
     with step_log.writer.lock:
+        # Stop the caller if this run of the task has already ended or is stopping.
         step_log.check_open()
         key = digest(b"patch\0", name.encode())
         step_log.look_up(key)  # This marks the patch's record as replayed, if there is one.
+        # `patches` caches this run's results. `history.patches` has the names that returned True in earlier runs.
         if name not in step_log.patches:
             step_log.patches[name] = name in step_log.history.patches or _decide_new_patch(step_log, key, name)
         return step_log.patches[name]
@@ -70,6 +72,7 @@ def _decide_new_patch(step_log: StepLog, key: bytes, name: str) -> bool:
     failed_attempt_entries = step_log.sequencer.matcher.unused_reusable.values()
     if step_log.is_rerun or any(entry.has_completed_work for entry in failed_attempt_entries):
         return False
+    # The task is an `@app.durable_task`, whose history has a record type for patches.
     if step_log.is_durable:
         step_log.append(step_record.encode_patch(key, name), continues=False)
     else:

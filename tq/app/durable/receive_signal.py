@@ -110,7 +110,11 @@ def _wait(
 
 
 def _encode_receipt(key: bytes, name: str, signal: Signal[Any], unread: UnreadSignal) -> bytes:
-    """Encode the step record that holds a signal's value. Storing it removes the signal from the mailbox."""
+    """Encode the step record that holds a signal's value. Storing it removes the signal from the mailbox.
+
+    ``key`` identifies the call in the step history, and ``name`` is the step's displayed name. The 0 is the step's
+    duration in milliseconds.
+    """
     return signal_record.encode(key, name, 0, unread.content_type, unread.data, signal.name, unread.number)
 
 
@@ -125,6 +129,7 @@ class SignalSource:
         self._signal = signal
         self._context = context
         self._step_log = context.ensure_step_log()
+        # When the current wait times out, on the cluster's clock. None means no limit.
         self._deadline_ms: int | None = None
         self._peeked: _Arrival | None = None  # The signal that `peek` found last.
         self._reserved_number: int | None = None  # The mailbox number of the signal that this call has reserved.
@@ -171,8 +176,11 @@ class SignalSource:
     def _finish(self, source_index: int | None) -> Effects[_Arrival | None]:
         """Reserve and return the signal that ``peek`` found, or return None if a concurrent call reserved it first.
 
-        This is the callback that runs when a wait for a signal ends. ``source_index`` is None if the deadline passed
-        before a signal arrived, in which case ``WaitTimeout`` is raised.
+        Reserving a signal hides it from the task's other ``receive`` calls, so that only one of them gets it.
+
+        This is the callback that runs when a wait for a signal ends. ``source_index`` is the position of the source
+        that became ready, of which there is only this one. It is None if the deadline passed before a signal arrived,
+        in which case ``WaitTimeout`` is raised.
         """
         # The callback must be a generator, although this one performs no I/O.
         yield from ()
@@ -196,6 +204,7 @@ class SignalSource:
 
     def _fetch(self, after: int, wait_ms: int) -> Effects[UnreadSignal | None]:
         """Return the first unread signal numbered above ``after``, or None if none arrives within ``wait_ms``."""
+        # The request identifies the running attempt by its task ID and fencing token.
         id, fence = self._context.id_bytes, self._context.fence
         try:
             unread: UnreadSignal | None = yield client_call(
@@ -203,7 +212,8 @@ class SignalSource:
             )
         except Unsupported as error:
             raise cluster_too_old() from error
-        if unread is not None and not unread.data and not unread.content_type:  # An HTTP request without a body.
+        # The signal was sent by an HTTP request without a body. Treat its value as JSON null.
+        if unread is not None and not unread.data and not unread.content_type:
             return unread._replace(content_type=JSON, data=b"null")
         return unread
 

@@ -101,6 +101,7 @@ class JsonCodec:
             InvalidRequest: A value does not match its type hint or cannot be serialized. The message identifies the
                 argument and the field.
         """
+        # `Hints` holds parameter types, so `value` is a call's arguments.
         if hint.__class__ is Hints:
             return self._encode_call(value, hint)
         if value.__class__ is bytes:
@@ -109,6 +110,7 @@ class JsonCodec:
             return BYTES, bytes(value)
         try:
             converter = self._result_converter(hint)
+            # Values of the `passthrough_types` need no conversion.
             return JSON, _dumps_checked(
                 value if value.__class__ in converter.passthrough_types else converter.to_json(value)
             )
@@ -122,6 +124,7 @@ class JsonCodec:
             InvalidRequest: The data is not JSON or does not match the type hint. The message identifies the argument
                 and the field.
         """
+        # `Hints` holds parameter types, so `data` is a call's arguments.
         if hint.__class__ is Hints:
             return self._decode_call(data, content_type, hint)
         if content_type == BYTES or (hint is bytes and content_type != JSON):
@@ -177,6 +180,7 @@ class JsonCodec:
     def _decode_call(self, data: bytes, content_type: str, hints: Hints) -> dict[str, Any]:
         """Deserialize a payload into arguments by name. Unknown names are kept, so that binding can report them."""
         cache = self._argument_caches.get(id(hints)) or self._create_argument_cache(hints)
+        # The function's only parameter is declared as `bytes`, and receives the payload unchanged.
         if cache.is_raw_bytes:
             return {next(iter(hints)): data}
         if not data:
@@ -197,6 +201,7 @@ class JsonCodec:
                     if name not in hints:
                         continue
                     converter = converters[name] = build_converter(hints[name])
+                # Values of the `passthrough_types` need no conversion.
                 if value.__class__ not in converter.passthrough_types:
                     arguments[name] = converter.from_json(value)
             return arguments
@@ -240,10 +245,12 @@ def _make_fast_encode(encoder: json.JSONEncoder) -> Callable[[Any], str]:
     if make_encoder is None:  # This interpreter has no C encoder.
         return encoder.encode
     encode_string = json.encoder.encode_basestring
+    # The first None turns off the check for circular references, and the second turns off indentation.
     iterate = make_encoder(
         None, encoder.default, encode_string, None, ":", ",", encoder.sort_keys, encoder.skipkeys, encoder.allow_nan
     )
     join = "".join
+    # The encoder returns the text in pieces. 0 is the initial indentation level.
     return lambda json_value: join(iterate(json_value, 0))
 
 
@@ -365,6 +372,8 @@ def _check_content_type(content_type: str, label: str) -> None:
 
 def invalid_result_message(function: str, error: InvalidRequest) -> str:
     """Describe a codec's rejection of the value that a task or step returned. ``function`` names that task or step."""
+    # The default codec reports the reason as "why", and the position as "field": `RESULT` followed by a location such
+    # as `[2]`.
     field = str(error.detail.get("field"))
     if "why" not in error.detail or not field.startswith(RESULT):  # The error comes from a custom codec.
         return f"{function} returned an invalid result: {error.message}"

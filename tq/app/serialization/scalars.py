@@ -106,6 +106,7 @@ def _read_decimal(text: str) -> decimal.Decimal:
 
 
 def _write_error(error: RemoteError) -> Any:
+    """Write a failed task's error as a JSON object. The key ``tq:error`` distinguishes it from an ordinary result."""
     return {"tq:error": [error.type, error.message, error.traceback]}
 
 

@@ -58,6 +58,7 @@ class FormatGate:
         self._voters = voters
         self._applied_format = applied_format
         self._request_status = request_status
+        # Whether a request for the peers' supported formats is in progress.
         self._is_querying = False
         self._node_id = node_id
         # The newest log format that each peer has reported it can read.
@@ -100,6 +101,8 @@ class FormatGate:
             return
         self._reachable.add(peer)
         self._newest_formats.pop(peer, None)
+        # A peer that is still starting may miss the query below. Removing the peer from this set makes
+        # `on_peer_message` repeat the query when the peer's first message arrives.
         self._heard_from_since_connect.discard(peer)
         self._query_peers()
 
@@ -119,11 +122,14 @@ class FormatGate:
         after every voter has reported that it supports the format. ``can_ignore`` returns True for a node that is
         exempt from this check.
         """
+        # `allowed_format` caches the newest format that needs no check. It is raised to the format that the applied log
+        # already uses.
         if format_ > self.allowed_format:
             self.allowed_format = max(self.allowed_format, self._applied_format())
         if format_ <= self.allowed_format:
             return None
         peers = sorted(id for id in self._voters() if id != self._node_id and not can_ignore(id))
+        # `_newest_formats` has the newest format of each peer that has reported. The others are handled below.
         outdated = [peer for peer in peers if self._newest_formats.get(peer, format_) < format_]
         if outdated:
             return Unsupported(

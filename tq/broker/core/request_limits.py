@@ -54,5 +54,5 @@ def check_value_count(field: str, specs: Sequence[bytes], size: int) -> None:
 
 
 def text_bytes(texts: Iterable[str]) -> int:
-    """Estimate the size of these strings in a command."""
+    """Estimate the size of these strings in a Raft log entry, allowing two bytes for each string's CBOR header."""
     return sum([len(text.encode()) + 2 for text in texts])

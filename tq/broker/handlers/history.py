@@ -54,10 +54,10 @@ class HistoryHandlers:
                 ]
             )
 
+        # The caller may see only some queues. Peers can report one queue or all of them, but no subset, so use only
+        # this node's data.
         if queue is None and not visible.is_unrestricted:
-            send_merged(
-                [self._local_history_for(time_span, visible)]
-            )  # Peers can report only one queue or all of them.
+            send_merged([self._local_history_for(time_span, visible)])
         else:
             self._remote_nodes.status_fanout.request_history(
                 [time_span, queue], self._remote_nodes.peers_with_history(), on_peer_histories
@@ -108,6 +108,7 @@ class HistoryHandlers:
         ``queue_numbers`` and ``queue_names`` select the same queues.
         """
         machine, times = self._replica.machine, self._statistics.run_times
+        # The first callback converts a (queue number, type number) key to names. The second selects queues by name.
         by_type = times.export_types(
             lambda key: (machine.queue_name(key[0]), machine.type_name(key[1])), lambda name: name in queue_names
         )

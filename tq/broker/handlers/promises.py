@@ -44,6 +44,8 @@ class PromiseHandlers:
             body = [mask_secrets(text) for text in body]
         size = ITEM_BYTES + len(promise) + sum(map(len, body))
         actor = requester.principal.name or requester.peer
+        # A completion also creates a promise that does not exist yet. Note now whether this one already exists and is
+        # open, because the stored record may not show that afterwards.
         was_open = references.is_open_promise(self._replica.txn, id)
 
         def build_reply(result: list[int], index: int) -> m.Message:
@@ -57,6 +59,7 @@ class PromiseHandlers:
 
         def on_applied(result: object, index: int = 0) -> None:
             if promise_spec is not None and isinstance(result, TqError):
+                # The ID may belong to a task that the caller may not see. The error must then reveal nothing about it.
                 result = scoped_ids.redact_settle_error(self._replica.txn, requester, promise_spec, result)
             reply(result, index)
 

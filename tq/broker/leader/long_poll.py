@@ -96,7 +96,11 @@ class ParkedClaims:
                 _add_to_list(self._by_queue_and_type_set.setdefault(queue, {}), parked.types, parked, was_parked)
 
     def remove(self, parked: ParkedClaim) -> None:
-        """Remove a claim from all its wait lists, which are either per queue and type or per queue and set of types."""
+        """Remove a waiting claim from all the wait lists that ``add`` put it in.
+
+        A claim that covers few combinations of queue and task type is in one list for each combination. Any other claim
+        is in one list for each queue, under its whole set of types.
+        """
         if _has_few_pairs(parked):
             for queue in parked.queues:
                 for type_ in parked.types:
@@ -133,7 +137,10 @@ _EMPTY_WAIT_LIST: Final[WaitList] = OrderedDict()
 
 
 def _first_with_features(wait_list: WaitList, features: list[Feature]) -> ParkedClaim | None:
-    """Return the first claim in the list whose worker supports all these features, or None."""
+    """Return the first waiting request for tasks whose worker supports all of ``features``, or None.
+
+    A feature is an ability that not every worker has, such as replaying the steps of a durable task.
+    """
     if not features:
         return next(iter(wait_list), None)
     return next((parked for parked in wait_list if parked.features.issuperset(features)), None)
@@ -145,7 +152,11 @@ def _has_few_pairs(parked: ParkedClaim) -> bool:
 
 
 def _add_to_list(wait_lists: dict[Any, WaitList], key: object, parked: ParkedClaim, was_parked: bool) -> None:
-    """Add a claim to the wait list for ``key``. A claim that has waited before goes to the front, to keep its turn."""
+    """Add a worker's waiting request for tasks (``parked``) to the wait list for ``key``.
+
+    A request that has waited before (``was_parked``) goes to the front, to keep its turn. A wait list is an
+    ``OrderedDict`` that serves as an ordered set.
+    """
     wait_list = wait_lists.get(key)
     if wait_list is None:
         wait_list = wait_lists[key] = OrderedDict()
@@ -155,6 +166,7 @@ def _add_to_list(wait_lists: dict[Any, WaitList], key: object, parked: ParkedCla
 
 
 def _remove_from_list(wait_lists: dict[Any, WaitList], key: object, parked: ParkedClaim) -> None:
+    """Remove a worker's waiting request for tasks (``parked``) from the list for ``key``, and drop an empty list."""
     wait_list = wait_lists[key]
     del wait_list[parked]
     if not wait_list:

@@ -36,6 +36,7 @@ class OfferedSnapshot(FileSource):
         self.last_read_ms = clock.monotonic_ms()
 
     def read(self, offset: int, count: int) -> bytes:
+        """Read part of the snapshot and note the time, because a snapshot that nobody reads is eventually deleted."""
         self.last_read_ms = self._clock.monotonic_ms()
         return super().read(offset, count)
 
@@ -129,6 +130,7 @@ class SnapshotCreator:
 
     @property
     def offered(self) -> SnapshotId | None:
+        """The ID of the finished snapshot that is available for sending to followers, or None."""
         return None if self._offered_snapshot is None else self._offered_snapshot.id
 
     @property
@@ -240,12 +242,14 @@ class SnapshotCreator:
             self._offered_snapshot = OfferedSnapshot(self._disk, writer.path, snapshot_id, self._clock)
         except OSError as error:
             raise StorageFailed(f"cannot open snapshot {writer.path}: {error.strerror or error}") from error
+        # The follower also needs the log entries after the snapshot. Keep them until the Raft node starts sending.
         self._keep_log_until_ms = now_ms + limits.SNAPSHOT_OFFER_HOLD_MS
         self._node.offer_snapshot(self._offered_snapshot)
         self.created_count += 1
         self._log.info(
             "snapshot ready to send", index=snapshot_id.index, bytes=snapshot_id.size, ms=now_ms - writer.started_ms
         )
+        # Make the Raft node's loop run, so that it starts sending.
         self._wake()
 
     # ---- the offered snapshot -----------------------------------------------------------------------

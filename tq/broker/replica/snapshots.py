@@ -16,11 +16,13 @@ class SnapshotManager:
         """Create both components. ``on_installed`` is called after a snapshot has replaced the store's state."""
         self._node = context.node
         self._log = context.log
+        # Why this node is rejecting the leader's snapshot, or None. It is kept so that the warning is logged only once.
         self._logged_rejection: str | None = None
         self._creator = SnapshotCreator(context)
         self._installer = SnapshotInstaller(context, on_installed)
 
     def before_turn(self) -> None:
+        """Count one iteration of the Raft node's loop. A withdrawn snapshot is deleted only after a few iterations."""
         self._creator.before_turn()
 
     def tick(self) -> None:
@@ -45,8 +47,10 @@ class SnapshotManager:
         return (
             self._creator.is_creating
             or self._creator.offered is not None
+            # A follower needs a snapshot that does not exist yet.
             or node.wants_snapshot
             or node.incoming_snapshot.progress is not None
+            # A received snapshot awaits installation.
             or node.commit_queue.pending_snapshot is not None
             or self._logged_rejection is not None
         )
@@ -57,6 +61,7 @@ class SnapshotManager:
         A follower needs the entries after a snapshot that is being prepared for it, so those are kept unless disk space
         is low.
         """
+        # `hold_index` is the log index of that snapshot, or None if no entries need to be kept.
         held_index = None if self._node.journal.is_disk_low else self._creator.hold_index
         return index if held_index is None else min(index, held_index)
 

@@ -67,6 +67,7 @@ def _count_problems(
     )
     counts = dict.fromkeys(CODES, 0)
     checked = 0
+    # The last argument, None, means that the tasks' errors are not available here.
     for problem in scan_problems(
         cluster, (_queue_from_row(row) for row in summary.rows if row["name"] in visible), workers, None
     ):

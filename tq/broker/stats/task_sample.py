@@ -28,6 +28,7 @@ class TaskSample:
 
     def __init__(self) -> None:
         self.ids: list[bytes] = []
+        # How many tasks each kept ID represents. This doubles whenever the sample is full.
         self.weight = 1
         self._added_count = 0
         self._next_position = 0  # The position, among all added IDs, of the next ID to keep.

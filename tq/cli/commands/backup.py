@@ -202,6 +202,7 @@ def _download(client: Any, now: Callable[[], float], target: IO[bytes]) -> Backu
             "--brokers"
         ) from error
     while part.size is None:
+        # `part.backup` is the ID that the broker gave this backup.
         part = client.read_backup(part.backup)
     created_ms = int(started_at * 1000)
     header = BackupHeader(
@@ -238,4 +239,5 @@ def _iter_chunks(client: Any, part: Any) -> Iterator[bytes]:
     while part.data:
         yield part.data
         offset += len(part.data)
+        # `part.backup` is the ID that the broker gave this backup.
         part = client.read_backup(part.backup, offset)

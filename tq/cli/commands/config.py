@@ -120,6 +120,7 @@ def init(
     from tq.config import CLUSTER_SIZES, load
     from tq.system import RealRandom
 
+    # `CLUSTER_SIZES` includes 0, for a configuration that lists no peers.
     sizes = [size for size in CLUSTER_SIZES if size]
     if nodes not in sizes:
         raise typer.BadParameter(
@@ -232,6 +233,7 @@ def _init_machines(
         raise typer.BadParameter(
             f"a cluster needs 1, 3, 5 or 7 different hosts, but got {', '.join(hosts)}", param_hint="--host"
         )
+    # The module that creates certificates is imported late, because it needs the optional `cryptography` package.
     authority = certs.import_certificate_authority()
     ca_files = () if is_adding else (config_init.CA_KEY_FILE, config_init.CA_CERT_FILE)
     existing = [file for file in (*ca_files, *names) if os.path.exists(folder / file)]

@@ -134,6 +134,7 @@ def _format_filter(task_filter: dict[str, Any]) -> str:
             text = times.format_timestamp(value)
         else:
             text = ",".join(value) if isinstance(value, list) else value
+        # Convert the field's name to the option's. Time options have their own names, and no option ends in `_prefix`.
         parts.append(f"{TIME_OPTION_NAMES.get(name, name.removesuffix('_prefix'))} {text}")
     return ", ".join(parts) or "all"
 
@@ -141,6 +142,7 @@ def _format_filter(task_filter: dict[str, Any]) -> str:
 def _resolve_id(client: Any, text: str) -> str:
     """Expand an ID prefix to the ID of a bulk operation. Raises ``NotFound`` unless exactly one matches."""
     digits = strip_id(text).replace("-", "").lower()
+    # A complete UUID has 32 hexadecimal digits, and needs no lookup.
     if len(digits) == 32:
         return strip_id(text)
     matches = [job.operation for job in client.jobs() if digits and job.operation.replace("-", "").startswith(digits)]

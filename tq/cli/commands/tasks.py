@@ -128,6 +128,7 @@ def _watch(env: CliEnv, client: Any, id: str, output: Format) -> None:
         if info.ended:
             return
         # While no events arrive, the lambda makes a cheap request to detect a lost connection.
+        # `parts=0` leaves out the task's optional parts, such as its payload and result.
         for event in follow_events(events, lambda: client.get(id, parts=0)):
             # The state that was last printed already includes this event.
             if event.index <= info.index:
@@ -164,10 +165,12 @@ def _print_task(env: CliEnv, output: Format, info: Any, task_steps: list[Any], v
     if output is not Format.TABLE:
         render.print_document(row, output)
         return
+    # Only a group has members.
     if info.members is not None:
         groups.print_group(env, info, row)
         return
     row["error"] = None if not info.error else ": ".join(part for part in info.error[:2] if part)
+    # A durable task has a divergence if it is paused because its code no longer matches its step history.
     row["divergence"] = info.divergence and info.divergence.message
     row["running_steps"] = ", ".join(
         [
@@ -207,6 +210,7 @@ def _build_celery_fields(info: Any) -> dict[str, Any]:
     celery = info.celery
     return {
         "attempt": info.attempt if info.attempt > 1 else None,  # Above 1 only if a worker lost or released the task.
+        # None hides tq's limit, because Celery counts its own retries.
         "attempts_max": None,
         "celery_state": celery.state,
         "retries": celery.retries,
@@ -233,6 +237,8 @@ def _print_errors(info: Any, verbose: bool) -> None:
 
 def _print_for_terminal(env: CliEnv, info: Any, row: dict[str, Any], verbose: bool) -> None:
     """Print a task's fields, a table of its attempts and, if ``verbose``, their tracebacks."""
+    # Fields that are set to None are not printed. The maximum is shown as part of the attempt, as in "2 of 5", except
+    # for a Celery task, which shows Celery's own retry count.
     if info.attempt and info.attempts_max and info.celery is None:
         row["attempt"] = f"{info.attempt} of {info.attempts_max}"
     row["attempts_max"] = None
@@ -311,6 +317,7 @@ def list_tasks(
     start_cursor = _decode_cursor(cursor)
     count = limit or 100
     extra_arguments = {"oldest_first": True} if oldest else {}
+    # Ask the broker for a preview of each task's arguments. Only a piped table does not show that preview.
     if env.is_terminal() or common.output is not Format.TABLE:
         extra_arguments["arguments"] = True
     with connect(context, common) as client:

@@ -70,6 +70,7 @@ async def open_socket(address: Address, connection_options: ConnectionOptions) -
         candidates = resolve_unix(address) or await anyio.getaddrinfo(*address, type=socket.SOCK_STREAM)
     except UnicodeError as error:
         raise OSError(f"{address[0]} is not a valid host name") from error
+    # `connect_steps` is a generator that the blocking client uses too. `run_async` performs its I/O with anyio.
     return await run_async(connect_steps(connection_options, address, candidates), ANYIO)
 
 
@@ -97,6 +98,7 @@ class AsyncDriver(AsyncRunner):
 
     def begin_anew(self) -> None:
         """Make the driver unusable in a forked child, because the connection belongs to the parent."""
+        # No thread has the ID 0, so every later call fails the check for the owning thread.
         self._owner_thread = 0
 
     # ---- Callers -------------------------------------------------------------------------------------
@@ -238,8 +240,8 @@ class AsyncDriver(AsyncRunner):
                         case Close():
                             self._drop_connection()
                         case Wait(until_ms):
-                            # New calls do not wake the supervisor, so it checks periodically whether the broker has
-                            # gone silent.
+                            # New calls do not wake this task, so it checks periodically whether the broker has gone
+                            # silent.
                             wakeup_ms = min(wakeup_ms, self._clock.monotonic_ms() + self._core.keepalive.ping_after_ms)
                             await self._wait(wakeup_ms if until_ms is None else min(wakeup_ms, until_ms))
 
@@ -270,7 +272,7 @@ class AsyncDriver(AsyncRunner):
         else:
             with anyio.move_on_after(max(0, until_ms - self._clock.monotonic_ms()) / 1000):
                 await self._wakeup.wait()
-        self._next_wakeup_ms = -math.inf  # The supervisor is awake, so no new call needs to wake it.
+        self._next_wakeup_ms = -math.inf  # The task is awake, so no new call needs to wake it.
 
     async def _connect(self, address: Address, within_ms: int) -> None:
         """Open a connection, start its reader task, and report the outcome to the core."""
@@ -391,7 +393,7 @@ class AsyncDriver(AsyncRunner):
     # ---- Shutdown ------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Fail the calls in progress, close the connection and stop the supervisor.
+        """Fail the calls in progress, close the connection and stop the background task.
 
         Calling this again has no effect.
         """

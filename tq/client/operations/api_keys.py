@@ -152,6 +152,7 @@ class ApiKeyOperations(BaseOperations):
             Conflict: Another key has this name, or this key is already registered with different permissions.
             InvalidState: This key has expired or was revoked.
         """
+        # A key of the form `NAME:SECRET` is a password. It gets a generated ID, and is hashed with bcrypt.
         password = passwords.parse(key) if isinstance(key, str) else None
         if password is not None and password.name != name:
             raise InvalidRequest(
@@ -290,6 +291,8 @@ class ApiKeyOperations(BaseOperations):
             filters["what"] = check_text("what", what)
         if since is not None:
             filters["since_ms"] = absolute_ms("since", since)
+        # The broker returns the log in pages. `before` is the cursor, and each reply gives its next value, or None at
+        # the end.
         changes: list[Change] = []
         before: int | None = None
         while True:

@@ -47,12 +47,15 @@ def _wrap_with_outbox(original: Callable[..., None], immediate: str) -> Callable
     @wraps(original)
     def on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
         outbox = find_outbox(None)
+        # The keyword arguments of `apply_async` are options that may select a broker. Those of `delay` belong to the
+        # task.
         if outbox is None or not _publishes_to_tq(task, kwargs if immediate == "apply_async" else {}):
             original(task, *args, **kwargs)
             return
         with use_outbox(outbox):
             getattr(task, immediate)(*args, **kwargs)
 
+    # Mark the wrapper, so that `patch_celery` does not wrap the method twice.
     vars(on_commit)["uses_tq_outbox"] = True
     return on_commit
 

@@ -93,7 +93,7 @@ class Lease:
         return self.is_held
 
     def has_request(self) -> bool:
-        """Check, without writing, whether any relay is waiting for a handover."""
+        """Return whether any relay has asked the holder to hand the lease over. Such a request is the row with ID 2."""
         return bool(self._run("SELECT 1 FROM tq_outbox_relay WHERE id = 2"))
 
     def request(self) -> None:
@@ -101,7 +101,9 @@ class Lease:
 
         A request is a second row in the lease table, with the name of the requesting relay.
         """
-        self._run("UPDATE tq_outbox_relay SET holder = holder WHERE id = 1")  # The row lock serializes requests.
+        # This update changes nothing, but it locks the lease's row (ID 1), so that two relays cannot both add a
+        # request.
+        self._run("UPDATE tq_outbox_relay SET holder = holder WHERE id = 1")
         if not self.has_request():
             self._insert(_REQUEST_ROW, until_ms=0)  # A request has no expiry time.
             self.is_requested = True
@@ -125,9 +127,11 @@ class Lease:
         self.is_held = self.is_requested = False
 
     def _withdraw(self) -> None:
+        """Delete this relay's request for the lease, if it has made one. The request is the row with ID 2."""
         self._run("DELETE FROM tq_outbox_relay WHERE id = 2 AND holder = ?", self._name)
 
     def _hold_until(self, until_ms: int) -> None:
+        """Set the expiry time of the lease (the row with ID 1), provided that this relay still holds it."""
         self._run("UPDATE tq_outbox_relay SET until_ms = ? WHERE id = 1 AND holder = ?", until_ms, self._name)
 
     def _insert(self, row: int, until_ms: int) -> None:

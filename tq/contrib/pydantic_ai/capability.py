@@ -68,13 +68,20 @@ class Steps(BaseDurabilityCapability[Any]):
 
     @property
     def in_durable_context(self) -> bool:
-        # In a worker thread that has no task context, the first step raises an error that explains the fix.
+        """Whether Pydantic AI should run the agent's operations as steps, which is the case inside a task."""
+        # The result is also True in a worker's thread that has no task context. The first step then raises an error
+        # that explains the fix, instead of running without being stored.
         return task_context() is not None or (CURRENT.get(None) is None and is_worker())
 
     def get_durable_operation_backend(self) -> StepBackend:
         return StepBackend(self._runs)
 
     def get_ordering(self) -> CapabilityOrdering | None:
+        """Tell Pydantic AI where this capability belongs in the agent's list of capabilities.
+
+        Before it is attached to an agent, it stays where the user listed it (None), so that ``for_agent`` can leave
+        ``ToolSteps`` at that position. Afterwards, the base class makes it the innermost capability.
+        """
         return None if self.agent is None else super().get_ordering()
 
     def for_agent(self, agent: Any) -> AbstractCapability[Any]:
@@ -92,13 +99,22 @@ class Steps(BaseDurabilityCapability[Any]):
         return CombinedCapability([tool_steps, super().for_agent(agent)])
 
     async def for_run(self, ctx: RunContext[Any]) -> AbstractCapability[Any]:
-        """Bind the capability if a function has created it for this run."""
+        """Return the capability to use for one agent run.
+
+        An instance that a factory function has created for this run is not attached to an agent yet, so it is attached
+        now.
+        """
         return self.for_agent(ctx.agent) if self.agent is None else self
 
     async def before_run(self, ctx: RunContext[Any]) -> None:
-        """Accept cancellation tokens, which the base class rejects. tq records a cancelled call like any other."""
+        """Do nothing before an agent run, so that the run may use a cancellation token.
+
+        The base class's version of this hook rejects such tokens in durable code. tq can allow them, because it records
+        a cancelled call like any other.
+        """
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Callable[[], Awaitable[Any]]) -> Any:
+        """Run the agent, and register the run meanwhile, so that its steps can look up which run they belong to."""
         with self._runs.track(ctx):
             return await super().wrap_run(ctx, handler=handler)
 
@@ -129,10 +145,12 @@ class Steps(BaseDurabilityCapability[Any]):
         """Register no toolsets. ``ToolSteps`` wraps all tools of each run."""
 
     def _bind_models(self, agent: Any) -> None:
+        """Register the agent's default model. An agent without one is skipped, because the base class may reject it."""
         if agent.model is not None:
             super()._bind_models(agent)
 
     def _model_id_for_request(self, ctx: RunContext[Any], request_context: ModelRequestContext) -> str:
+        """Return the ID by which the step for this request refers to its model. This overrides a Pydantic AI hook."""
         return self._find_model_id(request_context.model)
 
     def _find_model_id(self, model: Model) -> str:
@@ -164,6 +182,7 @@ class Steps(BaseDurabilityCapability[Any]):
         return await super()._resolve_model_for_request(model_id, run_context)
 
     def _model_stream_event_handler(self) -> Callable[..., Awaitable[None]]:
+        """Return the callback for a streamed model response, which publishes the text as the task's partial results."""
         return _stream_text
 
 

@@ -23,9 +23,14 @@ class _Codec:
     """Pydantic AI's JSON codec, but with bytes in base64, which is also how it sends them to models."""
 
     def dump(self, tp: Any, value: Any) -> Any:
+        """Convert a value of type ``tp`` to JSON data. The adapter handles lists, so the value is wrapped in one.
+
+        A tool's result is always written with its fields' aliases. For other types, None keeps their own setting.
+        """
         return _adapter(tp).dump_python([value], mode="json", by_alias=tp is CallToolResult or None)[0]
 
     def load(self, tp: Any, payload: Any) -> Any:
+        """Convert JSON data to a value of type ``tp``. The adapter handles lists, so the data is wrapped in one."""
         return _adapter(tp).validate_python([payload])[0]
 
 
@@ -75,6 +80,7 @@ def pack_tool_result(payload: dict[str, Any]) -> list[Any]:
         return ["record", payload]
     extras = dict(payload)
     result = extras.pop("result")
+    # The outer `kind` belongs to the `CallToolResult`. The inner one, with a hyphen, marks a serialized `ToolReturn`.
     if kind == "tool_return" and isinstance(result, dict) and result.get("kind") == "tool-return":
         return ["return", {**result, _EXTRAS: extras}]
     if extras.keys() == {"kind"}:

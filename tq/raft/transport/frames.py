@@ -65,7 +65,9 @@ class MessageReader:
     def next(self) -> tuple[int, int, bytes] | None:
         """Return the next (type, channel, body), or None if more bytes are needed. Raises ProtocolError.
 
-        A reassembled message has the type WHOLE.
+        A complete message has the type WHOLE, even if it was reassembled from chunks. The other frames have no channel,
+        so 0 is returned for it: PING and PONG are keepalives, IDENT is the sender's identity, and BYE is its reason for
+        closing.
         """
         while (frame := self._reader.next_frame()) is not None:
             type_, body = frame
@@ -86,7 +88,10 @@ class MessageReader:
         return None
 
     def _add_chunk(self, body: bytes) -> bytes | None:
-        """Buffer a chunk, and return the whole message if this was its last chunk."""
+        """Buffer a chunk, and return the whole message if this was its last chunk.
+
+        A chunk consists of a channel byte, a flag byte (``MORE`` or ``LAST``) and the data.
+        """
         channel = _parse_channel(body)
         if len(body) < 2 or body[1] not in (MORE, LAST):
             raise ProtocolError("a peer sent a message chunk without a valid continuation flag")

@@ -51,6 +51,7 @@ class PreauthBudget:
         """Create a full budget. ``cpu_time_s`` returns the CPU time of the event loop's thread."""
         self.cpu_time_s = cpu_time_s
         self._balance_s = BURST_S  # The CPU seconds that are still available. The balance can be negative.
+        # The clock time at which CPU seconds were last added to the balance.
         self._refilled_s = 0.0
         self._refill_cpu_s = 0.0  # the thread's CPU time at the last refill
         self._waiting: dict[trio.Event, float] = {}  # each waiter's arrival time, newest last
@@ -172,7 +173,8 @@ class PreauthTicket:
     def spend(self, seconds: float) -> None:
         """Record CPU time used for this connection, and charge the shared budget for any that was not already charged.
 
-        An estimated cost was charged in advance when the connection was allowed to proceed.
+        An estimated cost was charged in advance when the connection was allowed to proceed. A connection that is exempt
+        or has authenticated is not metered, and is not charged.
         """
         if self._is_metered:
             self._spent_s += seconds
@@ -199,7 +201,11 @@ class PreauthTicket:
             self._budget.charge(self._spent_s - self._charged_s)
 
     def measure(self, step: Callable[..., T], *arguments: Any) -> T:
-        """Call ``step``, and charge its CPU time to this connection."""
+        """Call ``step``, and charge its CPU time to this connection.
+
+        Nothing is charged unless the connection is metered. It is not metered if it is exempt or has authenticated.
+        ``step`` itself can start or end the metering, so the flag is checked both before and after the call.
+        """
         if self._is_metered:
             self._measuring_since_cpu_s = self._budget.cpu_time_s()
         try:
@@ -217,12 +223,15 @@ class Metered(Generator[Any, Any, T]):
         self._work = work
 
     def __await__(self) -> Generator[Any, Any, T]:
+        """Return this object as the iterator, so that the event loop calls its ``send`` and ``throw``."""
         return self
 
     def send(self, value: Any) -> Any:
+        """Resume the coroutine with ``value``, and charge the CPU time until its next pause to the connection."""
         return self._ticket.measure(self._work.send, value)
 
     def throw(self, *error: Any) -> Any:
+        """Resume the coroutine with an exception, and charge the CPU time until its next pause to the connection."""
         return self._ticket.measure(self._work.throw, *error)
 
 

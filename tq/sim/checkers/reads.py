@@ -30,6 +30,7 @@ def _check_read(read: Read, task: TaskHistory) -> Iterator[Violation]:
         yield Violation(
             "read", read.id, f"a read was served at index {read.index}, below its min_index {read.min_index}"
         )
+    # The task was not found. That is wrong if it had been accepted by then, unless it may have been purged.
     if read.state is None:
         accepted = [s for s in task.submits if s.is_accepted and s.index is not None and s.index <= read.index]
         if accepted and not task.may_have_had("purge"):
@@ -39,6 +40,7 @@ def _check_read(read: Read, task: TaskHistory) -> Iterator[Violation]:
                 f"the task was not found at index {read.index}, but was accepted at index {accepted[0].index}",
             )
         return
+    # Each lease of the task (a grant) raises its fencing token (`fence`). A later read must not show a lower token.
     for grant in task.grants:
         if grant.index is not None and grant.index <= read.index and read.fence < grant.fence:
             yield Violation(
@@ -47,6 +49,7 @@ def _check_read(read: Read, task: TaskHistory) -> Iterator[Violation]:
                 f"a read at index {read.index} shows fence {read.fence}, but fence {grant.fence} was already granted",
             )
     for report in task.reports:
+        # "already" means that the broker had applied an earlier copy of the worker's report.
         applied = report.outcome == "complete" and report.answer in ("applied", "already")
         if applied and report.index is not None and report.index <= read.index and read.state != "completed":
             yield Violation(
@@ -67,8 +70,8 @@ def _check_one_state_per_index(id: str, task: TaskHistory) -> Iterator[Violation
                 f"reads at index {index} disagree: {state} with fence {fence}, and {next_state} with fence "
                 f"{next_fence}",
             )
-    by_time = sorted((read.index, read.fence) for read in task.reads if read.state is not None)
-    for (index, fence), (next_index, next_fence) in itertools.pairwise(by_time):
+    fences_by_index = sorted((read.index, read.fence) for read in task.reads if read.state is not None)
+    for (index, fence), (next_index, next_fence) in itertools.pairwise(fences_by_index):
         if next_fence < fence:
             yield Violation(
                 "read", id, f"the fence decreased from {fence} at index {index} to {next_fence} at index {next_index}"
@@ -83,6 +86,7 @@ def _check_final_states_persist(id: str, task: TaskHistory) -> Iterator[Violatio
     observed_finals = [(read.index, read.state, read.fence) for read in task.reads if read.state in FINISHED]
     for change in task.changes:
         if change.verb == "cancel" and change.state in FINISHED and change.index is not None:
+            # A cancellation response has no fencing token. 0 stands for an unknown token.
             observed_finals.append((change.index, change.state, 0))
     is_retried = task.may_have_had("retry")
     final = task.final
@@ -112,7 +116,11 @@ def _check_final_states_persist(id: str, task: TaskHistory) -> Iterator[Violatio
 
 
 def _differs(state: str | None, fence: int, end: str | None, end_fence: int) -> bool:
-    """Return whether a state or fencing token contradicts a final state. ``end_fence`` is 0 if it is unknown."""
+    """Return whether an observed ``state`` and fencing token contradict the final state ``end`` and its token.
+
+    A ``state`` of None means that the task was not found, which is no contradiction because it may have been purged.
+    ``end_fence`` is 0 if it is unknown, and the tokens are then not compared.
+    """
     return state is not None and (state != end or (fence != end_fence and end_fence != 0))
 
 

@@ -35,11 +35,13 @@ def check_steps(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vio
     for id, task in tasks.items():
         writes = by_task[id]
         for grant in task.grants:
+            # `has_steps` is whether the lease came with a step history, or None if the simulation did not record that.
             rows = received_rows.get((id, grant.fence)) if grant.has_steps else ()
-            # Compare only if the history records which steps this attempt received.
+            # Compare only if it is known which steps this attempt received.
             if grant.has_steps is not None and rows is not None:
                 yield from _check_received_steps(id, grant, rows, writes)
         for write in writes:
+            # The broker stored a write that was sent after a worker had already received a newer lease.
             if write.answer == "applied" and any(
                 grant.fence > write.fence and grant.end < write.start for grant in task.grants
             ):
@@ -62,8 +64,12 @@ def _check_received_steps(id: str, grant: Grant, rows: tuple[str, ...], writes: 
 
     Every step that an earlier attempt had acknowledged must be present at its position. Every received step must come
     from a write that the broker did not reject as stale.
+
+    ``grant`` is the attempt's lease. A later attempt has a higher fencing token (``fence``). "remembered" is the name
+    of the guarantee that is checked.
     """
     for write in writes:
+        # The slice holds the row at the write's position, or is empty if the history is shorter.
         if write.is_acknowledged and write.fence < grant.fence and write.data not in rows[write.number :][:1]:
             yield Violation(
                 "remembered", id, f"the grant with fence {grant.fence} lacks step {write.data}, which was acknowledged"

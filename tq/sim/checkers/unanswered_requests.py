@@ -15,9 +15,11 @@ RESPONSE_TIMEOUT_MS = 12_000
 
 def response_timeout_ms(message: m.Message) -> int:
     """Return how long a running broker may take to respond to ``message``."""
+    # A long poll asks the broker to wait.
     wait_ms: int = getattr(message, "wait_ms", 0)
     if getattr(message, "min_index", 0) or getattr(message, "linearizable", False):
-        wait_ms += limits.CLAIM_WAIT_MS_MAX  # A read may wait this long for its index.
+        # Such a read may wait this long for the node to apply the log entries that the read must reflect.
+        wait_ms += limits.CLAIM_WAIT_MS_MAX
     return RESPONSE_TIMEOUT_MS + wait_ms
 
 

@@ -33,10 +33,12 @@ class MembershipChanger(Actor):
     def __init__(self, workload: Workload, name: str, cluster: SimCluster) -> None:
         super().__init__(workload, name)
         self.target_members = list(cluster.hosts)
+        # How many times a new target has been chosen.
         self.changes = 0
         self._cluster = cluster
         self._stopped_hosts: dict[str, Host] = {}
         for host in cluster.hosts.values():
+            # Promote new members to voters sooner than a real cluster does.
             host.ready_ms = READY_MS
 
     @property
@@ -63,6 +65,7 @@ class MembershipChanger(Actor):
         One request in ten is deliberately reversed, for example by removing a node that should be added. New targets
         and reversed requests stop when the simulation is ending (``is_draining``), so that the membership can converge.
         """
+        # `chance` takes a probability in percent.
         if not self.workload.is_draining and self.chance(4):
             self._choose_new_target()
         self._start_and_stop()
@@ -70,6 +73,7 @@ class MembershipChanger(Actor):
             return
         hosts, members = self._cluster.hosts, self._members()
         changes = [("add", name) for name in self.target_members if name not in members or hosts[name].broker is None]
+        # Adding a node that is marked for removal asks the cluster to keep it.
         changes += [("add", name) for name in self._leaving() if name in self.target_members]
         changes += [("remove", name) for name in members if name not in self.target_members]
         if changes:
@@ -99,7 +103,9 @@ class MembershipChanger(Actor):
         if leader is None:
             return []
         node = self._cluster.broker(leader).node
+        # This is the member list in effect at the commit index, or None if the log has no such list yet.
         listed = node.journal.membership.at(node.commit_queue.commit_index)
+        # `records` also has the members that do not vote.
         return node.membership.members if listed is None else sorted({*listed.voters, *listed.records})
 
     def _start_and_stop(self) -> None:
@@ -116,6 +122,7 @@ class MembershipChanger(Actor):
                 configured_peers = [*hosts, name]
                 new_host = self._cluster.add_host(name, *configured_peers)
                 new_host.ready_ms = READY_MS  # Promote new members sooner than a real cluster does.
+            # The simulation is ending, so no faults may remain.
             if self.workload.is_draining:
                 self._cluster.heal()  # Clears the faults left from before the host was stopped, and starts it.
             else:

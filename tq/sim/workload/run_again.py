@@ -25,6 +25,7 @@ class Rerunner(Actor):
 
     @property
     def unconfirmed_count(self) -> int:
+        """The number of reruns whose outcome is still unknown (0 or 1). The simulation cannot end until it is 0."""
         return 0 if self._pending is None else 1
 
     def act(self) -> None:
@@ -33,6 +34,7 @@ class Rerunner(Actor):
             return
         if self._pending is not None:
             self._run_again(*self._pending)
+        # Start a rerun with a probability of 60%, unless the simulation is ending (`is_draining`).
         elif self.workload.ids and not self.workload.is_draining and self.chance(60):
             ids = self.workload.ids[-RECENT:]
             self.request(self._on_task, m.GetTask, ids[self.random.below(len(ids))], PAYLOAD_PART)

@@ -31,7 +31,8 @@ _STALE: Final = int(ReportOutcome.STALE)
 
 
 def save_checkpoints(ctx: ApplyContext, command: Checkpoint) -> list[Any]:
-    # Validated by ``decode``.
+    """Store each ``[task ID, fencing token, sequence number, data]`` item, and return one response item for each."""
+    # The types of the items were checked when the command was decoded.
     return [_save_checkpoint(ctx, *item) for item in command.items]  # type: ignore[arg-type]
 
 
@@ -67,6 +68,7 @@ def load(txn: ReadTxn, task: t.Task) -> bytes | None:
     raw = txn.get(Table.HISTORY, keys.checkpoint(task.id))
     if raw is None:
         return None
+    # A worker deletes a checkpoint by saving None. The row then remains, with `has_data` set to False.
     _fence, _number, has_data = _HEADER.unpack_from(raw)
     return raw[_HEADER.size :] if has_data else None
 

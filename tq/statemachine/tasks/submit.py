@@ -113,8 +113,9 @@ def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
         plain = [spec.id for spec in parsed], [(spec.type, spec.queue, spec.priority) for spec in parsed]
     ids, kinds = plain
     txn = ctx.txn
-    # A bulk write is possible only if no ID is repeated or already used by a task, a purged task or a group. The new
-    # queue and type names must also fit, and no queue setting may affect the tasks.
+    # A bulk write is possible only if no ID is repeated or already used by a task, a purged task (a tombstone) or a
+    # group. The last two lookups are skipped if the store has no such rows. The new queue and type names must also be
+    # within the cluster's limits, and no queue setting may affect the tasks.
     if (
         len(set(ids)) < len(ids)
         or txn.get_many(Table.TASKS, ids)
@@ -150,16 +151,17 @@ def _is_unaffected_by_settings(ctx: ApplyContext, kinds: list[Kind]) -> bool:
     options, uses round-robin order, or would exceed its maximum length.
     """
     settings = ctx.queue_settings
+    # These three are keyed by queue number. `fair_ordinals` has an entry for each queue that uses round-robin order.
     if not settings.with_defaults and not settings.length_limits and not settings.fair_ordinals:
         return True
     counts: dict[str, int] = {}
     for _, queue, _ in kinds:
         counts[queue] = counts.get(queue, 0) + 1
     for queue, count in counts.items():
-        number = ctx.queues.numbers.get(queue)
-        if number in settings.with_defaults or number in settings.fair_ordinals:
+        queue_number = ctx.queues.numbers.get(queue)
+        if queue_number in settings.with_defaults or queue_number in settings.fair_ordinals:
             return False
-        length_limit = settings.length_limits.get(number)  # type: ignore[arg-type]
+        length_limit = settings.length_limits.get(queue_number)  # type: ignore[arg-type]
         # ``length_limit`` is ``(maximum length, keys of the counters that add up to the length)``.
         if length_limit is not None and _queue_length(ctx, length_limit[1]) + count > length_limit[0]:
             return False
@@ -205,10 +207,13 @@ def _create_plain(ctx: ApplyContext, ids: list[bytes], kinds: list[Kind], raws: 
     txn.put_many(Table.TASKS, zip(ids, headers, strict=True))
     txn.put_many(Table.SPECS, zip(ids, raws, strict=True))
     txn.put_many(Table.READY, zip(ready_keys, ids, strict=True))
+    # Update the counts once for each kind of task. `newly_ready` tells the broker which tasks have become claimable.
     newly_ready = ctx.newly_ready
     for (_, _, priority), (_, _, ready_prefix, queue, type_, first_ordinal, count) in templates.items():
         pair = (queue, type_)
+        # The in-memory index of ready tasks needs their number and the sort position of the first one.
         ctx.ready_index.add(pair, count, ready_prefix[keys.READY_PAIR.size :] + pack_position(index, first_ordinal))
+        # Pending tasks are counted per queue and priority range (low, normal or high).
         ctx.counts.add(keys.count_state(queue, State.PENDING, BAND_BY_PRIORITY[priority]), count)
         newly_ready[pair] = newly_ready.get(pair, 0) + count
 
@@ -225,12 +230,14 @@ def _build_template(ctx: ApplyContext, type_name: str, queue_name: str, priority
     - The ordinal of the first task.
     - The number of tasks, which starts at 0 and is updated by the caller.
     """
+    # The header is the task's record in the TASKS table. Pack it for a placeholder task with a zero ID.
     task = _new_task(ctx, Spec(bytes(16), type_name, b"", queue_name, priority), 0)
     t.check_transition(None, Event.SUBMIT, State.PENDING)
     task.state = State.PENDING
     task.due_ms = ctx.time_ms
     task.ready_index = ctx.index
     raw = task.pack()
+    # The READY table lists the tasks that workers can claim. Inverting the priority makes the highest sort first.
     ready_prefix = keys.READY_PAIR.pack(task.queue, task.type) + bytes((255 - priority,))
     return [raw[: FRONT.size - 4], raw[FRONT.size : -4], ready_prefix, task.queue, task.type, ordinal, 0]
 
@@ -245,6 +252,7 @@ def _new_task(ctx: ApplyContext, spec: Spec, spec_bytes: int) -> Task:
     task.flags = 0
     task.reason = 0
     task.priority = spec.priority
+    # The record stores numbers instead of names. `intern` assigns a number if the name is new.
     task.queue = ctx.queues.intern(ctx.txn, spec.queue)
     task.type = ctx.types.intern(ctx.txn, spec.type)
     task.attempt = task.crashes = task.snoozes = task.history_count = task.stale_count = 0
@@ -280,7 +288,7 @@ class _AcceptedBatch:
         self.types: set[str] = set()
         self.counts_by_queue: dict[str, int] = {}  # The number of accepted tasks per queue.
         self.full_queue_items: dict[str, SubmitItem] = {}  # The cached rejection for each full queue.
-        self.resolver = IdResolver(txn)  # Used only if the batch has dependencies.
+        self.resolver = IdResolver(txn)  # For dependencies: whether each ID was accepted, or is a duplicate.
         self.parent_rejection: RootCause | None = None  # Set if a parent of the current item was rejected.
         self.indirect_rejections: set[int] = set()  # Positions of items rejected only because of a parent.
         self.position = 0  # The position of the current item.
@@ -306,15 +314,21 @@ def submit_groups(ctx: ApplyContext, command: SubmitGroups) -> list[list[SubmitI
             _reject_batch(items, batch.indirect_rejections),
             _reject_batch(grouping.items, grouping.indirect_rejections),
         ]
+    # Write the groups first. `members` gives each new task's group membership, by task ID.
     members = grouping.create()
     for id, (spec, raw, _state) in batch.created.items():
         _create(ctx, spec, raw, members.get(id))
+    # Validation only predicted each task's state. Report the state that was actually stored.
     _refresh_states(ctx, batch, items)
     return [items, grouping.items]
 
 
 def submit_undo(ctx: ApplyContext, raw: bytes) -> SubmitItem:
-    """Submit a compensation task. A rejection keeps its stored wording, because the caller may store it."""
+    """Submit one encoded compensation task, and return its response item.
+
+    Error messages are normally converted to a newer wording for clients. ``reword=str`` leaves them unchanged, because
+    the caller may store the message, and stored data must be the same in every version.
+    """
     return _submit_general(ctx, _AcceptedBatch(ctx.txn, reword=str), Submit([raw]), [_parse_or_reject(ctx, raw)])[0]
 
 
@@ -325,6 +339,8 @@ def _submit_general(
 
     ``batch`` collects the accepted tasks before anything is written, so that an atomic batch can be rejected as a
     whole.
+
+    A response item is ``[outcome, state, task ID, error]``, or 0 for a task that was created and is pending.
     """
     if any(isinstance(spec, Spec) and spec.depends_on for spec in parsed):
         items = _validate_graph(ctx, batch, command.specs, parsed)
@@ -334,6 +350,7 @@ def _submit_general(
         return _reject_batch(items, batch.indirect_rejections)
     for spec, raw, _state in batch.created.values():
         _create(ctx, spec, raw)
+    # Validation only predicted each task's state. Report the state that was actually stored.
     _refresh_states(ctx, batch, items)
     return items
 
@@ -342,6 +359,8 @@ def _reject_batch(items: list[SubmitItem], indirect: set[int]) -> list[SubmitIte
     """Return the response items of a rejected atomic batch, in which only the items at fault keep their error.
 
     All others become NOT_DONE. That includes the positions in ``indirect``, which failed only because a dependency did.
+
+    An item is ``[outcome, state, task ID, error]``, or 0 for a valid task that would have been pending.
     """
     error = to_wire(NotDone("this item was not submitted because another item in the same atomic batch was rejected"))
     not_done = [int(SubmitOutcome.NOT_DONE), None, None, error]
@@ -359,12 +378,13 @@ def _refresh_states(ctx: ApplyContext, batch: _AcceptedBatch, items: list[Submit
     """
     if batch.edge_count or batch.has_debounced:
         for item in items:
+            # An item of 0 stands for a pending task and has no state field.
             if item and item[SUBMIT_ITEM_ID] in batch.created:
                 item[SUBMIT_ITEM_STATE] = int(t.state_of(ctx.txn.get(Table.TASKS, item[SUBMIT_ITEM_ID]) or b""))
 
 
 def _parse_or_reject(ctx: ApplyContext, raw: bytes) -> Spec | SubmitItem:
-    """Return the parsed spec, or the response item that rejects it."""
+    """Return the parsed spec, or the response item ``[outcome, no state, no task ID, error]`` that rejects it."""
     try:
         return parse(raw, ctx.format)
     except PayloadTooLarge as error:
@@ -386,6 +406,7 @@ def _validate_graph(
     items: list[SubmitItem] = [None] * len(raws)
     positions: dict[bytes, list[int]] = {}  # The positions of tasks with dependencies, by ID.
     parents: dict[bytes, list[bytes]] = {}
+    # Records whether each submitted ID was rejected or accepted. A duplicate is accepted under the existing task's ID.
     resolver = batch.resolver
 
     def process_spec(position: int, spec: Spec | SubmitItem) -> None:
@@ -425,6 +446,7 @@ def _validate_graph(
             spec = parsed[position]
             parent_ids = [parent for parent, _condition in spec.depends_on]
             batch.parent_rejection = resolver.find_rejection(parent_ids)
+            # If a parent turned out to be a duplicate, depend on the existing task instead.
             process_spec(position, with_resolved_parents(spec, resolver.resolve_many(parent_ids)))
     return items
 
@@ -435,11 +457,14 @@ def _format_cycle(cycle: list[bytes]) -> str:
 
 
 def _cycle_error(batch: _AcceptedBatch, ids: list[bytes]) -> InvalidRequest:
+    """Return the error for the tasks ``ids``, whose dependencies form a cycle."""
+    # `stored_text` has the message's original wording, and `reword` converts it to the wording for clients.
     message = batch.reword(stored_text.DEPENDENCY_CYCLE.format(cycle=_format_cycle(ids)))
     return InvalidRequest(message, detail={"field": "depends_on"})
 
 
 def _invalid_dependency_item(message: str) -> SubmitItem:
+    """Return the response item ``[outcome, no state, no task ID, error]`` for a task with invalid dependencies."""
     return [int(SubmitOutcome.INVALID), None, None, to_wire(InvalidRequest(message, detail={"field": "depends_on"}))]
 
 
@@ -448,6 +473,9 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
 
     Duplicates are detected by ID, then idempotency key, then unique key. A valid new task is only added to ``batch``,
     and is created later. If parsing failed, ``spec`` is already the rejection and is returned unchanged.
+
+    A response item is ``[outcome, state, task ID, error]``, or 0 for a new pending task. ``batch.reword`` converts a
+    message from ``stored_text`` to the wording for clients.
     """
     if not isinstance(spec, Spec):
         return spec
@@ -504,6 +532,7 @@ def _check_dependencies(txn: ReadTxn, batch: _AcceptedBatch, spec: Spec) -> str 
     if batch.parent_rejection is not None:
         # The parent is at fault, not this task. Note that, so that an atomic batch reports only the parent's error.
         batch.indirect_rejections.add(batch.position)
+        # Tasks that depend on this one are rejected in turn, and report the same original error.
         batch.resolver.reject_because_of(spec.id, batch.parent_rejection)
         id, message = batch.parent_rejection
         return f"the task depends on {id.hex()}, which was rejected in the same request: {message}"
@@ -512,6 +541,7 @@ def _check_dependencies(txn: ReadTxn, batch: _AcceptedBatch, spec: Spec) -> str 
         if parent not in stored_parents and _find_state(txn, batch, parent) is None:
             return stored_text.DEPENDENCY_UNKNOWN.format(id=parent.hex())
     for parent, _parameter in spec.inputs:
+        # A task or group that this batch creates has no result yet, so its result cannot have been deleted.
         is_new = parent in batch.created or (batch.grouping is not None and batch.grouping.is_new(parent))
         if not is_new and is_result_gone(txn, parent):
             return stored_text.INPUT_GONE.format(id=parent.hex())
@@ -546,6 +576,7 @@ def _due_ms(ctx: ApplyContext, spec: Spec) -> int:
 
 
 def _conflict_item(state: State, id: bytes, message: str) -> SubmitItem:
+    """Return the response item for a submission that conflicts with the existing task ``id``, which is in ``state``."""
     return [int(SubmitOutcome.CONFLICT), int(state), id, to_wire(Conflict(message))]
 
 
@@ -567,6 +598,7 @@ def _find_state(txn: ReadTxn, batch: _AcceptedBatch, id: bytes) -> State | None:
         _hash, final_state, *_more = cbor.loads(raw)
         return State(final_state)
     if batch.grouping is not None and batch.grouping.is_new(id):
+        # The ID belongs to a group that this batch creates. An unfinished group counts as running.
         return State.RUNNING
     return group.state_of(txn, id)
 
@@ -688,7 +720,8 @@ def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None
         task.flags |= t.OWN_RETRY
     if spec.result_ttl_ms != _TTL_DEFAULT:
         task.flags |= t.OWN_RESULT_TTL
-    if spec.kept_for is not None:  # The task must be retained for the durable task that submitted it.
+    if spec.kept_for is not None:  # `kept_for` is the durable task that submitted this one.
+        # Register that task as a dependent, so that this task and its result are kept until it has finished.
         task.flags |= t.HAS_CHILDREN
         txn.put(Table.KEYS, keys.dependent(spec.id, spec.kept_for), keys.KEPT_FOR)
     extended = later_options(_without_dependencies(spec))
@@ -712,7 +745,10 @@ def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None
         task.flags |= t.HAS_IDEMPOTENCY
         txn.put(Table.KEYS, keys.idempotency(spec.idempotency_key), spec.id)
     txn.put(Table.SPECS, spec.id, stored)
+    # Cache the parsed spec, so that the calls below need not parse it again.
     ctx.submitted_spec = spec
+    # `previous` is the ID of the debounced task that this one replaces. If that task is in a group, this task inherits
+    # its membership.
     previous = None if spec.debounce is None else debounce.replace_previous(ctx, spec)
     if previous is not None and member is None:
         member = inherit_membership(ctx, previous, spec)
@@ -727,6 +763,7 @@ def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None
         if previous is not None:
             replaced = load(ctx, previous)  # Load it only now: enqueueing the new task may have moved it.
             assert replaced is not None, f"debounced task {previous.hex()} is missing from the store"
+            # The old task's dependents move to the new task later. Keep the new task from being purged until then.
             retain_replacement(ctx, spec.id, replaced)
             to_final(ctx, replaced, Event.CANCEL, State.CANCELLED, Reason.REPLACED)
 

@@ -59,6 +59,7 @@ def list_durable_tasks(get_txn: Callable[[], ReadTxn], query: DurableQuery) -> G
     counts = dict.fromkeys(DURABLE_STATUSES, 0)
     views: list[TaskView] = []
     cursor, read_bytes = None, 0
+    # Paused tasks have their own index, so listing only them needs no scan of all tasks.
     is_paused_only = query.status == DurableStatus.PAUSED and not query.with_counts
     scan_before = None if query.with_counts else query.before  # Counting also covers the tasks of earlier pages.
     while True:
@@ -77,7 +78,9 @@ def list_durable_tasks(get_txn: Callable[[], ReadTxn], query: DurableQuery) -> G
             # A task with another status, or one that belongs to an earlier page, is only counted.
             if query.status not in (None, status) or (query.before is not None and id >= query.before):
                 continue
+            # A page is limited both by its number of tasks and by the total size of the specs that were read for it.
             if len(views) < query.limit and read_bytes < limits.LIST_READ_BYTES_MAX:
+                # 0 requests none of the optional parts, such as the result. Only the start of the payload is included.
                 views.append(task_view(txn, task, 0, limits.LIST_PAYLOAD_BYTES_MAX))
                 read_bytes += task.spec_bytes
             elif views:  # The page is full, and this task shows that there is another page.
@@ -102,11 +105,13 @@ def _read_candidates(txn: ReadTxn, before: bytes | None) -> tuple[list[bytes], b
 
 def _read_paused_ids(txn: ReadTxn, before: bytes | None) -> tuple[list[bytes], bytes | None]:
     """Return one chunk of paused tasks' IDs below ``before``, and where the next chunk starts (None at the end)."""
+    # Each paused task has a row whose key is the prefix `keys.pause()` followed by its ID.
     stop = keys.prefix_end(keys.pause()) if before is None else keys.pause(before)
     ids = [key[-limits.ID_BYTES :] for key, _raw in txn.scan_back(Table.KEYS, keys.pause(), stop, _CHUNK_ROWS)]
     return ids, ids[-1] if len(ids) == _CHUNK_ROWS else None
 
 
 def _matches(txn: ReadTxn, task: t.Task, query: DurableQuery) -> bool:
+    """Return whether a task passes the query's queue and type filters, and is in a queue that the caller may see."""
     queue, type_ = queue_and_type(txn, task)
     return queue in query.scope and query.queue in (None, queue) and query.type in (None, type_)

@@ -62,15 +62,18 @@ def delegate(ctx: ApplyContext, task: Task, id: bytes, parameter: str) -> None:
     When the target has finished, the task runs again and receives the result as the input named ``parameter``. The
     target and its result do not expire before then.
     """
+    # Add this run to the task's attempt history. "Follow" is the stored name for delegation.
     history.record(ctx, task, history.FOLLOWED, Outcome.FOLLOW, None)
     task.attempt -= 1  # The same attempt continues when the task runs again.
     clear(ctx, task)  # The task may have delegated before.
     txn = ctx.txn
     # A delegation is stored like a dependency, so the task needs the flag and the rows of a task that has dependencies.
+    # One row holds the delay and time limits that apply once the dependencies are met. `NO_TIMES` sets none of them.
     if not task.flags & t.HAS_PARENTS:
         task.flags |= t.HAS_PARENTS
         txn.put(Table.KEYS, keys.parents(task.id), NO_TIMES)
-    # An empty skip cause marks the task's own dependencies as permanently met.
+    # This row normally names the dependency that caused the task to be skipped. An empty value marks the task's own
+    # dependencies as permanently met.
     txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
     # Flag the target, so that it notifies the task when it finishes.
     mark_parent(ctx, id)
@@ -99,7 +102,8 @@ def _wait_for(ctx: ApplyContext, task: Task, id: bytes, *, is_retried: bool = Fa
         resume(ctx, task)
         return
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
-    # This row makes the target notify the task when it finishes in any state.
+    # This row is a dependency edge. It makes the target notify the task when the target finishes (`PARENT_ENDED`),
+    # whatever its outcome (`ON_DONE`).
     txn.put(Table.KEYS, keys.child(id, PARENT_ENDED, position, task.id, ON_DONE), b"")
     task.state_value = 1  # The number of items that the task is waiting for.
     save(ctx, task)
@@ -119,6 +123,8 @@ def retry_delegates(ctx: ApplyContext, task: Task, delay_ms: int, retry: RetryFu
     The task's own handler is not called again. Return False, and change nothing, if the task did not delegate, if the
     cluster's stored state is too old for this kind of retry, or if the delegates cannot be retried.
     """
+    # `delegated` is (ID of the delegate, parameter name). A delegation is stored like a dependency, so a task without
+    # the `HAS_PARENTS` flag cannot have one.
     delegated = inputs.read_delegate(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
     if delegated is None or ctx.state_format < WORKFLOW_RULES_FORMAT:
         return False
@@ -181,10 +187,12 @@ def clear(ctx: ApplyContext, task: Task) -> None:
 
     The delegate's result was kept from expiring for the sake of ``task``. It may now expire again.
     """
+    # A delegation is stored like a dependency, so a task without the `HAS_PARENTS` flag cannot have one.
     delegated = inputs.read_delegate(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
     if delegated is None:
         return
     id, _parameter = delegated
+    # `followed` is the key of the delegation record.
     ctx.txn.delete(Table.KEYS, keys.followed(task.id))
     # The result must stay retained if the task also takes it as an ordinary input.
     if id not in [parent for parent, _ in inputs.read_inputs(ctx.txn, task.id)]:

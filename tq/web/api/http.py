@@ -219,6 +219,7 @@ def build_content_headers(content_type: str) -> dict[str, str]:
     parameters = _PARAMETER.findall(content_type, media_type.end())
     safe_parameters = [f"; {name}={value}" for name, value in parameters if value.isascii() and value.isprintable()]
     headers = {"Content-Type": media_type[0] + "".join(safe_parameters)}
+    # A `name` parameter, as in `text/csv; name=report.csv`, becomes the file name of the download.
     names = [unquote_header(value) for name, value in parameters if name.lower() == "name"]
     if names:
         headers["Content-Disposition"] = f"attachment; filename*=UTF-8''{quote(names[0], safe='')}"

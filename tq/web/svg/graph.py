@@ -130,6 +130,7 @@ def build_graph(members: Sequence[TaskInfo]) -> Graph:
             boxes[id] = frames[component.frame_indexes[id]] if id in component.frame_indexes else box
         left += component.columns
         line_height = max(line_height, component.rows)
+    # `on` is the outcome that the dependency requires, such as success. The dictionary serves as an ordered set.
     connections = {
         (on, boxes[id], boxes[task.id]): None for task in members for id, on in task.depends_on if id in boxes
     }

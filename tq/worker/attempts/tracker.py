@@ -321,7 +321,7 @@ class AttemptTracker:
 
         A grant may end with up to three optional fields: the checkpoint, the dependency results and the step history.
         """
-        _raw, attempt, crashes, fence, _lease_ms, _timeout_ms, deadline_ms, *optional = grant
+        _raw, attempt_number, crash_count, fence, _lease_ms, _timeout_ms, deadline_ms, *optional = grant
         if spec.__class__ is not Spec:
             # A newer version of tq wrote the spec. The task cannot be released without its ID, so its lease expires and
             # another worker may be able to read it.
@@ -353,8 +353,9 @@ class AttemptTracker:
                 inputs = Inputs(grant[GRANT_INPUTS])
             if len(grant) > GRANT_STEP_LOG:
                 step_log = grant[GRANT_STEP_LOG]
+        # `gives_up` is the handler's predicate for errors that must not be retried.
         context = Context(
-            spec.id, spec.type, spec.queue, attempt, crashes, fence, deadline, dict(spec.headers),
+            spec.id, spec.type, spec.queue, attempt_number, crash_count, fence, deadline, dict(spec.headers),
             checkpoint, self._channel, spec.content_type, inputs,
             spec.order_key, spec.retry.attempts_max, handler.gives_up, step_log,
         )  # fmt: skip
@@ -422,6 +423,7 @@ class AttemptTracker:
         elif kind == CRASHED:
             self._on_crashed(attempt, body)
             return
+        # The durable task's code no longer matches its step history. The body describes the difference.
         elif kind == PAUSE:
             fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": Divergence(*body).describe()}
             self._log_event("task paused", fields)
@@ -440,6 +442,7 @@ class AttemptTracker:
             children = reported_children or (None if step_log is None else step_log.waits.children_to_cancel())
             return (WAIT, children) if children else (CANCELLED, None)
         if attempt.stop_reason is StopReason.SUSPENDED and step_log is not None:
+            # This is WAIT with what should wake the task, or PAUSE if its code does not match its step history.
             return stopping_outcome(step_log)
         if attempt.stop_reason is StopReason.QUIT:  # The worker is exiting, so another worker should run the task.
             return RELEASE, None
@@ -463,6 +466,7 @@ class AttemptTracker:
         error_type, message, _trace = error
         fields = {"id": attempt.context.id, "type": attempt.context.type, "error": message}
         self._log_event("task process crashed", fields)
+        # Call `on_failure`. Only the broker can tell whether the task will run again, so `will_retry` is unknown.
         self._notify(attempt, error_type, message, will_retry=None)
 
     def _on_failed(self, attempt: RunningAttempt, body: Any) -> None:
@@ -597,6 +601,7 @@ class AttemptTracker:
         renewing its lease and will discard its outcome. Such a handler may never finish, so a timeout or missed
         deadline is passed to ``on_failure`` now.
         """
+        # The worker's event loop passes these attempts to their executors, which kill them if they can.
         self.to_kill.append(attempt)
         if attempt.handler.executor == "process":  # The kill succeeds, and the attempt then finishes normally.
             return

@@ -145,7 +145,8 @@ class WaitTracker:
         A suspended task is woken only by the waits that are registered with ``awaiting``. The work in this block is not
         registered, so nothing would wake the task to continue it.
 
-        The end of the block resets the task's idle time, and notes that the calling thread belongs to the task.
+        The end of the block resets the task's idle time, and notes that the calling thread belongs to the task, so that
+        the task is not suspended early while that thread is busy.
         """
         with self._lock:
             self._working += 1
@@ -204,6 +205,8 @@ class WaitTracker:
         """
         step_log = self._step_log
         is_open = not step_log.is_closed and not step_log.is_stopping
+        # `_working` counts the submissions and other work in progress. `can_suspend` is False while a step is
+        # unfinished.
         return is_open and not self._working and step_log.can_suspend and step_log.writer.is_flushed()
 
     def _should_suspend(self, channel: Channel) -> bool:
@@ -227,6 +230,8 @@ class WaitTracker:
                 warn_cannot_suspend(context)
             return False
         waiting = set(self._active.values())
+        # The warning ignores the coroutines that coordinate a Pydantic AI agent (`AGENT_MODULES`), because they only
+        # wait for its tools.
         if is_idle_long_enough:
             if (busy_branch := find_busy_branch(context, waiting, AGENT_MODULES)) is not None:
                 warn_interrupted_branch(context, busy_branch)
@@ -264,7 +269,11 @@ class WaitTracker:
         return REPLAY_MS_MIN + REPLAY_MS_PER_RECORD * self._step_log.writer.next_number
 
     def _timeout_left_ms(self) -> int:
-        """Return how much longer the active waits may take before they use too much of the attempt's timeout."""
+        """Return how much longer the task may wait without being suspended, according to the attempt's timeout.
+
+        Waiting may use the fraction ``TIMEOUT_SHARE_MAX`` of that timeout. Earlier waits have used ``_waited_ms``, and
+        the current wait has been using it since ``_waiting_since_ms``.
+        """
         timeout_ms = self._step_log.context.timeout_ms
         if timeout_ms is None:
             return limits.DURATION_MS_MAX
@@ -295,12 +304,21 @@ class WaitTracker:
         with self._lock:
             if not self.children:
                 return None
+            # That format maps each awaited task to whether it is a child. The fields for waking the task stay empty.
             is_child_by_id = dict.fromkeys(self.children, True)
             return _suspension_body(is_child_by_id, until_ms=None, signals=[], has_progressed=False)
 
     def undelivered_failures(self) -> list[bytes]:
-        """Return the records of awaited tasks that have failed, but whose errors the function did not receive."""
-        return [record for describe in list(self.undelivered.values()) if (record := describe()) is not None]
+        """Return a step record for each awaited task that has failed without the task function receiving the error.
+
+        ``self.undelivered`` has a callback for each active or interrupted wait. The callback returns the encoded record
+        of the failure, or None if the awaited task is not known to have failed.
+        """
+        return [
+            record
+            for get_failure_record in list(self.undelivered.values())
+            if (record := get_failure_record()) is not None
+        ]
 
     def is_from_waits(self, error: BaseException) -> bool:
         """Return whether the error consists only of failures of awaited tasks, which a retry would raise again."""

@@ -82,6 +82,7 @@ def main(
                     mirror_to(shared_log_buffer.RingWriter(shared_memory_path).write)
                 stack.enter_context(pinned_logger())  # The app must not be able to reconfigure tq's own logger.
             loaded = load(target)
+            # Resources are the objects that are injected into handlers. Create those that belong in a child process.
             names = plan_resources(loaded.handlers, loaded.resources).child
             resources = create_resources(names, loaded.resources, stack)
         except TqError as error:
@@ -92,6 +93,7 @@ def main(
             pipe.send([pipe_protocol.READY, error_fields])
             return
         handlers = prepare_handlers(loaded.handlers, loaded.middleware, resources, child=True)
+        # None means that there was no error.
         pipe.send([pipe_protocol.READY, None])
         ChildRunner(pipe, handlers).run()
 
@@ -213,6 +215,7 @@ class ChildRunner:
             if outcome == STOPPED_OUTCOME and context.step_log is not None:
                 # The worker cannot see this process's step log, so tell it which child tasks to cancel.
                 outcome = (STOPPED, context.step_log.waits.children_to_cancel())
+            # Restore the resource limits before sending the outcome, which must report whether that was possible.
             initial_state.limits.restore()
             must_be_replaced = initial_state.limits.is_unrestorable or has_too_many_leaks(own_threads)
             frame = [
@@ -236,7 +239,11 @@ class ChildRunner:
         self._progress_sender.report_progress(context)
 
     def suspend(self, context: Context) -> None:
-        """Do nothing, because the handler's thread has already raised ``Stopped``."""
+        """Do nothing when a durable task is suspended.
+
+        In the worker's main process, this hook starts a timer that stops a function that keeps running. Here, the
+        suspension itself raises ``Stopped`` in the handler's thread.
+        """
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
         """Send a checkpoint to the worker. ``done`` is called with None once it is stored, or with the error."""
@@ -324,7 +331,9 @@ class ChildRunner:
     def _leave_handler(self) -> None:
         """Mark the handler as finished. After this call, ``Stopped`` can no longer be raised in the main thread."""
         with self._lock:
+            # The first flag allows the handler to be interrupted. The second shows that an attempt is in progress.
             self._is_in_handler = self._is_busy = False
+            # Withdraw a `Stopped` that was scheduled but has not been raised yet.
             cancel_interrupt(self._main_thread_id)
 
     def _listen(self) -> None:
@@ -397,6 +406,7 @@ class ChildRunner:
         )  # fmt: skip
         with self._lock:
             self._context = context
+            # Ignore late replies to the previous attempt's step writes.
             self._step_callbacks.clear()
             self._is_busy = True
         self._inbox.put((handler, payload, context))
@@ -416,6 +426,7 @@ class ProgressSender(threading.Thread):
         self._stopped = threading.Event()
 
     def report_progress(self, context: Context) -> None:
+        """Wake the thread, so that it sends the latest progress report of the attempt ``context``."""
         self._context = context
         self._has_progress.set()
 
@@ -426,6 +437,7 @@ class ProgressSender(threading.Thread):
     def stop(self) -> None:
         """Ask the thread to exit, without waiting for it."""
         self._stopped.set()
+        # Wake the thread if it is waiting for a report.
         self._has_progress.set()
 
     def run(self) -> None:

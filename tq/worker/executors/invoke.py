@@ -38,6 +38,7 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
     The worker interrupts a thread by raising ``Stopped`` in it. That exception escapes from this function if it arrives
     just before or after the handler runs.
     """
+    # Use a copy of the context variables, so that the handler's changes do not reach this thread's next task.
     run = copy_context().run
     run(CURRENT.set, context)
     try:
@@ -60,6 +61,7 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
         outcome = finish_run(context.step_log, outcome)
         if outcome[OUTCOME_KIND] == COMPLETE:
             warn_unused_steps(context)
+    # If the attempt failed, attach its most recent log lines to the error.
     return with_last_lines(context, outcome)
 
 
@@ -84,6 +86,7 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
             await aload_history(context.step_log)
         result = await handler.function(payload, context)
     except cancelled:
+        # Stop the handler's unfinished step calls.
         _abandon(context)
         raise
     except BaseExceptionGroup as group:
@@ -106,6 +109,7 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
         outcome = await afinish_run(context.step_log, outcome)
         if outcome[OUTCOME_KIND] == COMPLETE:
             warn_unused_steps(context)
+    # If the attempt failed, attach its most recent log lines to the error.
     return with_last_lines(context, outcome)
 
 
@@ -141,6 +145,8 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
             f"{REPLAYED_ERROR}`{name}`, because the task continued after it. Retries replay the error and do not call "
             "the step again. Use `@step(retry=...)` to retry the step, or `tq run-again` to rerun the task."
         )
+    # A step's error reaches the task as a copy of the stored error. The `gives_up` predicate, which decides whether a
+    # failure is permanent, needs the original exception with all its attributes.
     original = error if context.step_log is None else context.step_log.errors.original_of(error)
     kind, body = outcome_of_error(original, handler.gives_up)
     if kind == FAIL and context.step_log is not None:
@@ -157,5 +163,6 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
             # Include the awaited tasks that have failed, but whose errors the function never received.
             undelivered = context.step_log.waits.undelivered_failures() if failures else []
             for record in [*[failure.record for failure in failures], *undelivered]:
+                # `continues=False` keeps the record from counting as progress, which would reset the attempt count.
                 context.step_log.append(record, continues=False)
     return kind, body

@@ -25,6 +25,7 @@ class StuckSlotDetector:
     def __init__(self, slots: int, clock: Clock) -> None:
         self._slots = slots
         self._clock = clock
+        # Since when all slots have been held by handlers that the worker could not stop, or None.
         self._stuck_since_ms: int | None = None
         self._fences: set[int] = set()  # The fencing tokens of the running attempts, while all slots are full.
         # When that set last changed, or None once a warning was logged for it.

@@ -50,6 +50,7 @@ class MetricsServer(socketserver.ThreadingTCPServer):
         self._thread = threading.Thread(target=self.serve_forever, args=[POLL_S], name="tq-metrics", daemon=True)
         self._file_thread = threading.Thread(target=self._maintain_files, name="tq-metrics-files", daemon=True)
         super().__init__(listener.getsockname(), MetricsHandler, bind_and_activate=False)
+        # The base class has created a socket of its own. Replace it with the one that is already listening.
         self.socket.close()
         self.socket = listener
         listener.setblocking(False)  # A connection can disappear between `select` and `accept`.
@@ -82,7 +83,11 @@ class MetricsServer(socketserver.ThreadingTCPServer):
             self._file_thread.join()  # It would otherwise restore the directory that the caller is about to delete.
 
     def _maintain_files(self) -> None:
-        """Keep the directory in place, and limit the number of files in it even if nothing scrapes this worker."""
+        """Periodically maintain the directory in which the worker's processes store their metrics, until ``stop``.
+
+        The directory is recreated if another program has deleted it. The files of exited processes are merged, so that
+        they do not pile up if nothing scrapes this worker.
+        """
         while not self._is_stopped.wait(MAINTENANCE_INTERVAL_S):
             try:
                 self._directory.restore()
@@ -125,12 +130,14 @@ class MetricsServer(socketserver.ThreadingTCPServer):
             raise
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
+        """Serve one connection on its own thread, and then free its slot among the ``CONNECTIONS_MAX`` connections."""
         try:
             super().process_request_thread(request, client_address)
         finally:
             self._free_connections.release()
 
     def shutdown_request(self, request: Any) -> None:
+        """Close a connection, and remove it from the list of open connections from which the oldest is evicted."""
         with self._connections_lock:
             if request in self._connections:
                 self._connections.remove(request)
