@@ -57,6 +57,8 @@ def _read_git_revision(root: Path) -> str:
     """
     if not (root / ".git").exists():
         return ""
+    # Excluding all tags makes `git describe` print the commit's hash. The first two options keep git from taking
+    # optional locks and from running a file system monitor.
     command = [
         "git", "--no-optional-locks", "-c", "core.fsmonitor=false", f"--git-dir={root / '.git'}", f"--work-tree={root}",
         "describe", "--always", "--exclude=*", "--abbrev=40", "--dirty=+dirty",

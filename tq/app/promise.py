@@ -66,18 +66,21 @@ class Promise(CopiedByReference, Generic[R]):
     """
 
     def __init__(self, app: App, name: str, hint: Any, options: Mapping[str, Any]) -> None:
+        # Reject unknown options.
         check_names("app.promise()", options, PromiseOptions.__annotations__, {})
         self._app = app
         self.name = name
         self.queue = str(options.get("queue") or "default")
         # A promise has no function, so a stub supplies the signature from which its types are read.
         definition = Definition(name, _make_signature_stub(name, hint), app.codec)
+        # Reject a value type that cannot be serialized.
         definition.check_declared()
         headers = dict(options.get("headers") or {})
         if isinstance(app.codec, JsonCodec):
             # The JSON Schema of the value travels in a header, so that a form can be shown for it.
             schema = json.dumps(build_schema(definition.result_hint), separators=(",", ":"))
             headers |= {PROMISE_SCHEMA_HEADER: schema} if len(schema) <= SCHEMA_BYTES_MAX else {}
+        # The broker stores a promise as a task that no worker runs. Create that task, and validate its options.
         self._task = _PromiseTask(app, definition, {**options, "headers": headers, "promise": True}, self)
         self._task.check()
         self.stands_as = ""  # The promise's name in its module, cached when it is first pickled.
@@ -111,7 +114,9 @@ class Promise(CopiedByReference, Generic[R]):
             InvalidRequest: The question cannot be serialized, or the key is invalid.
         """
         arguments = {} if question is None else {"question": question}
-        task = self.question(key)  # The task that represents this promise in the broker.
+        # The method `question`, which is unrelated to the argument, returns the task that represents this promise in
+        # the broker.
+        task = self.question(key)
         context = CURRENT.get(None)
         if context is not None:
             check_submitted(context, self.name, sys._getframe(1))  # Warn if the caller discards the request.
@@ -188,10 +193,14 @@ class Promise(CopiedByReference, Generic[R]):
         includes the spec from which the broker can create it.
         """
         content_type, data = self.encoded(result)
+        # `question` returns the task that represents the promise with this key.
         return self.question(key).spec(), data, content_type
 
     def question(self, key: str | None) -> BoundTask[..., Any]:
-        """Return the task that represents this promise in the broker."""
+        """Return the task that represents this promise in the broker.
+
+        With a ``key``, the task's ID is derived from it, so that all callers with that key share one promise.
+        """
         return self._task if key is None else self._task.with_key(key)
 
     def encoded(self, result: R) -> tuple[str, bytes]:
@@ -219,10 +228,15 @@ class _PromiseTask(BoundTask[..., Any]):
         self._promise = promise
 
     def __reduce__(self) -> Any:
+        """Pickle the task as its promise and its key, from which ``_question_of`` builds it again.
+
+        ``chosen`` holds the task's options. The key, if there is one, is among their headers.
+        """
         return _question_of, (self._promise, self.chosen.get("headers", {}).get(PROMISE_KEY_HEADER))
 
     def owned_by(self, task_id: str) -> _PromiseTask:
-        """Return a copy that the broker cancels if it is still open when the task ``task_id`` finishes."""
+        """Return a copy that the broker cancels if it still has no value when the task ``task_id`` finishes."""
+        # `chosen` holds the task's options, and the option `kept_for` names the owner.
         return _PromiseTask(self.app, self.definition, {**self.chosen, "kept_for": task_id}, self._promise)
 
     def with_key(self, key: str) -> _PromiseTask:
@@ -241,7 +255,10 @@ def _question_of(promise: Promise[Any], key: str | None) -> BoundTask[..., Any]:
 
 
 def _make_signature_stub(name: str, hint: Any) -> Callable[..., Any]:
-    """Return a function whose signature declares the promise's argument and result types. It is never called."""
+    """Return a function whose signature declares the promise's argument and result types. It is never called.
+
+    The parameter ``question`` is the prompt for whoever completes the promise, and ``hint`` is the type of the value.
+    """
 
     def stub(question: Any = None) -> Any: ...
 

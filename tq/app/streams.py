@@ -47,11 +47,15 @@ class PartPublisher:
         register_for_fork(self)
 
     def begin_anew(self) -> None:
-        """Initialize the state. This also runs in a forked child, which does not inherit the thread."""
+        """Create an empty buffer, without a sending thread. A forked child calls this again, because it has no such
+        thread.
+        """
         self._changed = threading.Condition()
         self._buffer: deque[Message] = deque()
         self._buffered_bytes = 0
+        # Whether the sending thread is running.
         self._is_running = False
+        # The (task ID, fencing token) of each running attempt that has streamed something.
         self._streaming_attempts: set[tuple[bytes, int]] = set()
 
     def publish(self, context: Context, part: Any) -> None:
@@ -78,6 +82,7 @@ class PartPublisher:
             # The client of `tq.testing` stores the part directly.
             simulated.hand_out(context.id_bytes, data, source)
             return
+        # Remember that this attempt has streamed, so that `end` tells the readers when it stops.
         self._streaming_attempts.add((context.id_bytes, context.fence))
         self._enqueue((context.queue, context.id, data, source))
 
@@ -149,6 +154,7 @@ def _with_sources(messages: list[Message]) -> list[tuple[str, str, bytes]]:
     for queue, id, data, source in messages:
         if source is not None and sources.get(id) != source:
             sources[id] = source
+            # The suffix on the task's ID tells a source message apart from a partial result.
             published.append((queue, id + SOURCE_KEY_SUFFIX, source.encode()))
         published.append((queue, id, data))
     return published
@@ -195,15 +201,21 @@ class Stream:
         self._events = StreamEvents(app, id, None if after is None else check_offset(after))
 
     def __iter__(self) -> Iterator[Any]:
+        """Yield the value of each partial result, and skip the events that report restarts and gaps."""
         return (event.value for event in self._events if event.kind == "part")
 
     async def __aiter__(self) -> AsyncIterator[Any]:
+        """Yield the value of each partial result, and skip the events that report restarts and gaps."""
         async for event in self._events:
             if event.kind == "part":
                 yield event.value
 
     def events(self) -> StreamEvents:
-        """Return an iterable of ``StreamEvent`` objects, which adds offsets, restarts and gaps to the values."""
+        """Return an iterable of ``StreamEvent`` objects instead of plain values.
+
+        The events include each partial result's offset. They also report when the task or a step has restarted, and
+        when partial results were lost.
+        """
         return self._events
 
 
@@ -249,6 +261,7 @@ class _Subscriber:
         ``handed_out``.
         """
         if self._codec is None:
+            # `client_call` calls the named method of the app's client. `parts=0` omits the task's payload and result.
             task = self._app.tasks.get((yield client_call(self._app, "get", self._task_id, parts=0)).type)
             self._codec = self._app.codec if task is None else task.definition.codec
         if _simulated_client(self._app) is not None:
@@ -261,6 +274,7 @@ class _Subscriber:
             page = self._page = yield client_call(self._app, "streamed", self._task_id, self._page or self._offset)
             parts, self.is_finished = page.entries, page.end is not None
         return [
+            # Only an event of the kind "part" has a value. The others report restarts and gaps.
             StreamEvent(
                 part.kind,
                 part.offset,

@@ -49,7 +49,8 @@ def hash_password(secret: str) -> bytes:
         encoded = secret.encode()
     except UnicodeEncodeError:  # This exception contains the secret, so it is not chained.
         raise InvalidRequest("a password must be valid UTF-8 text", detail={"field": "secret"}) from None
-    # tq-client installs neither package, and its users need to add only bcrypt.
+    # The client-only distribution includes neither bcrypt nor passlib. Without passlib, tq's own code creates the hash,
+    # so its users need to install only bcrypt.
     if find_spec("bcrypt") is None:
         raise Unsupported("cannot hash a chosen secret: bcrypt is not installed. Run `pip install bcrypt`")
     if find_spec("passlib") is None:

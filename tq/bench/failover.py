@@ -23,6 +23,7 @@ def measure_failovers_ms(nodes: int, profile: str, kills: int) -> Iterator[float
     """Kill the leader ``kills`` times, and yield the time from each kill until the next submission is accepted."""
     with BenchCluster(nodes, profile) as cluster:
         cluster.start_workers(WORKERS, SLOTS)
+        # The "feed" load submits batches of empty tasks as fast as the workers finish them.
         cluster.start_load(cluster.prepare_load("feed", LOAD_SECONDS, batch=FEED_BATCH, type=NOOP))
         for _ in range(kills):
             _wait_caught_up(cluster)
@@ -46,6 +47,8 @@ def _wait_caught_up(cluster: BenchCluster) -> None:
     while time.monotonic() < deadline:
         nodes = cluster.client.cluster_status()["nodes"]
         if all(node["reachable"] for node in nodes):
+            # The lag is the distance from the newest log entry on any node to the last one that the slowest node has
+            # applied.
             lag = max(node["last"] for node in nodes) - min(node["applied"] for node in nodes)
             if lag <= LAG_MAX and any(node["serving"] for node in nodes):
                 return

@@ -35,6 +35,7 @@ class PreauthLoad:
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.check_hostname = False
         self._context.verify_mode = ssl.CERT_NONE
+        # The first message of a TLS handshake, which is created once and reused.
         self._client_hello = self._begin_handshake()
 
     def _begin_handshake(self) -> bytes:
@@ -121,6 +122,7 @@ def main() -> None:
     options = parser.parse_args()
     raise_descriptor_limit()
     load = PreauthLoad(options.address)
+    # Tell the benchmark, which reads this process's output, that the load is starting.
     print(READY, flush=True)
     trio.run(load.run, options.kind, options.count, options.seconds)
 

@@ -58,11 +58,13 @@ def check_node(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Findi
     if not os.path.isdir(directory):
         yield Finding("disk", f"{directory} does not exist yet. The broker creates it on its first start")
         return
+    # Accept a network file system here, so that `_check_file_system` can report it.
     disk = RealDisk(directory, may_be_remote=True)
     yield from _check_owner(disk, config)
     yield _check_file_system(disk)
     yield _check_free_space(disk, config)
     yield _check_sync_latency(disk, config, clock)
+    # A running broker holds the directory's lock, so getting the lock shows that the broker is stopped.
     is_stopped = _try_lock(disk)
     try:
         yield _check_log(disk, is_stopped=is_stopped)
@@ -81,6 +83,7 @@ def _check_open_file_limit(config: Config) -> Finding:
     if descriptors == resource.RLIM_INFINITY:
         return Finding("descriptors", "there is no open file limit")
     try:
+        # The broker reserves descriptors for its files and its peers. This is how many remain for clients.
         possible = compute_budget(descriptors, configured, max(0, len(config.cluster.peers) - 1)).clients
     except ConfigError as error:
         return Finding("descriptors", error.message, is_problem=True)
@@ -96,6 +99,7 @@ def _check_open_file_limit(config: Config) -> Finding:
 
 def _check_certificates(config: Config, clock: Clock) -> Iterator[Finding]:
     """Yield the warnings about TLS certificates or, if there are none, the time until the earliest expiry."""
+    # The monitor only has to read the certificate files, so it gets no client listener and no peer network.
     certificates = CertificateMonitor(config, None, None, clock)
     if not certificates.expiry_times_s:
         return
@@ -167,6 +171,7 @@ def _check_sync_latency(disk: RealDisk, config: Config, clock: Clock) -> Finding
     except OSError as error:
         return Finding("syncs", f"cannot write to {disk.root}: {error.strerror}", is_problem=True)
     latencies_ms.sort()
+    # The second slowest sample serves as the p99. The election timeout is a range, whose lower end is used.
     p99_ms, election_ms = latencies_ms[-2], ELECTION_MS[config.cluster.profile][0]
     text = f"disk syncs take {latencies_ms[SYNC_SAMPLES // 2]:.1f} ms (median) and {p99_ms:.0f} ms (p99)"
     if p99_ms * 10 <= election_ms:

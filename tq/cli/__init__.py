@@ -12,6 +12,7 @@ def program() -> None:
     try:
         from tq.cli.main import main
     except KeyboardInterrupt:
+        # 130 is the conventional exit status after SIGINT.
         raise SystemExit(130) from None
     except ModuleNotFoundError as error:
         raise SystemExit(_format_missing_dependency(error)) from error

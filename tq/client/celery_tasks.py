@@ -119,6 +119,7 @@ def with_state(task: CeleryTask, stored_result: bytes | None) -> tuple[CeleryTas
 
     ``stored_result`` is the value in the key-value store under ``RESULT_KEY`` plus the task's Celery ID.
     """
+    # Read the state from the start of the JSON text, so that a large result need not be parsed.
     match = _STATE_PATTERN.match(stored_result or b"")
     if stored_result is None or match is None:  # There is no result, or Celery uses another serializer.
         return task, None
@@ -149,8 +150,10 @@ def build_resubmission(payload: bytes, arguments: bytes) -> bytes:
     if types != {"args": list, "kwargs": dict}:
         raise ValueError('the arguments of a Celery task must have the form {"args": [...], "kwargs": {...}}')
     message, args, kwargs = json.loads(payload), edited["args"], edited["kwargs"]
+    # Set the headers that belong to the original call to None.
     message["headers"] |= dict.fromkeys(("id", "root_id", "parent_id", "group", "group_index", "eta", "expires"))
     message["headers"] |= {"retries": 0, "argsrepr": repr(tuple(args)), "kwargsrepr": repr(kwargs)}
+    # `NO_TAG` makes the worker use the tq task's ID as the Celery ID when it decodes the message.
     message["properties"] |= {"delivery_tag": NO_TAG, "correlation_id": None, "expiration": None}
     message["body"] = json.dumps([args, kwargs, dict.fromkeys(("callbacks", "errbacks", "chain", "chord"))])
     return json.dumps(message).encode()
@@ -178,7 +181,9 @@ def _format_kwargs(text: str) -> str:
     pieces, depth, is_item_start = [], 0, True
     for match in _TOKEN_PATTERN.finditer(text[1:-1]):
         token = match[0]
+        # `match[1]` is set if the token is a quoted name followed by a colon, and holds the name.
         pieces.append(f"{match[1]}=" if match[1] and is_item_start and not depth else token)
+        # Track the nesting of brackets.
         depth += (token in "[({") - (token in "])}")
         is_item_start = token == ", "
     return "".join(pieces)
@@ -189,6 +194,8 @@ def _parse_body(payload: bytes) -> tuple[list[Any], dict[str, Any], dict[str, An
     if len(payload) > READ_BYTES_MAX:
         return None
     try:
+        # The payload is JSON, and its "body" is JSON text again. Celery embeds the callbacks, chain and chord as the
+        # third item.
         args, kwargs, embedded = json.loads(json.loads(payload)["body"])
     except (LookupError, RecursionError, TypeError, ValueError):
         return None

@@ -153,11 +153,13 @@ class Call:
         self.make_request = make_request
         self.started_ms = started_ms
         self.deadline_ms = deadline_ms
+        # The lock or event on which the caller sleeps, or None.
         self.waiter = waiter
         self.subscription: Subscription | None = None  # The subscription that this call opens.
         self.frame: bytes | None = None  # The encoded request, until it is sent.
         self.reply_type = 0  # The message type of the expected reply.
         self.done = False
+        # Whether the broker was asked to release the tasks in a reply that the caller never took.
         self.is_abandoned = False
         self.sent = False  # Whether the request was ever written to a connection.
         self.reply: Any = None
@@ -282,6 +284,7 @@ class ClientCore:
 
     def begin(self, call: Call) -> None:
         """Start a prepared call: send it immediately if possible, and otherwise queue it."""
+        # The request was invalid, so the call has already failed. Only its caller must still be woken.
         if call.done:
             self.finished.append(call)
         elif self.state is State.CLOSED:
@@ -324,7 +327,8 @@ class ClientCore:
         releases any tasks that it has leased.
 
         The message is never resent, and is skipped without a ready connection. That is safe, because a long poll ends
-        with its connection, and the worker's next claim reuses the sequence number and so receives the leased tasks.
+        with its connection. Leased tasks are not lost either: the worker's next claim has the same sequence number
+        (``seq``), so the broker treats it as a repeat and returns the same tasks.
         """
         if self.state is not State.READY:
             return
@@ -434,11 +438,13 @@ class ClientCore:
 
     def observe_index(self, index: int) -> None:
         """Record a log index from a reply. Later reads require at least this index."""
+        # The heap has one item, the highest index so far. This keeps the larger value atomically, without a lock.
         heappushpop(self.last_index_heap, index)
 
     @property
     def last_index(self) -> int:
         """The highest log index in any reply so far."""
+        # The value is kept in a one-item heap, which any thread can update atomically with `heappushpop`.
         return self.last_index_heap[0]
 
     # ---- Interface for the driver --------------------------------------------------------------------
@@ -459,6 +465,7 @@ class ClientCore:
             self._should_close = False
             return Close()
         self._requeue_due_retries(now_ms)
+        # Callers normally end their own calls at the deadline. After a grace period, clean up after those that did not.
         if now_ms >= self._next_overdue_check_ms:
             self._next_overdue_check_ms = now_ms + OVERDUE_GRACE_MS
             self._expire_overdue_calls(now_ms - OVERDUE_GRACE_MS)
@@ -474,9 +481,11 @@ class ClientCore:
                 if now_ms >= self._state_deadline_ms or not self.has_pending_work:
                     self.state = State.IDLE
                     return self.step()
+            # The handshake has timed out.
             case State.GREETING if now_ms >= self._state_deadline_ms:
                 self._fail_connection(f"{self.address} accepted the connection but did not respond")
                 return self.step()
+            # The client is leaving this broker, and the requests in flight have finished or run out of time.
             case State.LEAVING if now_ms >= self._state_deadline_ms or not self._in_flight:
                 self.on_connection_lost("the broker asked the client to reconnect")
                 return self.step()
@@ -499,11 +508,13 @@ class ClientCore:
     def on_connected(self, auth: list[str] | None = None) -> None:
         """Start the handshake on a newly opened socket by sending HELLO with the credentials."""
         if self.state is State.CLOSED:
+            # The client was closed while the socket was connecting.
             self._should_close = True
             return
         self._connection = Connection()
         self.state = State.GREETING
         self._state_deadline_ms = self._clock.monotonic_ms() + self._connect_timeout_ms(HELLO_REPLY_TIMEOUT_MS)
+        # The `NODES` feature tells the broker that this client accepts a list of the cluster's addresses.
         self._send(build_hello(self._name, auth, [NODES]))
 
     def on_connect_failed(self, reason: str) -> None:
@@ -524,6 +535,7 @@ class ClientCore:
             return
         if not error.retryable and (self.hello is None or isinstance(error, Unauthenticated)):
             self._permanent_rejection = error
+        # If the error names the leader, try its address next.
         self._addresses.prefer(error.leader, self._clock.monotonic_ms())
         self._fail_connection(f"{self.address}: {error.message}", has_responded=True)
 
@@ -630,7 +642,7 @@ class ClientCore:
             self._wrong_broker = f"{self.address}: {error}"
             self._fail_connection(self._wrong_broker, has_responded=True)
             return
-        # This is the first cluster ID that the client has seen.
+        # The client has not seen a real cluster ID yet. `NO_CLUSTER` is the ID of a node that has not joined a cluster.
         if self.cluster_id in (None, NO_CLUSTER):
             self.cluster_id = hello.cluster_id
         # The broker passed the check above, so its different ID belongs to a replacement cluster.
@@ -674,6 +686,7 @@ class ClientCore:
         if self.state is State.GREETING:
             self.on_rejected(error)
             return
+        # Even an error shows that the connection works, so losing it later causes no backoff.
         self._has_received_reply = True
         call = self._in_flight.pop(rid, None)
         if call is None:
@@ -711,6 +724,7 @@ class ClientCore:
         if call.rejected_on is not self._connection:
             call.rejected_on, call.rejected_since_ms = self._connection, now_ms
         self._retries.append((now_ms + self._apply_jitter(max(_retry_delay_ms(error), BACKOFF_MS_MIN)), call))
+        # `prefer` makes the leader's address the next one to try, and returns False if that address is unusable.
         if (error.leader != self.address and self._addresses.prefer(error.leader, now_ms)) or (
             self._has_multiple_brokers and now_ms - call.rejected_since_ms >= LEADERLESS_SWITCH_MS
         ):
@@ -759,6 +773,7 @@ class ClientCore:
 
     def _resubscribe(self, subscription: Subscription) -> None:
         """Reopen an event subscription after its last received event, unless that request is already pending."""
+        # The broker no longer knows the subscription by its old request ID.
         subscription.rid = None
         if subscription.call is None or subscription.call.done:
             self.subscribe(subscription, None)

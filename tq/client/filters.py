@@ -129,6 +129,8 @@ def encode_filters(clock: Clock, filters: Filters) -> dict[str, Any]:
         if moment is not None:
             values[field] = absolute_ms(name, moment)
     older_than = filters.get("older_than")
+    # `older_than` is a duration since the task finished. It shares a wire field with the absolute cutoff, so the
+    # earlier of the two times applies.
     if older_than is not None:
         before_ms = max(0, clock.wall_ms() - to_bounded_milli("older_than", older_than, 0, limits.TIME_MS_MAX))
         values["ended_before_ms"] = min(before_ms, values.get("ended_before_ms", before_ms))

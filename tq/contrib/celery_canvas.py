@@ -97,7 +97,9 @@ class Canvas(CeleryEmulation):
         """Submit the canvas. Raises Unsupported for arguments and options, which belong on its signatures."""
         names = [name for name, value in options.items() if value is not None]
         if names:
-            translate_submit_options(options, priority_step=0)  # Do not advise an option that signatures reject too.
+            # This call only validates. It raises for an option that signatures do not support either, for which the
+            # advice below would be wrong.
+            translate_submit_options(options, priority_step=0)
             raise Unsupported(
                 f"a {type(self).__name__} does not accept {' or '.join(names)}. Set options on its signatures: "
                 f"`task.s(...).set({', '.join(f'{name}=...' for name in names)})`"
@@ -153,6 +155,7 @@ class Signature(Canvas):
         return AsyncResult(handle.app, handle)
 
     def bound(self) -> BoundTask[..., Any]:
+        """Return the underlying tq task with this signature's options, such as its queue, applied."""
         return self.task.with_options(self.options)
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
@@ -218,6 +221,9 @@ class chord(Canvas):
         return self.body.flow(self.header.flow(before))
 
     def __call__(self, body: Canvas | None = None) -> Any:
+        """Submit the chord, with ``body`` if it is given, as in Celery's ``chord(header)(body)``. Return its result
+        object.
+        """
         with_body = chord(self.header, body or self.body)
         with_body.errbacks = self.errbacks
         return with_body.apply_async()
@@ -231,12 +237,16 @@ def build_starmap(task: CeleryTask, items: Iterable[Any]) -> group:
 def chunks(task: CeleryTask, items: Iterable[Any], size: int) -> group:
     """Return a group with one call of ``task`` for each tuple of arguments, nested in groups of up to ``size``."""
     rest = iter(items)
+    # Take `size` items at a time, until that gives an empty list.
     parts = iter(lambda: list(itertools.islice(rest, size)), [])
     return group([build_starmap(task, part) for part in parts])
 
 
 def wrap_handle(app: App, handle: TaskHandle[Any], before: Sequence[TaskHandle[Any]] | None = None) -> AsyncResult:
-    """Wrap a task handle in an ``AsyncResult``, or a group handle in a ``GroupResult``."""
+    """Wrap a task handle in an ``AsyncResult``, or a group handle in a ``GroupResult``.
+
+    ``before`` lists the earlier tasks of the handle's chain. By default, they are taken from the handle.
+    """
     return (GroupResult if isinstance(handle, GroupHandle) else AsyncResult)(app, handle, before)
 
 
@@ -328,6 +338,7 @@ def _iter_members(client: Client, group: str) -> Iterator[TaskInfo]:
 def _iter_nested_members(client: Client, group: str) -> Iterator[TaskInfo]:
     """Yield the group's tasks, including those of nested groups."""
     for info in _iter_members(client, group):
+        # Only a group has member counts, so this is a task.
         if info.members is None:
             yield info
         else:

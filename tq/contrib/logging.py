@@ -30,7 +30,7 @@ class TaskFilter:
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Add the task attributes to ``record`` and return True."""
+        """Add the task attributes to ``record``, and return True. Outside a task, each attribute is ``"-"``."""
         context = CURRENT.get(None)
         record.task_id = NONE if context is None else context.id
         record.task_type = NONE if context is None else context.type

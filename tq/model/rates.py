@@ -40,6 +40,7 @@ class Rate(NamedTuple):
     @property
     def interval_ns(self) -> int:
         """The time between two starts, rounded up so that the rate is never exceeded."""
+        # `_NS` is the nanoseconds per millisecond, and `-(-a // b)` divides and rounds up.
         return -(-self.per_ms * _NS // self.starts)
 
     def available(self, moment_ns: int, now_ms: int) -> int:
@@ -52,7 +53,11 @@ class Rate(NamedTuple):
         return max(0, (now_ns + self.burst * interval_ns - max(moment_ns, now_ns)) // interval_ns)
 
     def consume(self, moment_ns: int, now_ms: int, count: int) -> int:
-        """Return the GCRA limiter's state (``moment_ns``) after ``count`` starts. A negative count refunds starts."""
+        """Return the limiter's state after ``count`` more tasks have started. A negative count refunds starts.
+
+        The state, ``moment_ns``, is the time at which a full burst is available again. Each start moves that time
+        forward by one interval, counting from now at the earliest.
+        """
         return max(0, max(moment_ns, now_ms * _NS) + count * self.interval_ns)
 
     def adopt(self, moment_ns: int, now_ms: int) -> int:
@@ -65,7 +70,11 @@ class Rate(NamedTuple):
         return min(moment_ns, now_ms * _NS + self.burst * self.interval_ns)
 
     def next_start_ms(self, moment_ns: int) -> int:
-        """Return the earliest time at which the next task may start."""
+        """Return the earliest time at which the next task may start, rounded up to a millisecond.
+
+        ``moment_ns`` is the limiter's state: the time at which a full burst is available again. One start is restored
+        per interval, so the first is available ``burst - 1`` intervals before then.
+        """
         return max(0, -(-(moment_ns - (self.burst - 1) * self.interval_ns) // _NS))
 
 
@@ -74,6 +83,7 @@ def parse(field: str, text: Any) -> Rate:
     match = _TEXT.fullmatch(text) if text.__class__ is str else None
     if match is None:
         raise InvalidRequest.of(field, text, f"must be {SYNTAX_HINT}")
+    # For "100/5m burst 20", the pattern's groups are 100, 5, "m" and 20. The second and the last are optional.
     starts, per_ms = int(match[1]), int(match[2] or 1) * _UNITS[match[3]]
     if not (1 <= starts <= limits.RATE_STARTS_MAX and 1 <= per_ms <= limits.RATE_PER_MS_MAX):
         raise InvalidRequest.of(

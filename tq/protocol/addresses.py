@@ -58,7 +58,10 @@ def _split_list(brokers: str | Iterable[str]) -> list[str]:
 
 
 def _split_userinfo(text: str) -> tuple[str, str]:
-    """Split an address into its userinfo and its location, and validate its scheme."""
+    """Split ``scheme://userinfo@host:port`` into ``userinfo`` and ``host:port``, and validate the scheme.
+
+    The scheme and the userinfo are optional. The path of a Unix socket is returned whole, even if it contains ``@``.
+    """
     scheme, separator, rest = text.rpartition("://")
     if rest.startswith(UNIX):
         return "", rest
@@ -110,6 +113,7 @@ class AddressRotation:
         self._skip_until_ms: dict[Address, int] = {}  # Until when to ignore leader hints to each failed address.
 
     def __len__(self) -> int:
+        """Return the number of configured addresses, without those that brokers have reported."""
         return len(self._configured)
 
     def __str__(self) -> str:
@@ -175,6 +179,7 @@ class AddressRotation:
             # Switch once every known address has been tried, and the pinned cluster has had time to respond.
             if not self.should_keep_searching and search.has_waited(self.pin, now_ms):
                 self.pin.replace(hello.cluster_id, address)
+        # This raises `WrongBroker` unless the broker belongs to the cluster that is now pinned.
         self.pin.check(hello, address)
         # The broker belongs to the pinned cluster, which ends the search. A node without a cluster proves nothing.
         if hello.cluster_id != NO_CLUSTER:
@@ -201,6 +206,7 @@ class AddressRotation:
         switch.
         """
         if self._replacement_search is not None:
+            # Start the search again with no address tried, but keep the time at which it began.
             self._replacement_search = ReplacementSearch(self._replacement_search.since_ms)
 
     def learn(self, nodes: Nodes, cluster_id: bytes) -> None:
@@ -249,6 +255,7 @@ class AddressRotation:
         The address is ignored if it is invalid or has failed recently. It is also ignored by a client on a Unix socket.
         Such a client stays with its local node, which forwards requests to the leader.
         """
+        # An address is (host, port), and the host of a Unix socket starts with `UNIX`.
         if leader is not None and not self._configured[0][0].startswith(UNIX):
             try:
                 hint = parse_one(leader)
@@ -266,9 +273,10 @@ def _is_local(address: Address) -> bool:
 
 
 def backoff_ms(failures: int, jitter: int) -> int:
-    """Return the delay after ``failures`` consecutive failed connections, which must be at least 1.
+    """Return the delay before the next connection attempt. ``failures`` counts the consecutive failures, from 1.
 
-    The delay doubles with each failure. ``jitter`` is a random non-negative integer that randomizes half of it.
+    The full delay doubles with each failure. ``jitter`` is a random non-negative integer, which selects between 50 and
+    100% of the full delay.
     """
     full_ms = min(BACKOFF_MS_MIN << min(failures - 1, 10), BACKOFF_MS_MAX)
     return full_ms // 2 + jitter % (full_ms // 2 + 1)

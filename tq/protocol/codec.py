@@ -128,8 +128,10 @@ def _reject_shape(
 
 
 def _reject_unknown(type_: int, body: bytes) -> NoReturn:
-    """Raise Unsupported for an unknown request, which may come from a later version, or ProtocolError for any other
-    type.
+    """Raise the error for a message of an unknown type.
+
+    An unknown request may come from a newer client, so only that request fails, with ``Unsupported``. The body is
+    parsed just to find the request ID for the error reply. Any other type raises ``ProtocolError``.
     """
     if not 0 < type_ <= REQUEST_TYPE_MAX:
         raise ProtocolError(f"unknown message type {type_:#04x}")
@@ -162,6 +164,7 @@ def _list_message_classes() -> list[type[Message]]:
     ``__subclasses__`` would also return the original classes that attrs replaced, until they are garbage collected.
     """
     classes = [cls for cls in vars(messages).values() if isinstance(cls, type) and issubclass(cls, messages.Message)]
+    # Base classes have no type number of their own.
     return [cls for cls in classes if "TYPE" in cls.__dict__]
 
 

@@ -67,6 +67,7 @@ class FrameReader:
         self._offset = 0
         self._parts: list[bytearray] = []  # the body of a frame that spans several reads
         self._received_bytes = 0  # the total size of _parts
+        # The type of that frame, and how many bytes of its body have not arrived.
         self._body_type = 0
         self._missing_bytes = 0
 
@@ -79,6 +80,7 @@ class FrameReader:
         """Return the next frame's type and body, or None if more bytes are needed. Raises ProtocolError for an invalid
         length.
         """
+        # An earlier call received only part of a frame.
         if self._missing_bytes:
             return self._continue_frame()
         data, offset = self._data, self._offset
@@ -98,6 +100,7 @@ class FrameReader:
         if end <= len(data):
             self._offset = end
             return type_, data[offset + HEADER_BYTES : end]
+        # The body is incomplete. Keep what has arrived, for `_continue_frame` to complete.
         self._buffer(memoryview(data)[offset + HEADER_BYTES :])
         self._body_type = type_
         self._missing_bytes = end - len(data)
@@ -126,6 +129,7 @@ class FrameReader:
         An example is ``"4 of its 20 bytes"``. The text is empty if no frame is partly received.
         """
         if self._missing_bytes:
+            # A frame's length includes one type byte in addition to the body.
             return f"{self._missing_bytes:,} of its {self._missing_bytes + self._received_bytes + 1:,} bytes"
         return "" if self.is_at_boundary else "part of its 5-byte header"
 

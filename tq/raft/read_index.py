@@ -20,7 +20,8 @@ class ReadIndexQueue:
 
     def __init__(self) -> None:
         self._last_ticket = 0
-        self._waiting: deque[tuple[int, int, int]] = deque()  # ticket, index, round
+        # For each read: its identifying number (ticket), its commit index, and the heartbeat round that it waits for.
+        self._waiting: deque[tuple[int, int, int]] = deque()
         self._results: list[ReadResult] = []
 
     def add(self, index: int, round_: int, confirmed_round: int) -> int:
@@ -50,6 +51,7 @@ class ReadIndexQueue:
 
     def fail_all(self) -> None:
         """Fail all waiting reads, because this node is no longer the leader."""
+        # A ticket is the number that identifies a read. A result with the index None means that the read failed.
         self._results += [ReadResult(ticket, None) for ticket, _, _ in self._waiting]
         self._waiting.clear()
 

@@ -58,6 +58,7 @@ class SnapshotId:
 
     @property
     def name(self) -> str:
+        """The snapshot's file name without a suffix. The index is zero-padded, so that names sort by log index."""
         return f"{self.index:020d}-{self.term}-{self.size}-{self.digest.hex()}"
 
     @classmethod
@@ -116,6 +117,7 @@ def new_digest() -> hashlib.blake2b:
 def find_pending_id(disk: Disk) -> SnapshotId | None:
     """Return the id of the complete snapshot that is waiting to be installed, or None. Only its file name is read."""
     names = [name for name in disk.list(DIRECTORY) if name.endswith(_COMPLETE_SUFFIX)]
+    # A name starts with the zero-padded log index, so the last name is that of the newest snapshot.
     return SnapshotId.from_name(names[-1].removesuffix(_COMPLETE_SUFFIX)) if names else None
 
 
@@ -295,6 +297,7 @@ class IncomingSnapshot:
         if is_new:
             self._disk.sync_directory(DIRECTORY)
         file_size = file.size()
+        # A file that is larger than the snapshot cannot be valid, so none of it is kept.
         synced_size = (
             0
             if file_size > snapshot_id.size

@@ -96,7 +96,8 @@ class SimClient:
         # The broker has stopped handling this client's requests because too many responses are unread. It may still
         # have requests in its buffer.
         self._is_broker_paused = False
-        # The broker's end of the connection.
+        # The broker's end of the connection. It adds itself to ``unflushed`` when it has output, and calls
+        # ``release_undelivered`` for leased tasks that it could not deliver. ``connections`` is an ordered set.
         self.connection = Connection(self.socket, "client", broker.unflushed, broker.release_undelivered)
         broker.connections[self.connection] = None
 
@@ -122,6 +123,7 @@ class SimClient:
         self.socket.to_client.clear()
         if data:
             self.protocol.receive_data(data)
+        # Empty data tells the protocol that the stream has ended.
         if self.socket.is_closed:
             self.protocol.receive_data(b"")
         while True:
@@ -163,6 +165,7 @@ class SimClient:
             return False
         if self.connection.unsent_bytes > framing.READ_PAUSE_BYTES and not socket.is_broken:
             return False
+        # A broker that paused reading (`_is_broker_paused`) may still have requests in its own buffer.
         return bool(socket.to_broker or socket.is_client_closed or socket.is_broken or self._is_broker_paused)
 
     def serve(self) -> None:

@@ -98,12 +98,14 @@ class FaultInjector:
     # ---- processes and machines -----------------------------------------------------------------------
 
     def _kill(self, host: Host) -> bool:
+        """Kill the host's process. Return False if it is already down."""
         if host.is_up:
             host.kill()
             return True
         return False
 
     def _lose_power(self, host: Host) -> bool:
+        """Cut the host's power. Return False if it is already down."""
         if host.is_up:
             host.lose_power()
             return True
@@ -115,6 +117,7 @@ class FaultInjector:
             return False
         try:
             self.cluster.stop(host.name)
+        # A power loss that was scheduled earlier has struck during the shutdown.
         except PowerLoss:
             host.lose_power()
         return True
@@ -184,6 +187,7 @@ class FaultInjector:
                     host.node.transfer_leadership()
                 except (NotLeader, Backpressure, InvalidRequest):
                     return False
+                # Run the node immediately, so that it acts on the request.
                 host.wake_ms = self.cluster.now_ms
                 return True
         return False
@@ -203,6 +207,7 @@ class FaultInjector:
         host.disk.fail_sync(self.random.below(3))
 
     def _fill_disk(self, host: Host) -> None:
+        """Leave fewer than 5,000 bytes free on the host's disk, so that its writes soon fail."""
         host.disk.fill_after(self.random.below(5_000))
 
     def _repair_disk(self, host: Host) -> None:

@@ -40,7 +40,9 @@ class SimPeers:
             get_ident=identity.build_ident, peers=peer_ids, secret=SECRET, validate_peer=identity.validate_peer, on_message=on_message,
             on_change=on_change, on_peer_exit=on_peer_exit, stop=self._request_close, clock=clock, random=random,
         )  # fmt: skip
+        # Reconnect when this node's identity changes, so that the peers receive the new one.
         identity.on_change = self.table.reconnect_outbound
+        # Returns whether this node has a peer's current address. If not, connection attempts fail.
         self._has_address_of = has_address_of
         self._clock = clock
         self._network = network
@@ -58,6 +60,7 @@ class SimPeers:
         ``handle`` is the connection's protocol state, which exists only once the connection is established.
         """
         connection, kind = arrival.connection, arrival.kind
+        # The data has left the simulated socket buffer, which lets the sender write more.
         connection.unread[self.name] -= len(arrival.data)
         handle = self._handles.get(connection)
         if kind is SegmentKind.SYN:
@@ -74,6 +77,7 @@ class SimPeers:
                 self._network.send(
                     self._simulation_ms(), connection, self.name, handle.protocol.build_bye(error.message)
                 )
+            # The peer has rejected this node with a BYE frame. Keep the reason for tests.
             if handle.protocol.bye_reason is not None:
                 self.refusals.append(handle.protocol.bye_reason)
             if handle.protocol.is_closed:
@@ -91,9 +95,11 @@ class SimPeers:
                     continue
                 connection = self._network.connect(self._simulation_ms(), self.name, peer)
                 self._outbound[peer] = connection, now_ms + limits.PEER_HANDSHAKE_MS
+        # An outbound connection has no handle until the peer accepts it.
         for connection, deadline_ms in list(self._outbound.values()):
             if connection not in self._handles and now_ms >= deadline_ms:
                 self._close(connection, "the connection attempt timed out")
+        # Run the handshake and keepalive timers of the established connections.
         for connection, handle in list(self._handles.items()):
             if now_ms >= handle.protocol.next_deadline_ms:
                 handle.protocol.tick()
@@ -119,6 +125,7 @@ class SimPeers:
 
     def _is_outbound(self, connection: SimConnection) -> bool:
         """Return whether ``connection`` is this node's current outbound connection to its peer."""
+        # `listener` is the node that accepts the connection. `_outbound` maps each peer to (connection, deadline).
         return self._outbound.get(connection.listener, (None, 0))[0] is connection
 
     def _request_close(self, peer: str) -> None:
@@ -134,7 +141,11 @@ class SimPeers:
             self._close(self._to_close.pop(0), None)
 
     def _close(self, connection: SimConnection, reason: str | None, *, is_refused: bool = False) -> None:
-        """Close a connection and notify the peer table."""
+        """Close a connection and notify the peer table.
+
+        ``is_refused`` means that the peer refused the connection attempt. ``connection.listener`` is the name of the
+        node that accepts the connection, which for an outbound connection is the peer.
+        """
         handle = self._handles.pop(connection, None)
         is_outbound = self._is_outbound(connection)
         if handle is None and not is_outbound:

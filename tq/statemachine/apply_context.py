@@ -86,6 +86,7 @@ class ApplyContext:
         queue_limits: QueueLimits,
     ) -> None:
         self.txn = txn
+        # The version of the log format in which this entry was written.
         self.format = format_
         self.state_format = state_format  # The highest format applied so far, including this entry's.
         self.settings = settings
@@ -123,6 +124,7 @@ class ApplyContext:
         self.sessions_opened: list[bytes] = []
         self.sessions_ended: list[bytes] = []
         self.api_keys_changed: list[str] = []
+        # The keys that changed in the key-value store.
         self.values_changed: list[str] = []
 
     def next_position(self) -> tuple[int, int]:

@@ -155,7 +155,11 @@ class Command:
 
     @property
     def preferred_format(self) -> int:
-        """The format with the best rules for this command, which the leader uses once all voters support it."""
+        """The version of the log format in which to write this command, if all voters support that version.
+
+        By default this is the minimum, ``format``. A command overrides it if a newer version applies it with improved
+        rules.
+        """
         return self.format
 
 
@@ -169,10 +173,15 @@ class Submit(Command):
 
     @property
     def format(self) -> int:
+        """The oldest version of the log format that supports all options of the submitted tasks."""
         return format_of(self.specs)
 
     @property
     def preferred_format(self) -> int:
+        """The version of the log format in which to write this command, if all voters support that version.
+
+        This can be newer than the minimum, because a later version has improved rules for tasks with dependencies.
+        """
         return format_of(self.specs, PREFERRED_FORMAT)
 
 
@@ -398,6 +407,10 @@ class JobStart(Command):
 
     @property
     def format(self) -> int:
+        """The oldest version of the log format that can hold this command.
+
+        Later versions added fields to the encoded filter, so the filter's length determines the version.
+        """
         return FORMAT_BY_FILTER_LENGTH.get(len(self.filter), 1)
 
 
@@ -432,6 +445,7 @@ class JobBegin(JobStart):
 
     @property
     def format(self) -> int:
+        """The oldest log format version that has both this command (``SINCE``) and all fields of its filter."""
         return max(self.SINCE, super().format)
 
 
@@ -488,6 +502,7 @@ class QueueSet(Command):
 
     @property
     def format(self) -> int:
+        """The oldest version of the log format that supports all the settings that this command changes."""
         return required_settings_format(self.changes)
 
 
@@ -716,7 +731,11 @@ class Audited(Command):
 
     @property
     def format(self) -> int:
-        """The lowest log entry format for the wrapped command. Only RESOLVE is newer than this wrapper."""
+        """The oldest version of the log format that can hold this wrapper and its command.
+
+        ``SINCE`` is the version that introduced a command. RESOLVE is the only wrapped command that is newer than the
+        wrapper.
+        """
         return Resolve.SINCE if self.command[:1] == [Op.RESOLVE] else self.SINCE
 
 
@@ -892,6 +911,11 @@ class NotesChange(Command):
 
     @property
     def format(self) -> int:
+        """The oldest version of the log format that can hold this command.
+
+        That is the version that introduced it (``SINCE``), unless a change has the optional rank field, which version 4
+        added.
+        """
         return 4 if any(len(item) == RANKED_NOTE_LENGTH for item in self.items) else self.SINCE
 
 

@@ -72,6 +72,7 @@ class LmdbTxn:
 
     def __init__(self, owner: LmdbStore) -> None:
         self._owner = owner
+        # An estimate of how much the next commit must write.
         self.dirty_bytes = 0
 
     def rebind(self, txn: Any, databases: list[Any]) -> None:
@@ -85,6 +86,7 @@ class LmdbTxn:
         self._cursors = cursors
         self._gets = [cursor.get for cursor in cursors]
         self._puts = [cursor.put for cursor in cursors]
+        # The new transaction has nothing to commit yet.
         self.dirty_bytes = 0
 
     def get(self, table: Table, key: bytes) -> bytes | None:
@@ -285,6 +287,8 @@ class LmdbStore:
                 lmdb_file.create_store(disk, directory, self._map_bytes)
             disk.sync_directory()
             file = lmdb_file.open_file(disk, f"{directory}/{lmdb_file.FILE_NAME}")
+            # LMDB maps the file into memory. If the file were shorter than its header declares, a read could cause
+            # SIGBUS.
             lmdb_file.extend_file(file, path)
             environment = lmdb_file.open_environment(disk.real_path(directory), self._map_bytes)
             environment.sync(True)
@@ -317,6 +321,7 @@ class LmdbStore:
 
     @property
     def dirty_bytes(self) -> int:
+        """An estimate of how many bytes the next checkpoint must write."""
         return self._txn.dirty_bytes
 
     def checkpoint(self, applied_index: int) -> None:
@@ -342,6 +347,7 @@ class LmdbStore:
             if portability.IS_MACOS:
                 self._environment.sync(True)
         except lmdb.MapFullError as error:
+            # The failed commit has ended the transaction, so begin a new one.
             self._begin()
             raise StoreFull from error
         except lmdb.Error as error:
@@ -417,7 +423,8 @@ class LmdbStore:
     def adopt(self, intake: StoreIntake) -> None:
         """Replace the store's file with the fully received snapshot in ``intake``, and reopen the store.
 
-        Uncommitted changes are discarded, and copies in progress are aborted.
+        Uncommitted changes are discarded. Copies of the old store that are in progress, for snapshots or backups, are
+        aborted.
         """
         assert isinstance(intake, LmdbIntake)
         self._check_open()
@@ -434,6 +441,11 @@ class LmdbStore:
         self._open()
 
     def statistics(self) -> StoreStatistics:
+        """Return the store's sizes, row counts and checkpoint timings.
+
+        ``readers`` is the number of copies in progress for snapshots or backups, and ``readers_ended`` is the number
+        that the store has aborted.
+        """
         self._check_open()
         info = self._environment.info()
         stats = [self._inner.stat(database) for database in self._databases]
@@ -468,6 +480,7 @@ class LmdbStore:
 
     def fail(self, error: lmdb.Error) -> NoReturn:
         """Raise the tq error for an LMDB error. Every error except a full map makes the store unusable."""
+        # Once the memory map is full, LMDB rejects all further use of the transaction with `BadTxnError`.
         if isinstance(error, lmdb.MapFullError) or (self._is_map_full and isinstance(error, lmdb.BadTxnError)):
             self._is_map_full = True
             raise StoreFull from error

@@ -88,6 +88,10 @@ class HistoryRecorder:
     # ---- requests ---------------------------------------------------------------------------------------------
 
     def begin_request(self, make: RequestFactory) -> PendingRequest:
+        """Return a record of a client's request and its start time, which ``record_response`` later completes.
+
+        ``make`` builds the message from a request ID. The ID is irrelevant to the checkers, so 1 is used.
+        """
         return PendingRequest(make(1), self.next_timestamp())
 
     def record_response(self, call: Call) -> None:
@@ -103,10 +107,12 @@ class HistoryRecorder:
         # Without a reply, the request may still take effect later.
         end = None if reply is None else self.next_timestamp()
         index = getattr(reply, "index", None)
+        # Record the reply's log index, which shows how recent a state the client has seen.
         if index and end is not None:
             self.records.seen.append(history_records.SeenIndex(CLIENT, request.start, end, index))
         match request.message:
             case m.SubmitTask(specs=raw_specs, groups=groups):
+                # The first field of a group is its ID.
                 self._group_ids.update([group[0] for group in groups or []])
                 self._record_submit(request, raw_specs, reply, end)
             case m.GetTask(id=id, min_index=min_index) | m.WaitTask(id=id, min_index=min_index):
@@ -190,9 +196,12 @@ class HistoryRecorder:
     def _record_report(self, start: int, end: int | None, item: list[Any], answer: str | None) -> None:
         """Record the outcome that a worker reported for an attempt. ``answer`` is the broker's response, if known."""
         id, fence, outcome, body = item
+        # FOLLOW means that the task delegated to another task, and WAIT that it was suspended. Either can tie its fate
+        # to that of another task, which the final checks must allow for.
         self._has_task_awaited_another |= outcome in (FOLLOW, WAIT)
         if outcome == CONTINUE:  # The checkers do not model tasks that continue as new.
             self._ids_excluded_from_checks.add(id.hex())
+        # The checkers need only a completed task's result, and whether a suspended task had made progress.
         recorded_body = None
         if outcome == COMPLETE:
             recorded_body = bytes(body[COMPLETE_RESULT]).hex()
@@ -214,6 +223,7 @@ class HistoryRecorder:
         if not context.headers.keys().isdisjoint(BROKER_SUBMITTED_HEADERS) and attempt.id not in self._broker_submitted:
             self._broker_submitted.add(attempt.id)
             self._record_broker_submit(attempt)
+        # A grant is the checkers' record of a lease. `ran` says that the task's function was started.
         grant = history_records.Grant(
             by=worker,
             start=None,  # The time of the claim is unknown.
@@ -248,6 +258,7 @@ class HistoryRecorder:
         # The task does not fit this worker's version of the app. It fails if no other worker takes it.
         if outcome[OUTCOME_KIND] == MISMATCHED:
             outcome = (FAIL, outcome[OUTCOME_BODY])
+        # `OUTCOME_NAMES` lists the kinds of outcomes that the checkers know. Others are not recorded.
         if outcome[OUTCOME_KIND] in OUTCOME_NAMES:
             item = [attempt.id, attempt.fence, outcome[OUTCOME_KIND], outcome[OUTCOME_BODY]]
             self._record_report(start=self.next_timestamp(), end=None, item=item, answer=None)
@@ -264,6 +275,7 @@ class HistoryRecorder:
             if isinstance(message, m.Remember):  # This message stores step records.
                 for id, fence, number, _row, _undo, has_progressed in message.items:
                     if has_progressed:
+                        # `further` marks the write as progress. The checkers need no other details of it.
                         write = history_records.StepWrite(
                             by=CLIENT, start=self.next_timestamp(), end=None, index=None, id=id.hex(), fence=fence,
                             number=number, data="", further=True, undo=None, answer=None,
@@ -289,6 +301,7 @@ class HistoryRecorder:
             if any(change.verb == "retry" and change.error is None for change in history.changes):
                 self._record_change_for_all("retry", start=0)
         excluded = set(self._ids_excluded_from_checks)
+        # The results that workers reported, for completed tasks whose result the broker no longer stores.
         bodies = {(report.id, report.fence): report.body for report in history.reports if report.outcome == "complete"}
         for id, start in {submit.id: submit.start for submit in history.submits if submit.id not in excluded}.items():
             try:
@@ -300,10 +313,12 @@ class HistoryRecorder:
             history.finals.append(_final_record(id, task, bodies))
             if task["replaced_by"] is not None:
                 self._debounce_replacements[id] = task["replaced_by"].hex()
+        # Check a copy of the history without the excluded tasks.
         checked = attrs.evolve(history)
         for name in ("submits", "grants", "reports", "reads", "changes"):
             setattr(checked, name, [record for record in getattr(history, name) if record.id not in excluded])
         checked.submits = [self._effective_submit(submit) for submit in checked.submits]
+        # A test may end before its tasks do. With `drained=False`, an unfinished task does not count as lost.
         return [str(violation) for violation in check(checked, drained=False)]
 
     def _effective_submit(self, submit: history_records.Submit) -> history_records.Submit:
@@ -362,6 +377,7 @@ def _final_record(id: str, task: TaskView, bodies: dict[tuple[str, int], str | N
     ``bodies`` holds the results that workers reported, by task ID and fencing token. It supplies the result of a
     completed task if the broker no longer stores it.
     """
+    # Keep only real attempts, which have a fencing token. A "stale" row records a report that was rejected as too late.
     rows = [row for row in task["history"] if row["fence"] and row["outcome"] != "stale"]
     body = bodies.get((id, task["fence"])) if task["result"] is None else bytes(task["result"]).hex()
     if task["state"] != "completed":

@@ -50,8 +50,11 @@ class CrashInjector:
     """
 
     def __init__(self, crash_at: int) -> None:
+        # The number of writes so far.
         self.count = 0
+        # The ID of the task under test.
         self.task_id = b""
+        # The number of the write before which the worker crashes, counted from 1.
         self._crash_at = crash_at
 
     def count_writes(self, messages: list[m.Message]) -> bool:
@@ -166,6 +169,7 @@ class Worker:
         if when == "handled":
             self._kill_when = "handled"
             return
+        # `stack` lists the attempts whose `def` functions are being executed, on any simulated worker.
         is_called_by_own_task = any(
             attempt in self.core.attempts.running.values() for attempt in self._runtime.sync_handlers.stack
         )
@@ -190,6 +194,7 @@ class Worker:
         if not self.is_up:
             return
         self.core.drain()
+        # Run the simulation until the worker has closed its session, and then until its task functions have returned.
         self._runtime.drive(lambda: self.core.state is WorkerState.STOPPED, DRAIN_S + CLOSE_TIMEOUT_S)
         self._runtime.drive(lambda: not self.core.attempts.running, STOP_TIMEOUT_S)
         self._shut_down()
@@ -207,6 +212,10 @@ class Worker:
 
     @property
     def sleeping(self) -> int:
+        """The number of coroutines that are waiting for this worker, which is always 0.
+
+        The simulation reads this from all clients and workers, but coroutines wait only for clients.
+        """
         return 0
 
     @property
@@ -275,6 +284,7 @@ class Worker:
         if connection.rejection is not None:
             raise connection.rejection
         messages = core.step()
+        # `writes` counts the step records and outcomes that the worker sends, and returns True at the chosen one.
         if self.writes is not None and self.writes.count_writes(messages):
             for attempt in core.attempts.running.values():
                 attempt.context.cancel()
@@ -304,6 +314,7 @@ class Worker:
             if attempt.handler.is_async:
                 self._get_loop(attempt.handler.executor).start(attempt, self._on_finished)
             else:
+                # The last argument keeps the function from starting while this worker is frozen.
                 self._runtime.sync_handlers.start(attempt, self._on_finished, lambda: self._is_frozen and self.is_up)
         while attempts.to_stop:
             self._stop_attempt(attempts.to_stop.pop(0))
@@ -393,8 +404,10 @@ class Worker:
         for handler in handlers:
             in_process.add(attrs.evolve(handler, executor="thread") if handler.executor == "process" else handler)
         validate_middleware(middleware, in_process)
+        # The plan divides the resources into synchronous ones (`process`) and those for each event loop.
         resource_plan = plan_resources(in_process, factories)
         resources = create_resources(resource_plan.process, factories, self._stack)
+        # The executor "async" runs on trio.
         for executor, names in (("async", resource_plan.trio), ("asyncio", resource_plan.asyncio)):
             if names:
                 loop = self._get_loop(executor)
@@ -433,6 +446,7 @@ class Worker:
         self._shut_down()
 
     def _shut_down(self) -> None:
+        """Disconnect the worker, and remove it from the clients and workers that the simulation runs (``actors``)."""
         self.is_up = False
         self._connection.disconnect()
         self._heartbeat_connection.disconnect()

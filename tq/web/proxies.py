@@ -77,14 +77,17 @@ class ForwardedHeadersMiddleware:
 def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
     """Parse an IP address that may have a port, as some proxies send it. Returns None if it is invalid."""
     text = text.strip()
+    # Remove the port from "[IPv6]:port" or "IPv4:port".
     if text.startswith("["):
         text = text[1:].partition("]")[0]
     elif text.count(":") == 1:
         text = text.partition(":")[0]
     try:
+        # Ignore an IPv6 zone, such as "%eth0".
         address = ip_address(text.partition("%")[0])
     except ValueError:
         return None
+    # Convert an address such as ::ffff:10.0.0.1 to IPv4, so that it matches IPv4 networks.
     return getattr(address, "ipv4_mapped", None) or address
 
 

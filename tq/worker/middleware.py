@@ -123,7 +123,12 @@ class Observer(Middleware):
     """
 
     def failed_inside(self, failure: Failure) -> None:
-        """Handle a result that cannot be stored. Called before ``call_next()`` returns that result."""
+        """Handle a task that returned normally, but fails because its result cannot be stored, such as an oversized
+        one.
+
+        The worker calls this inside the middleware's ``around`` method, just before ``call_next()`` returns that
+        result.
+        """
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
         """Handle a failure that this middleware did not see as an exception, such as a crashed process or a timeout.
@@ -139,6 +144,7 @@ def is_suspended(ctx: Context) -> bool:
     The exception that unwinds its function is then not a failure.
     """
     step_log = ctx.step_log
+    # Either the step log is stopping the task, or a write of step records has failed with `Stopped`.
     return step_log is not None and (step_log.is_stopping or isinstance(step_log.writer.failure, Stopped))
 
 
@@ -149,7 +155,8 @@ def create_failure_notifier(layers: Sequence[Middleware]) -> FailureCallback | N
     ``failed_outside``, which is how they learn of crashes and timeouts.
     """
     observers = [(index, layer) for index, layer in enumerate(layers) if isinstance(layer, Observer)]
-    variables = copy_context()  # the function may be called within the context of an unrelated task
+    # `notify` may be called while an unrelated task's context variables are set, so it uses a copy of the current ones.
+    variables = copy_context()
 
     def notify(failure: Failure) -> None:
         seen = failure.context.side_state.observed_errors
@@ -248,6 +255,7 @@ def _wrap_for_observer(inner: Function, layers: Sequence[Any], index: int, *, is
 
     def on_result(payload: bytes, ctx: Context, result: Any) -> Any:
         if is_result_final and not ctx.cancelled and not is_suspended(ctx):
+            # Convert the result as the worker will, to see whether it fails. The content type does not matter for that.
             kind, body = outcome_of_result("", result)
             if kind == FAIL:
                 type_, message, _trace = body[FAIL_ERROR]

@@ -51,6 +51,7 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
     """
     for_ms, until_ms = parse_until(until)
     context = context_for_wait("call `sleep()`")
+    # Outside a worker there is no step history, so sleep in the ordinary way.
     if context is None:
         seconds = ((for_ms or 0) if until_ms is None else max(0, until_ms - RealClock().wall_ms())) / 1000
         if current_loop_library():
@@ -59,6 +60,7 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
         Context(bytes(16), "sleep", "", 1, 0, 0, None, {}).wait_cancelled(seconds)
         return _CompletedAwaitable()
     if current_loop_library():
+        # Raise if the caller discards the result, because the task would not sleep without `await`.
         reject_forgotten_await("sleep", sys._getframe(1))
         return arun_effects(_sleep_durably(context, for_ms, until_ms))
     run_effects(_sleep_durably(context, for_ms, until_ms))
@@ -76,7 +78,9 @@ def _sleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -
         context,
         "sleep",
         _sleep_key(for_ms, previous_key),
+        # Matches a sleep that followed the same step, but had another duration.
         same_place=partial(_follows, previous_key),
+        # Matches a sleep that had the same duration, but followed another step.
         same_call=lambda record: record.kind is Kind.SLEEP and record.for_ms == for_ms,
     )
     is_recorded = yield from operation.begin()
@@ -119,20 +123,26 @@ def _wait_for_timer(
         if for_ms is not None and not step_log.is_rerun:
             wake_ms = max(wake_ms, operation.recorded_ms + for_ms)
     else:
+        # Keep the task from being suspended while the record is being stored.
         with step_log.waits.working():
             operation.append(step_record.encode_sleep(operation.key, for_ms, until_ms))
             yield flush_step_log(step_log)
+        # A duration counts from the broker's time at which the record was stored.
         wake_ms = step_log.stored_ms + (for_ms or 0) if until_ms is None else until_ms
     yield from wait_until(operation, wake_ms)
 
 
 def wait_until(operation: DurableOperation, wake_ms: int) -> Effects[None]:
-    """Wait until this log time, without recording anything. The task may be suspended meanwhile."""
+    """Wait until the broker's clock reaches ``wake_ms``, without recording anything.
+
+    The task may be suspended meanwhile.
+    """
+    # `watch` can also wait for tasks or signals, and then call a function. A plain timer needs neither.
     yield from watch(operation, (), wake_ms, _do_nothing)
 
 
 def _do_nothing(_winner: int | None) -> Effects[None]:
-    """Serve as the completion callback of a wait that has no value."""
+    """Do nothing. This is the callback that ``watch`` runs when a sleep ends, and a sleep has no value to return."""
     yield from ()
 
 
@@ -162,5 +172,6 @@ class _CompletedAwaitable:
     """An awaitable that finishes immediately, so that a ``def`` function can ignore what ``sleep`` returns."""
 
     def __await__(self) -> Generator[Any, None, None]:
+        """Finish immediately. The unreachable ``yield`` makes this method a generator, as ``await`` requires."""
         return
         yield

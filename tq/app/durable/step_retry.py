@@ -86,6 +86,7 @@ def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) ->
             yield from wait_until(call, wake_ms)
         # The step counts as running inside this block.
         with call:
+            # Partial results that the function streams are labelled with this count, so that readers notice a retry.
             token = CURRENT_TRY.set(failed_tries)
             try:
                 value = yield one_try
@@ -115,9 +116,11 @@ def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, err
     context = call.step_log.context
     if context.cancelled:
         return None
+    # Classify the error as for a whole task. `gives_up` is the task's predicate for permanent errors.
     kind, body = outcome_of_error(error, context.gives_up)
     if kind != FAIL:  # The step has snoozed the task.
         return None
+    # `requested_ms` is a delay that the exception asked for, or None.
     (error_type, message, _traceback), is_permanent, requested_ms, *_more = body
     record = step_record.encode_try(call.key, call.name, call.elapsed_ms)
     if is_permanent or failed_tries >= policy.retry.max_attempts:
@@ -125,6 +128,7 @@ def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, err
             call.append(record, continues=False, tries=0)
         return None
     backoff_ms: int = policy.backoff_ms(failed_tries, call.step_id()) if requested_ms is None else requested_ms
+    # The error is stored as [type, message, traceback], with an empty traceback.
     fields = [error_type, message[:MESSAGE_CHARS_MAX], ""]
     call.append(record, continues=False, tries=failed_tries, for_ms=backoff_ms, error=fields)
     return backoff_ms

@@ -78,6 +78,7 @@ def _is_compatible(returned: Any, accepted: Any, depth: int) -> bool:
     accepted_kinds = {list} if accepted_shapes else _json_kinds(accepted)
     if returned_kinds is None or accepted_kinds is None:
         return True
+    # Some kinds also accept others (`_ACCEPTED_KINDS`). For example, a float accepts an integer.
     if not any(
         kind == accepted_kind or kind in _ACCEPTED_KINDS.get(accepted_kind, ())
         for kind in returned_kinds
@@ -90,7 +91,11 @@ def _is_compatible(returned: Any, accepted: Any, depth: int) -> bool:
 
 
 def _are_items_compatible(returned: ListShape, accepted: ListShape, depth: int) -> bool:
-    """Return whether two list-like types have compatible lengths and item types."""
+    """Return whether two list-like types have compatible lengths and item types.
+
+    A fixed-length type, such as ``tuple[int, str]``, has one item type per position. Any other list has a single item
+    type. ``depth`` is the current nesting depth, which limits the recursion.
+    """
     if not accepted.is_fixed_length:
         return all(
             _is_compatible(item_type, accepted.item_types[0], depth) for item_type in distinct(returned.item_types)
@@ -137,14 +142,17 @@ def _json_kinds(hint: Any) -> set[Any] | None:
     if get_origin(hint) is typing.Literal:
         return {_json_kind_of_value(value) for value in get_args(hint)}
     cls = get_origin(hint) or hint
+    # `_SPECIAL_KINDS` has the classes with a special encoding, such as a timedelta, which is written as a float.
     if cls in SCALAR_TYPES or cls in _SPECIAL_KINDS:
         return {_SPECIAL_KINDS.get(cls, cls)}
     if not isinstance(cls, type):
         return None
+    # The remaining classes that have a built-in converter are written as strings.
     if cls in LEAF_CONVERTERS:
         return {str}
     if issubclass(cls, enum.Enum):
         return {_json_kind_of_value(member) for member in cls} or None
+    # Mappings, dataclasses, attrs classes and Pydantic models are written as JSON objects.
     if issubclass(cls, abc.Mapping) or is_record(cls) or is_model(cls):
         return {dict}
     return next(({base} for base in (str, int, float) if issubclass(cls, base)), None)
@@ -158,6 +166,7 @@ def _json_kind_of_value(value: Any) -> Any:
     if isinstance(value, enum.Enum):
         value = value.value
         return value.__class__ if value.__class__ in SCALAR_TYPES else str
+    # `_SPECIAL_KINDS` has the classes with a special encoding, such as a timedelta, which is written as a float.
     return _SPECIAL_KINDS.get(value.__class__, value.__class__)
 
 

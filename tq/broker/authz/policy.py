@@ -33,11 +33,16 @@ def _filter_queues(message: Any) -> Sequence[str]:
 
 
 def _promise_queues(message: Any) -> Sequence[str]:
+    """Return the queue that a request to complete a promise names, or none if it gives only the promise's ID."""
     return _spec_queues(message.promise)
 
 
 def _receiver_queues(message: Any) -> Sequence[str]:
-    """Return the queue that a signal request names, which it does only if the receiver is given as an encoded task."""
+    """Return the queue that a signal request names, for the access check.
+
+    The receiver (``to``) is a unique key as a string, a task ID, or an encoded task. Only an encoded task names a
+    queue.
+    """
     return () if isinstance(message.to, str) else _spec_queues(message.to)
 
 

@@ -96,6 +96,7 @@ class JobHandlers:
                 index,
             )
 
+        # The auditor proposes the command to the Raft log and adds an audit record.
         self._auditor.propose(
             requester, legacy_command if use_legacy else command, operations=1, size=COMMAND_BYTES, done=on_applied
         )
@@ -149,6 +150,7 @@ class JobHandlers:
                 cursor = bulk_jobs.cursor_after(visible_jobs[-1])
             requester.send(m.JobsReply(rid, self._replica.applied_index, visible_jobs, cursor))
 
+        # Respond once this node has applied the log index that the client requires.
         self._replica.when_applied(requester, rid, message.min_index, respond)
 
     def dry_run(self, requester: Requester, message: m.DryRun) -> None:
@@ -171,6 +173,8 @@ class JobHandlers:
         The generator yields between pages, so that other clients are served. After ``DRY_RUN_MS``, it stops and marks
         the count as incomplete.
         """
+        # The reply includes this cutoff time, with which the client can restrict the real operation to the tasks that
+        # existed during the count.
         txn, as_of_ms = self._replica.txn, self._replica.log_time.next_cutoff_ms()
         deadline_ms = self._clock.monotonic_ms() + limits.DRY_RUN_MS
         sample_ids: list[bytes] = []
@@ -208,6 +212,7 @@ class JobHandlers:
             raw = txn.get(Table.TASKS, id)
             if raw is not None:
                 task = unpack(id, raw)
+                # Describe the task without its payload or result, and remove what the caller may not see.
                 rows.append(redact_task(txn, requester, task_view(txn, task, 0)))
                 if task.spec_bytes + view_bytes(rows[-1]) >= PAGE_BYTES // limits.DRY_RUN_SAMPLE_TASKS:
                     yield
@@ -271,5 +276,6 @@ def _redact_job(requester: Requester, job: bulk_jobs.Status) -> dict[str, Any]:
 
 
 def _check_job_visible(requester: Requester, job: bulk_jobs.Status, id: bytes) -> None:
+    """Raise NotFound if the caller's API key may not see a bulk operation, so that its existence is not revealed."""
     if not _is_job_visible(requester, job):
         raise NotFound(f"there is no job {id.hex()}")

@@ -28,6 +28,10 @@ class FailureHandlers:
         self._cache_expires_ms = 0
 
     def list_failures(self, requester: Requester, message: m.Failures) -> None:
+        """Reply with the failed tasks, grouped by error.
+
+        The search can take long, so ``chunked_replies`` runs it in short pieces between other requests.
+        """
         self._replica.chunked_replies.reply(requester, message.rid, self._build_reply(requester, message))
 
     def _build_reply(self, requester: Requester, message: m.Failures) -> Iterator[None]:
@@ -43,6 +47,7 @@ class FailureHandlers:
             yield from search.run(self._replica.txn)
             self._cached_search, self._cache_expires_ms = search, self._clock.monotonic_ms() + CACHE_MS
         visible = requester.principal.queues
+        # Each row shows a trend, for which failures are counted in time buckets of `STEP_MS`.
         current_bucket = self._clock.wall_ms() // STEP_MS
         rows = [
             _failure_row(group, current_bucket, message)

@@ -55,6 +55,7 @@ class NameAdmission:
         self._propose = propose
         self._waiting: list[WaitingCommand] = []
         self._pending_names: Counter[Name] = Counter()  # New names in commands that are proposed but not applied.
+        # How many garbage collections (sweeps) of unused names have started.
         self._sweeps_started = 0
 
     def __call__(self, command: Command, operations: int, size: int, done: Done) -> None:
@@ -82,6 +83,10 @@ class NameAdmission:
         return bool(self._waiting)
 
     def on_sweep_started(self) -> None:
+        """Count a new garbage collection (sweep) of unused names.
+
+        The count shows when a delayed command has waited through a whole sweep, after which it is no longer delayed.
+        """
         self._sweeps_started += 1
 
     def on_sweep_finished(self, *, is_final_attempt: bool = False) -> None:
@@ -170,6 +175,7 @@ def _names_in(command: Command) -> Iterator[Name]:
                 yield "types", task.type
         case QueueSet(queue=queue):
             yield "queues", queue
+        # The same command, in its encoded form inside the wrapper that adds an audit record.
         case Audited(command=[Op.QUEUE_SET, _operation, str(queue), *_rest]):
             yield "queues", queue
 

@@ -37,6 +37,7 @@ def lock_data_dir(root: str) -> Iterator[RealDisk]:
     """
     if not os.path.isdir(os.path.join(root, STORE_DIRECTORY)):
         raise ConfigError(f'"{root}" is not a tq data directory: it has no "{STORE_DIRECTORY}" subdirectory')
+    # A broker rejects a new directory on a network file system. That check is not wanted for offline use.
     disk = RealDisk(root, may_be_remote=True)
     try:
         disk.lock()
@@ -71,6 +72,7 @@ def open_state(root: str) -> Iterator[ReadTxn]:
 
 def describe_gap(root: str, state_index: int, log: OfflineLogReader) -> str | None:
     """Describe the entries that are missing between the store and the log, or return None if there is no gap."""
+    # The log starts after `base_index`. A log that was never compacted has `FIRST_BASE_INDEX`, and lacks nothing.
     if log.base_index <= max(state_index, FIRST_BASE_INDEX):
         return None
     return (
@@ -106,10 +108,14 @@ def apply_log(log: OfflineLogReader, store: LmdbStore, *, persist: bool = False)
 
 
 def _try_apply_log(log: OfflineLogReader, store: LmdbStore, *, persist: bool) -> bool:
-    """Apply the log entries after the store's checkpoint. Return False if the store's map is too small."""
+    """Apply the log entries after the store's checkpoint. Return False if the store's memory map is too small.
+
+    The changes are written to disk only if ``persist`` is true.
+    """
     machine, last_index = StateMachine(store.txn, Settings()), store.checkpointed_index
     try:
         for index, data in log.read_entries(last_index):
+            # An entry without data holds no command for the state machine.
             if data:
                 machine.apply(index, data)
             last_index = index

@@ -146,6 +146,7 @@ def run(
             param_hint="--nodes",
         )
     data = None if data is None else Path(expand_home(str(data), Path()))
+    # Only a multi-node cluster writes a configuration file for each node, starting with n1.toml.
     if data is not None and nodes == 1 and os.path.exists(data / "n1.toml"):
         raise typer.BadParameter(
             f"{data} contains the data of a multi-node cluster. Pass --nodes with that cluster's size, or choose "
@@ -197,6 +198,7 @@ def write_cluster_config(folder: Path, addresses: Sequence[NodeAddresses]) -> No
     from tq.cli.provisioning import node_files
     from tq.system import RealRandom
 
+    # Only a single broker keeps its store directly in this directory.
     if os.path.exists(folder / "store"):
         raise ConfigError(
             f"{folder} contains the data of a single broker. Choose another --data directory for a cluster"

@@ -30,6 +30,7 @@ def resolve_app_path(text: str) -> str:
     if not os.path.exists(file):
         raise typer.BadParameter(f"the file {file} does not exist")
     absolute = file.absolute().resolve()
+    # The file must be below the current directory, and every directory in between must be a package.
     packages = list(absolute.relative_to(current_dir).parts[:-1]) if absolute.is_relative_to(current_dir) else None
     if packages is None or not all(
         os.path.exists(current_dir.joinpath(*packages[: depth + 1], "__init__.py")) for depth in range(len(packages))

@@ -25,7 +25,8 @@ def print_group(env: CliEnv, info: Any, row: dict[str, Any]) -> None:
 
 def format_members(members: dict[str, int]) -> str:
     """Format member counts by state, such as ``10: 7 completed, 2 pending, 1 dead``."""
-    # States that only a newer broker reports come last. Totals such as "failed" are not states, so they are omitted.
+    # List the known states in reverse, which puts the final states first. States that only a newer broker reports come
+    # last. Totals such as "failed" are not states, so they are omitted.
     names = [
         *reversed(STATE_NAMES),
         *[name for name in members if name not in STATE_NAMES and name not in SUMMARY_COUNTS],
@@ -39,6 +40,7 @@ def suggest_next_steps(facts: ExplainFacts) -> list[str]:
     id = facts["id"]
     match facts["state"]:
         case "running":
+            # These are the unfinished members, each as [ID, state].
             members = facts.get("waits_for")
             return [
                 *([f"run `tq explain {members[0][0]}` to check the first unfinished member"] if members else []),
@@ -46,6 +48,7 @@ def suggest_next_steps(facts: ExplainFacts) -> list[str]:
             ]
         case "completed":
             return []
+    # The group has ended unsuccessfully. Each of these members is [ID, state].
     members = facts.get("failed_members")
     return [
         *([f"run `tq explain {members[0][0]}` to check the first member that did not complete"] if members else []),

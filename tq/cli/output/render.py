@@ -65,6 +65,7 @@ def print_json_line(value: Any) -> None:
 
 def _dump_json(value: Any, indent: int | None = None) -> str:
     """Encode JSON, escaping non-ASCII characters only if standard output cannot encode them."""
+    # `sanitize_json` makes the text safe to print on a terminal.
     text = sanitize_json(json.dumps(value, ensure_ascii=False, indent=indent))
     return text if can_encode(text) else json.dumps(value, indent=indent)
 
@@ -115,6 +116,8 @@ def print_record(
         print_document(value, output)
         return
     on_terminal = env.is_terminal()
+    # Format the fields and drop the empty ones. A terminal also omits false flags, and counts whose zero is
+    # uninteresting.
     fields = [(name, format_cell(name, value.get(name))) for name in names or list(value)]
     fields = [
         (name, text)

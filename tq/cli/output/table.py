@@ -71,7 +71,11 @@ def lay_out(columns: Sequence[Column], rows: Sequence[Sequence[Cell]], width: in
 def _fit_widths(
     columns: Sequence[Column], visible: Sequence[int], full_widths: dict[int, int], width: int
 ) -> dict[int, int] | None:
-    """Return column widths that fit, narrowing the widest column first, or None if the columns cannot fit."""
+    """Return column widths that fit, narrowing the widest column first, or None if the columns cannot fit.
+
+    ``visible`` holds the indexes of the columns to show, and ``full_widths`` their widths without shortening. The first
+    column is never narrowed, and no column becomes narrower than its title or ``TEXT_CELLS_MIN``.
+    """
     widths = {index: full_widths[index] for index in visible}
     excess = sum(widths.values()) + GAP * (len(visible) - 1) - width
     shortenable = [index for index in visible[1:] if columns[index].can_shorten]
@@ -98,7 +102,10 @@ def _build_line(
 
 
 def shorten(text: str, cells: int, *, at_front: bool = False) -> str:
-    """Return ``text`` on one line of at most ``cells`` terminal cells, with an ellipsis if it was shortened."""
+    """Return ``text`` on one line of at most ``cells`` terminal cells, with an ellipsis if it was shortened.
+
+    The end of the text is removed, or with ``at_front`` its beginning.
+    """
     line = text.replace("\n", " ").replace("\t", " ")
     if cell_len(line) <= cells:
         return line

@@ -91,7 +91,8 @@ class FastPath:
             finished_call: Any finished call. A request may start only after the previous one is done, so the first
                 request needs this as its predecessor.
         """
-        self._descriptors = (descriptor,)  # A tuple, so that it can be passed to `map`.
+        # `perform` makes its system calls through `map`, which needs the descriptor in an iterable.
+        self._descriptors = (descriptor,)
         self._last_index_heap = last_index_heap
         self._poll = portability.new_poll()
         self._poll.register(descriptor, READ_EVENTS)

@@ -152,6 +152,7 @@ class Operations(
             except Unsupported:  # An old broker can only be asked for one task at a time.
                 for id in batch:
                     try:
+                        # `parts=0` omits the payload, the result and the history.
                         states.append((yield from self.get(id, parts=0, timeout=timeout)).state)
                     except NotFound:
                         states.append(None)
@@ -191,6 +192,7 @@ class Operations(
         while True:
             left_ms = limits.WAIT_MS_MAX if end_ms is None else max(0, end_ms - self.clock.monotonic_ms())
             wait_ms = 0 if should_probe else min(left_ms, limits.WAIT_MS_MAX)
+            # The broker holds each request for up to `wait_ms`, so allow that plus the usual request timeout.
             deadline_ms = self.clock.monotonic_ms() + wait_ms + self.timeout_ms
             if end_ms is not None and timeout:
                 deadline_ms = min(deadline_ms, end_ms)
@@ -201,6 +203,7 @@ class Operations(
             try:
                 reply = expect_reply((yield SendRequest(make, deadline_ms)), m.WaitReply)
             except BrokerUnavailable as error:
+                # The client is still connected, so it was the caller's timeout that ended the request, not an outage.
                 if end_ms is not None and self.clock.monotonic_ms() >= end_ms and self.core.is_ready:
                     raise WaitTimeout(
                         f"timed out after {timeout:.10g} s waiting for task {to_text(raw)}. The task was not cancelled."
@@ -248,6 +251,7 @@ class Operations(
         """
         changes = yield from self.cancel_many([id], grace=grace, timeout=timeout)
         error = changes[0].error
+        # A task that the brokers have never seen may still be in the caller's outbox, so add that to the message.
         if isinstance(error, NotFound) and not error.detail.get("purged"):
             raise NotFound(
                 f"{error.message.removesuffix('.')}. Nothing was cancelled: if the task is still in an outbox, it "
@@ -326,6 +330,7 @@ class Operations(
         return (
             yield from self._change_by_id(
                 ids,
+                # The two None fields are a filter and a limit, which a retry by ID does not use.
                 lambda rid, operation, batch: m.RetryTasks(rid, operation, batch, None, None, delay_ms, alone),
                 timeout,
             )
@@ -768,6 +773,7 @@ class TaskPager:
 
     @property
     def has_more(self) -> bool:
+        """Whether another page must be fetched: the listing has not reached its end, and the limit is not used up."""
         return (self._is_first or self._cursor is not None) and (self._remaining is None or self._remaining > 0)
 
     def fetch_next(self) -> Operation[list[TaskInfo]]:

@@ -25,6 +25,7 @@ class Inbox(Generic[T]):
         """A file descriptor for an event loop, which is readable while the queue is not empty."""
         with self._changed:
             if self._wakeup_sockets is None:
+                # The pair is (read end, write end). It holds one byte while the queue has items.
                 self._wakeup_sockets = socket.socketpair()
                 if self._items:
                     self._wakeup_sockets[1].send(b"\0")
@@ -34,6 +35,7 @@ class Inbox(Generic[T]):
         """Append an item. If the inbox was empty, make the wakeup socket readable for a watching event loop."""
         with self._changed:
             if self._wakeup_sockets is not None and not self._items:
+                # The pair is (read end, write end).
                 self._wakeup_sockets[1].send(b"\0")
             self._items.append(item)
             self._changed.notify()

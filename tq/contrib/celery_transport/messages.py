@@ -83,6 +83,7 @@ def derive_task_id(id: str | None, run: int = 0) -> uuid.UUID | None:
     differ only in their last digits, so a prefix search finds all of them.
     """
     try:
+        # Mix the run number into the last `RUN_BITS` bits. The first run, number 0, keeps Celery's ID.
         return uuid.UUID(int=uuid.UUID(id).int ^ (run % (1 << RUN_BITS)))
     except (AttributeError, TypeError, ValueError):
         return None
@@ -108,6 +109,7 @@ def decode_message(payload: bytes, id: str | None = None) -> dict[str, Any]:
 
 def _get_submit_time(id: str | None) -> datetime.datetime:
     """Return when a schedule submitted a task, from the timestamp in the UUIDv7 that the brokers gave it."""
+    # The first 48 of a UUIDv7's 128 bits are its creation time in Unix milliseconds.
     return datetime.datetime.fromtimestamp((uuid.UUID(id).int >> 80) / 1000, datetime.UTC)
 
 

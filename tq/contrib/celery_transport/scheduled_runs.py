@@ -52,13 +52,13 @@ def prepare_headers(headers: dict[str, Any], entry: Any, own: Collection[str]) -
     trace. The headers named in ``own`` are kept, because the entry defines them itself. The monitoring settings tell
     the worker whether to record a span and a Sentry check-in for each run.
     """
-    fields = {"baggage"}
+    trace_header_names = {"baggage"}
     if "opentelemetry.propagate" in sys.modules:
-        fields |= sys.modules["opentelemetry.propagate"].get_global_textmap().fields
-    for level in (headers, headers.get("headers") or {}):  # Sentry writes a nested copy
-        for name in list(level):
-            if name not in own and (name in fields or name.startswith("sentry-")):
-                del level[name]
+        trace_header_names |= sys.modules["opentelemetry.propagate"].get_global_textmap().fields
+    for header_map in (headers, headers.get("headers") or {}):  # Sentry writes a nested copy
+        for name in list(header_map):
+            if name not in own and (name in trace_header_names or name.startswith("sentry-")):
+                del header_map[name]
     monitoring = {"monitor": _build_monitor(entry), "is_traced": _is_instrumented()}
     if any(monitoring.values()):
         headers[HEADER] = monitoring

@@ -40,8 +40,10 @@ class TimeLimits:
             threading.Thread(target=self._watch, daemon=True).start()
 
     def __exit__(self, *error: object) -> None:
-        """Stop enforcing the limits. If the hard limit has already fired, block on its lock until the process exits."""
+        """Stop enforcing the limits, and restore the previous signal handler."""
         self._finished.set()
+        # The watching thread takes this lock when the hard limit fires, and then exits the process. If that has already
+        # begun, block here, so that the task does not also report an outcome.
         self._outcome_lock.acquire()
         if self._soft_s or self._hard_s:
             signal.signal(signal.SIGUSR1, self._previous_handler)
@@ -52,6 +54,7 @@ class TimeLimits:
 
         The pause lasts at most ``seconds_max``, because the task may hold a lock that the block needs.
         """
+        # With this set, the SIGUSR1 handler waits for `_resumed` instead of raising the soft limit's exception.
         self._pause_s = seconds_max
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
         try:
@@ -78,7 +81,8 @@ class TimeLimits:
     def _interrupt(self, _number: int, _frame: object) -> None:
         """Handle SIGUSR1 in the task's thread, which normally raises ``SoftTimeLimitExceeded`` in the task.
 
-        If another thread has asked to pause the task, the handler instead blocks until that thread resumes it.
+        ``task_paused`` sends the same signal to keep the task from doing more work, and sets ``_pause_s`` first. The
+        handler then blocks until the pause ends, but for at most ``_pause_s`` seconds.
         """
         if self._pause_s is not None:
             self._resumed.wait(self._pause_s)

@@ -77,15 +77,23 @@ class SegmentHeader:
 
     @property
     def mark(self) -> bytes:
-        """The bytes that start every record of this segment."""
+        """The bytes that start every record of this segment.
+
+        They come from the segment's random ``salt``, so that recovery can search for records without being misled by a
+        payload.
+        """
         return self.salt[:MARK_BYTES]
 
     @property
     def seed(self) -> int:
-        """The initial checksum value for the records of this segment."""
+        """The initial checksum value for the records of this segment.
+
+        It comes from the segment's random ``salt``, so that bytes inside a payload cannot pass for a valid record.
+        """
         return crc32c(self.salt)
 
     def encode(self) -> bytes:
+        """Return the header's bytes: the magic number and the fields, their checksum, and four zero bytes."""
         checked = struct.pack("<8sQQ8s", MAGIC, self.base_index, self.base_term, self.salt)
         return checked + struct.pack("<II", crc32c(checked), 0)
 
@@ -94,10 +102,10 @@ class SegmentHeader:
         """Parse a header. Raises BadHeader."""
         if len(data) < HEADER_BYTES:
             raise BadHeader(f"the file has {len(data)} bytes, fewer than the {HEADER_BYTES} of a segment header")
-        magic, base_index, base_term, salt, checksum, zero = _HEADER.unpack_from(data)
+        magic, base_index, base_term, salt, checksum, padding = _HEADER.unpack_from(data)
         if magic != MAGIC:
             raise BadHeader("the file is not a journal segment in a supported format")
-        if checksum != crc32c(data[:_HEADER_CHECKED_BYTES]) or zero != 0:
+        if checksum != crc32c(data[:_HEADER_CHECKED_BYTES]) or padding != 0:
             raise BadHeader("the segment header has a checksum mismatch")
         return cls(base_index, base_term, salt)
 
@@ -136,6 +144,8 @@ def decode_record(header: SegmentHeader, data: memoryview) -> Record | None:
     if len(data) < RECORD_HEADER_BYTES:
         return None
     mark, checksum, length, index, term, durable_index, commit_index = _RECORD.unpack_from(data)
+    # Every record starts with its segment's marker bytes. The marker and the checksum's initial value (`seed`) differ
+    # for each segment, so bytes inside a payload cannot pass for a record.
     if mark != header.mark or not 1 <= length <= PAYLOAD_BYTES_MAX or len(data) < RECORD_HEADER_BYTES + length:
         return None
     if checksum != crc32c(data[_CHECKSUM_START : RECORD_HEADER_BYTES + length], header.seed):
@@ -169,11 +179,16 @@ class SegmentScan:
 
     @property
     def last_index(self) -> int:
+        """The index of the last valid entry.
+
+        ``base_index`` is the index of the entry before the segment, and ``offsets`` has one item per valid entry.
+        """
         return self.header.base_index + len(self.offsets)
 
     @property
     def last_term(self) -> int:
-        """The term of the last entry, or of the base entry if the segment is empty."""
+        """The term of the segment's last entry or, if it is empty, of the entry before the segment (the base entry)."""
+        # `terms` lists (first index, term) for each change of term.
         return self.terms[-1][1] if self.terms else self.header.base_term
 
 
@@ -210,6 +225,7 @@ def scan_segment(file: File) -> SegmentScan:
             window_start = scan.end
             window = memoryview(file.read(window_start, max(WINDOW_BYTES, needed_bytes)))
             continue
+        # A record stores how far the log was committed and synced when it was written. Both must precede the record.
         if record.index != index + 1 or record.term < term or not record.commit_index <= record.durable_index <= index:
             return scan
         index += 1
@@ -217,6 +233,7 @@ def scan_segment(file: File) -> SegmentScan:
             term = record.term
             scan.terms.append((index, term))
         if (
+            # The first two bytes of the payload show whether the entry changes the cluster's membership.
             record.length > 1
             and window[offset + RECORD_HEADER_BYTES : offset + RECORD_HEADER_BYTES + 2] == MEMBERSHIP_PREFIX
         ):

@@ -69,7 +69,11 @@ class RollbackDetector:
         self.generate_token()
 
     def generate_token(self) -> None:
-        """Generate and durably store a new token. The caller sends it to the peers."""
+        """Generate a new random token, and durably store it with the most recent earlier ones.
+
+        The caller sends the tokens to the peers. An older copy of this node's data directory lacks the new token, which
+        is how the peers recognize such a copy.
+        """
         token = self._random.bytes(TOKEN_BYTES)
         self.own_tokens = RollbackTokens(self.own_tokens.number + 1, (token, *self.own_tokens.recent)[:TOKENS_MAX])
         self._write()
@@ -88,8 +92,11 @@ class RollbackDetector:
         if peer is None or peer.incarnation != incarnation:
             self._record(node_id, PeerTokens(incarnation, tokens))
             return None
+        # `recent` lists tokens newest first, and `number` is the number of the newest. `at(n)` is token number n, or
+        # None.
         newest, stored = tokens.recent[0], peer.tokens
         is_older = tokens.number < stored.number or tokens.at(stored.number) not in (None, stored.recent[0])
+        # The second condition recognizes a copy that was rejected before, by the token that was remembered then.
         if is_older or (peer.rejected_number and tokens.at(peer.rejected_number) == peer.rejected_token):
             # The copy could generate so many tokens that the recorded number drops out of the ones it sends, and would
             # then pass. Remember its newest token, to recognize it later. If the real directory has that token too,
@@ -114,6 +121,7 @@ class RollbackDetector:
         A peer that later lacks its recorded token is running on an older copy of its data directory.
         """
         peers = {node_id: list(attrs.astuple(peer)) for node_id, peer in self._peers.items()}
+        # The tokens are numbered. `number` is that of the newest, and `recent` lists the latest tokens, newest first.
         body = cbor.dumps([FORMAT, self.own_tokens.number, list(self.own_tokens.recent), peers])
         try:
             checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.add_checksum(MAGIC, body))
@@ -148,7 +156,8 @@ def _read(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | None:
             f"format {FORMAT}. Upgrade tq on this node"
         )
     _format, own_newest_number, own_tokens, peers = fields
-    # ``rejected`` is the number and the value of the newest token from a rejected copy of the peer's directory.
+    # For each peer, ``incarnation`` is the ID of its data directory. ``rejected`` is the number and the value of the
+    # newest token from a rejected copy of that directory.
     return RollbackTokens(own_newest_number, tuple(own_tokens)), {
         node_id: PeerTokens(incarnation, RollbackTokens(newest_number, tuple(tokens)), *rejected)
         for node_id, (incarnation, (newest_number, tokens), *rejected) in peers.items()

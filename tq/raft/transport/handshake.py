@@ -52,6 +52,7 @@ def split_secrets(secret: bytes) -> tuple[bytes, ...]:
     A node presents the first secret and accepts both.
     """
     lines = tuple(secret.split(b"\n"))
+    # A single binary secret may contain a newline, so split only if both lines are long enough and printable.
     return lines if len(lines) == 2 and all(map(_SECRET_LINE.fullmatch, lines)) else (secret,)
 
 
@@ -72,13 +73,16 @@ class Handshake:
     def __init__(self, side: Side, secret: bytes, random: Random) -> None:
         assert len(secret) >= SECRET_BYTES_MIN, "the caller must validate the secret's length"
         self.is_done = False
+        # The bytes that arrived after the end of the handshake, for the caller to process.
         self.trailing_data = b""
         self._side = side
+        # There are two secrets during a rotation. Both are accepted, and the first is presented.
         self._secrets = split_secrets(secret)
         self._primary_secret = self._secrets[0]
         self._nonce = random.bytes(NONCE_BYTES)
         self._peer_nonce: bytes | None = None
         self._input = b""
+        # The connecting side sends the first message.
         self._output = _HELLO.pack(MAGIC, VERSION, self._nonce) if side is Side.INITIATOR else b""
 
     @property
@@ -117,6 +121,7 @@ class Handshake:
             raise self._build_protocol_error()
         if version != VERSION:
             raise ProtocolError(f"the peer uses handshake version {version}, but this node uses version {VERSION}")
+        # A real peer has its own random nonce. An equal one means that this node's message was reflected back.
         if nonce == self._nonce:
             raise ProtocolError("the peer echoed this node's handshake nonce")
         self._input = self._input[_HELLO.size :]

@@ -62,6 +62,7 @@ class Writer:
         """
         while True:
             await self._has_backlog.wait()
+            # A trio event cannot be cleared, so replace it.
             self._has_backlog = trio.Event()
             async with self._send_lock:
                 while self._unsent:
@@ -69,7 +70,11 @@ class Writer:
                     self._unsent = b"" if self._protocol.is_closed else self._protocol.data_to_send()
 
     async def send_bye(self, reason: str) -> None:
-        """Send the BYE frame after any partly sent data, giving up after ``BYE_TIMEOUT_S``."""
+        """Send a BYE frame, which tells the peer why this node is closing the connection.
+
+        Any partly sent data is sent first, so that the frame is not cut into it. The attempt ends after
+        ``BYE_TIMEOUT_S``.
+        """
         bye = self._protocol.build_bye(reason)
         if bye:
             with trio.move_on_after(BYE_TIMEOUT_S):
@@ -140,6 +145,7 @@ class PeerTransport:
 
     async def run(self, *listeners: socket.socket) -> None:
         """Connect to the peers and accept their connections, until cancelled."""
+        # Limit the rate and the CPU time of inbound connections that have not authenticated yet.
         limiter = AcceptLimiter(self._budget, trio.current_time())
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -153,6 +159,8 @@ class PeerTransport:
         while True:
             has_rejected = False
             for sock, address in await accept(listener, ACCEPTS_MAX):
+                # The limiter receives the client's host. Its ticket tracks the connection's CPU time until
+                # authentication.
                 ticket = limiter.admit(address.rpartition(":")[0], trio.current_time())
                 if ticket is None:
                     has_rejected = True
@@ -160,13 +168,16 @@ class PeerTransport:
                     self._log_close(address, "too many connections are arriving that do not authenticate")
                 else:
                     nursery.start_soon(self._serve, sock, address, limiter, ticket)
+            # Pause, so that a flood of connections cannot keep this loop busy.
             if has_rejected:
                 await trio.sleep(REJECT_PAUSE_S)
 
     async def _maintain_connection(self, peer: str) -> None:
         """Keep reconnecting to a node for as long as it is a peer."""
         while peer in self._peers:
+            # Other methods cancel this scope to restart the loop, for example when the peer's address changes.
             with trio.CancelScope() as self._connect_scopes[peer]:
+                # Wait for the reconnection backoff to end.
                 await trio.sleep(max(0, self.table.due_ms(peer) - self._clock.monotonic_ms()) / 1000)
                 await self._connect_once(peer)
         del self._connect_scopes[peer], self._failed_attempts[peer]
@@ -206,13 +217,19 @@ class PeerTransport:
                 self._log.warning("cannot reach a peer", peer=peer, reason=reason)
 
     def _choose_address(self, peer: str) -> Address:
-        """Return the peer's current address, alternating with its initial address after failed attempts."""
+        """Return the address at which to try ``peer`` next.
+
+        That is normally the peer's current address. In case that address is wrong, every second attempt after a failure
+        uses the address that the peer had when this node started.
+        """
         current = self._peers[peer]
         return self._initial_addresses.get(peer, current) if self._failed_attempts[peer] % 2 else current
 
     async def _serve(self, sock: socket.socket, address: str, limiter: AcceptLimiter, ticket: PreauthTicket) -> None:
-        """Run one inbound connection until it closes, charging its CPU time to ``ticket`` until the
-        peer is identified.
+        """Run one inbound connection until it closes, and log why it closed.
+
+        Unauthenticated connections share a budget of CPU time. ``ticket`` charges this connection's time to that budget
+        until the peer has identified itself.
         """
 
         def on_identified() -> None:

@@ -31,11 +31,11 @@ class DeterminismChecker:
 
     def watch(self, process_name: str, broker: Broker) -> None:
         """Check every entry that ``broker`` applies from now on."""
-        apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
+        original_callback: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
         def on_applied(applied: ApplyResult) -> None:
             self._check_entry(process_name, broker, applied)
-            apply(applied)
+            original_callback(applied)
 
         broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
 

@@ -30,6 +30,8 @@ def check_groups(txn: ReadTxn) -> Iterator[Violation]:
         counted = Counter(
             counter for row in members if (counter := _find_counter(txn, row.id, row.is_step)) is not None
         )
+        # `purged` is the stored total's surplus over the recount. `missing` is how far stored counters fall short of
+        # it.
         purged = sum(record.counts) - counted.total()
         missing = sum([max(0, n - record.counts[counter]) for counter, n in counted.items()])
         # ``member_rows`` is the stored number of members that still exist.
@@ -39,6 +41,7 @@ def check_groups(txn: ReadTxn) -> Iterator[Violation]:
                 record.id.hex(),
                 f"the stored counts are {record.counts}, but recounting the members gives {dict(counted)}",
             )
+        # Only an open group has an idle timeout (`open_ms`).
         is_open = bool(record.open_ms)
         is_unfinished = is_open or any(counted[state] for state in (*group.UNFINISHED_STATES, group.STEP_UNFINISHED))
         if is_unfinished is not (record.state is State.RUNNING):

@@ -81,7 +81,8 @@ class MembershipChecker:
         grows_from_one_to_three = (
             len(before.voters) == 1 and len(after.voters) == 3 and before.voters[0] in after.voters
         )
-        # Only one voter may change at a time, except when a single-node cluster grows to three voters.
+        # Only one voter may change at a time. The exception is a single-node cluster, which grows straight to three
+        # voters, because with two the failure of either would stop it.
         if len(set(before.voters) ^ set(after.voters)) > 1 and not grows_from_one_to_three:
             raise InvariantViolation(
                 f"entry {index} changes more than one voter, from {before.voters} to {after.voters}"
@@ -107,7 +108,9 @@ def _find_moved_members(before: MembershipList, after: MembershipList) -> list[s
 
 
 def _roles(membership: MembershipList) -> list[tuple[str, bytes, MemberState, bool]]:
-    """Return each member's ID, incarnation, state and voting status, which is everything except its addresses."""
+    """Return everything about each member except its addresses: its ID, the ID of its data directory (``incarnation``),
+    its state, and whether it votes.
+    """
     return sorted(
         (id, record.incarnation, record.state, id in membership.voters) for id, record in membership.records.items()
     )

@@ -35,11 +35,11 @@ class ScheduleChecker:
 
     def watch(self, broker: Broker) -> None:
         """Check the entries that ``broker`` applies. Each entry is checked once, on the first node that applies it."""
-        apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
+        original_callback: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
         def on_applied(applied: ApplyResult) -> None:
             self.check_entry(applied, lambda id: broker.replica.applier.txn.get(Table.SPECS, id) or b"")
-            apply(applied)
+            original_callback(applied)
 
         broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
 
@@ -49,6 +49,7 @@ class ScheduleChecker:
             return
         self._last_checked_index = applied.index
         for kind, id, *_ in applied.events:
+            # `_MARK` is the name of the header with a run's scheduled time, so only tasks from a schedule contain it.
             if kind == EventKind.CREATED and _MARK in (raw := get_raw_spec(id)):
                 headers = dict(parse(raw).headers)
                 if RUN_AGAIN_HEADER in headers:

@@ -26,6 +26,8 @@ def check_promises(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
         results = {
             (report.outcome, report.body)
             for report in task.reports
+            # "applied" means that the broker accepted the result, and "already" that it had accepted the same one
+            # before.
             if not report.fence and report.answer in ("applied", "already")
         }
         if len(results) > 1:
@@ -43,6 +45,7 @@ def find_missed_wakeups(txn: ReadTxn) -> list[str]:
     for id, raw in scan(txn, Table.TASKS):
         suspension = suspension_record.read(txn, id) if suspension_record.is_suspended(t.unpack(id, raw)) else None
         for awaited_id in [] if suspension is None else suspension.ids:
+            # The state is None if the awaited task no longer exists, which must end the wait too.
             if dependency_edges.read_state(txn, awaited_id)[0] in (None, *FINAL_STATES):
                 problems.append(f"asleep: task {id.hex()} is still suspended, although {awaited_id.hex()} has finished")
     return problems

@@ -25,7 +25,9 @@ class KeyAdmin(Actor):
 
     def __init__(self, workload: Workload, name: str) -> None:
         super().__init__(workload, name)
+        # One new API key for each actor that `PERMISSIONS` names.
         self._keys = {name: api_keys.new(self.random) for name in PERMISSIONS}
+        # Whether the broker has confirmed the one revocation.
         self._is_revoked = False
 
     def act(self) -> None:
@@ -53,6 +55,7 @@ class KeyAdmin(Actor):
         self.request(on_reply, m.Keys, "create", fields)
 
     def _on_revoked(self, reply: Any) -> None:
+        """Note whether the broker confirmed the revocation. After an error reply, ``act`` sends it again."""
         self._is_revoked = isinstance(reply, m.KeysReply)
 
 
@@ -81,6 +84,8 @@ class RestrictedClient(Actor):
         if self.workload.is_draining or self.in_flight > 2:
             return
         if self.chance(10):
+            # The arguments are an operation ID, the queue, the new settings and the author's name. The reply is
+            # ignored.
             self.request(lambda reply: None, m.SetQueue, self.random.bytes(16), QUEUES[0], {"max_length": 0}, "nobody")
         elif self.chance(30):
             self._submit()
@@ -106,4 +111,5 @@ class RestrictedClient(Actor):
             else:
                 self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
 
+        # The last argument says that the submission need not be atomic.
         self.request(on_reply, m.SubmitTask, [encode(spec)], False)

@@ -91,7 +91,9 @@ class Keyring:
     """
 
     def __init__(self, txn: ReadTxn) -> None:
+        # All API keys, by ID.
         self.keys: dict[str, ApiKey] = {}
+        # The API keys that are neither expired nor revoked, by name.
         self.active: dict[str, ApiKey] = {}
         for _, raw in scan(txn, Table.META, keys.API_KEY):
             id, name, secrets, permission_names, queues, *other_fields = cbor.loads(raw)
@@ -212,6 +214,7 @@ def _check_repeated_create(existing: ApiKey, requested: ApiKey) -> dict[str, Any
 
 
 def revoke_key(ctx: ApplyContext, command: KeyRevoke) -> dict[str, Any] | TqError:
+    """Revoke an API key, unless it is already inactive. Return its description for the client, or an error."""
     key = ctx.keyring.find(command.key)
     if key is None:
         return _key_not_found(command.key)
@@ -237,6 +240,7 @@ def rotate_key(ctx: ApplyContext, command: KeyRotate) -> dict[str, Any] | TqErro
         previous = (scheme, secret_hash, ctx.time_ms + command.keep_ms)
         key = attrs.evolve(key, secrets=(secret, previous) if command.keep_ms else (secret,))
         ctx.keyring.put(ctx.txn, key)
+        # This makes the broker close the connections whose secret is no longer valid.
         ctx.api_keys_changed.append(key.id)
     return key.to_view()
 
@@ -255,12 +259,15 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
         ]
     )
     ctx.keyring.put(ctx.txn, attrs.evolve(key, secrets=secrets))
+    # This makes the broker close the connections that authenticated with the expired secret.
     ctx.api_keys_changed.append(key.id)
 
 
 def _deactivate(ctx: ApplyContext, key: ApiKey, *, is_revoked: bool) -> ApiKey:
+    """Mark an API key as revoked or, without ``is_revoked``, as expired. Store it and return it."""
     key = attrs.evolve(key, ended_ms=ctx.time_ms, is_revoked=is_revoked)
     ctx.keyring.put(ctx.txn, key)
+    # This makes the broker close the key's connections and worker sessions.
     ctx.api_keys_changed.append(key.id)
     return key
 

@@ -35,7 +35,7 @@ def submit_scoped(ctx: ApplyContext, command: SubmitScoped) -> object:
     """Submit tasks and groups for an API key that may access only ``command.queues``.
 
     Nothing is submitted if a task in another queue holds the deduplication key (``unique``) of a submitted task. The
-    leader checks that before it proposes this command, but another request may have taken the key since.
+    leader checks that before it proposes this command, but another request may have taken the deduplication key since.
 
     The error is then retryable. The client sends the request again, and this time the leader's own check finds the
     holder and reports the actual problem.

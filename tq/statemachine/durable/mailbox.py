@@ -55,6 +55,7 @@ class Message(NamedTuple):
 
 
 def read_summary(txn: ReadTxn, id: bytes) -> Summary:
+    """Return the totals of a task's mailbox: the last signal number, and the count and size of the unread signals."""
     raw = txn.get(Table.KEYS, keys.mailbox(id))
     return Summary() if raw is None else Summary(*cbor.loads(raw))
 

@@ -53,6 +53,7 @@ def run_again(ctx: ApplyContext, command: RunAgain) -> object:
     task = load(ctx, command.task)
     if task is None:
         return task_not_found(ctx.txn, command.task)
+    # One log entry may read only a limited amount of data, and its earlier commands have used that up.
     if ctx.is_read_budget_spent:
         return Backpressure("the broker is busy copying data for other requests. Try again", retry_after=0)
     spec = read_spec(ctx, task.id)
@@ -64,6 +65,7 @@ def run_again(ctx: ApplyContext, command: RunAgain) -> object:
         return successor
     if command.rows:
         step_copy.copy_records(ctx, task, successor, command.rows)
+        # The successor becomes responsible for compensating the steps that it reuses.
         undo.transfer(ctx, task, successor)
         save(ctx, successor)
     # The successor was submitted with a tiny delay, so that it was not queued before it had its step records.
@@ -88,6 +90,7 @@ def _validate(ctx: ApplyContext, task: Task, spec: Spec, record_numbers: list[in
         return InvalidRequest.of(
             "rows", record_numbers[-1], f"must be positions in the step history of {name}, in ascending order"
         )
+    # Check that the rerun does not conflict with compensations (undos), for example by reusing a compensated step.
     return undo.validate_reuse(ctx.txn, task, record_numbers)
 
 
@@ -109,6 +112,7 @@ def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spe
     """
     task_inputs = inputs.read_inputs(ctx.txn, task.id)
     final_undo = undo.find_final_undo(ctx.txn, task)
+    # The successor depends on the tasks whose results it receives, and on the last compensation (`final_undo`).
     parents = {parent for parent, _parameter in task_inputs} | ({final_undo} if final_undo is not None else set())
     headers = dict(spec.headers) | {RUN_AGAIN_HEADER: str(UUID(bytes=task.id))}
     if original_content_hash(ctx.txn, task.id) is not None:  # The task has continued as new, but its successor has not.
@@ -123,6 +127,7 @@ def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spe
         debounce=None,
         kept_for=None,
         headers=tuple(sorted(headers.items())),
+        # `ON_DONE` waits for each of them to finish, whatever its outcome.
         depends_on=tuple([(parent, ON_DONE) for parent in sorted(parents)]),
         inputs=task_inputs,
     )

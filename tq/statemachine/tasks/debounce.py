@@ -55,6 +55,7 @@ def replace_previous(ctx: ApplyContext, spec: Spec) -> bytes | None:
     previous, first_submit_time = row[:16], row[16:24]
     chain = row[24:] or previous  # The third field is absent until the first task is replaced.
     txn.put(Table.KEYS, _debounce_key(spec), spec.id + first_submit_time + chain)
+    # Link the replaced task to the series, and the series to the new task, so that the replacement can be found.
     txn.put(Table.KEYS, keys.replaced(previous), chain)
     _update_chain(txn, chain, spec.id, change=1)
     return previous
@@ -65,12 +66,14 @@ def release_key(ctx: ApplyContext, task: Task) -> None:
     spec = parse(ctx.txn.get(Table.SPECS, task.id) or b"")
     if spec.debounce is not None:
         row = ctx.txn.get(Table.KEYS, _debounce_key(spec))
+        # The key's row starts with the ID of the task that holds it, which may already be a newer task.
         if row is not None and row[:16] == task.id:
             ctx.txn.delete(Table.KEYS, _debounce_key(spec))
 
 
 def find_replacement(txn: ReadTxn, id: bytes) -> bytes:
     """Return the ID of the task's latest replacement, or ``id`` if it was not replaced."""
+    # Tasks that replaced each other form a series (chain). A replaced task stores the ID of that series.
     chain = txn.get(Table.KEYS, keys.replaced(id))
     return id if chain is None else _latest_task(txn, chain)
 
@@ -81,6 +84,7 @@ def find_replacements(txn: ReadTxn, ids: Iterable[bytes]) -> dict[bytes, bytes]:
     Tasks that replaced each other form a *chain*. A replaced task points to its chain, which points to its latest task.
     """
     chains = txn.get_many(Table.KEYS, list(map(keys.replaced, ids)))
+    # Each key ends with the ID of the replaced task.
     return {key[-limits.ID_BYTES :]: _latest_task(txn, chain) for key, chain in chains.items()}
 
 
@@ -135,5 +139,7 @@ def _update_chain(txn: Txn, chain: bytes, last: bytes, change: int) -> None:
 
 
 def _debounce_key(spec: Spec) -> bytes:
+    """Return the store key of the row that names the task which currently holds this spec's debounce key."""
     assert spec.debounce is not None
+    # `spec.debounce` is (key, delay, maximum wait).
     return keys.debounced(spec.queue, spec.type, spec.debounce[0])

@@ -40,7 +40,11 @@ TASK_FIELDS: Final = (
 
 
 def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> TaskView:
-    """Return a task's view with the requested ``parts``. ``payload_start`` has the first ``payload_bytes`` bytes."""
+    """Return the description (view) of a task that clients receive.
+
+    ``parts`` is a bit mask that selects the optional data: the payload, the result and the attempt history. If
+    ``payload_bytes`` is not 0, that many bytes of the payload are included as ``payload_start``.
+    """
     raw = txn.get(Table.SPECS, task.id)
     assert raw is not None, f"task {task.id.hex()} has no spec"
     spec = parse(raw)
@@ -56,6 +60,7 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> T
         "attempts_max": task.attempts_max,
         "crashes": task.crashes,
         "snoozes": task.snoozes,
+        # The number of outcomes that were rejected because their attempt had lost its lease.
         "stale": task.stale_count,
         "fence": task.fence,
         "created_ms": task.created_ms,
@@ -86,6 +91,7 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> T
         result = txn.get(Table.RESULTS, task.id)
         view["result_content_type"], view["result"] = (None, None) if result is None else cbor.loads(result)
     if parts & (PART_RESULT | PART_HISTORY):
+        # The error includes the last lines that its attempt logged.
         view["error"] = last_log_lines.add_to_error(txn, task, task_error(txn, task))
     if parts & PART_HISTORY:
         view["history"] = _history_view(task, history.read_rows(txn, task))
@@ -101,6 +107,7 @@ def view_bytes(view: TaskView) -> int:
         len(view.get("payload") or b"")
         + len(view.get("result") or b"")
         + sum([len(text.encode()) for error in errors if error for text in error])
+        # Each dependency counts as a fixed size, which stands for the cost of checking access to it.
         + EDGE_WEIGHT_BYTES * len(view.get("depends_on", ()))
     )
 
@@ -135,6 +142,7 @@ def _history_view(task: Task, rows: list[list[Any]]) -> list[AttemptView]:
             "ended_ms": ended,
             "worker": worker or None,
             "error": error and _display_error(task, error),
+            # This exceeds 1 only if a worker repeated a report that was rejected as too late.
             "times": times,
         }
         for outcome, fence, attempt, started, ended, worker, _, error, times in rows
@@ -158,6 +166,11 @@ def _history_view(task: Task, rows: list[list[Any]]) -> list[AttemptView]:
 
 
 def _display_error(task: Task, stored_error: list[str]) -> list[str]:
+    """Decode a stored error to ``[type, message, traceback]`` for display.
+
+    The state machine's own messages, such as that of a timeout, are stored in a fixed wording so that old logs replay
+    identically. They are reworded here.
+    """
     return stored_text.reword_error(unpack_error(stored_error), task.timeout_ms)
 
 

@@ -120,6 +120,7 @@ class Group:
 
     @classmethod
     def unpack(cls, id: bytes, raw: bytes) -> Self:
+        """Decode a stored group. The last item (``member``) is its membership in an enclosing group, or None."""
         *fields, member = cbor.loads(raw)
         group = cls(id, *fields)
         group.state = State(group.state)
@@ -128,14 +129,16 @@ class Group:
 
     @property
     def total(self) -> int:
-        """The number of members that the group has ever had, excluding steps."""
+        """The number of members that the group has ever had, without the intermediate tasks of chains."""
+        # `counts` has one counter per status. Those from the index `STEP_UNFINISHED` on count the intermediate tasks.
         return sum(self.counts[:STEP_UNFINISHED])
 
     @property
     def unfinished_count(self) -> int:
         """The number of unfinished members, including intermediate tasks of chains, plus the retries in progress.
 
-        A retry counts until it has reached every member, so that the group cannot finish before then.
+        Retrying a large group takes several log entries. Such a retry counts as unfinished until it has processed every
+        member, so that the group cannot finish before then.
         """
         return (
             sum([self.counts[state] for state in UNFINISHED_STATES])
@@ -190,6 +193,7 @@ def write(ctx: ApplyContext, group: Group) -> None:
 
 
 def emit(ctx: ApplyContext, kind: EventKind, group: Group, extra: object = None) -> None:
+    """Emit an event about a group. A group has no queue, task type or fencing token (0), so those are placeholders."""
     ctx.events.add(int(kind), group.id, NO_QUEUE, NO_TYPE, 0, extra)
 
 
@@ -201,6 +205,7 @@ def read_members(txn: ReadTxn, group: bytes, after: bytes, max_count: int) -> li
     Rows of purged members are included.
     """
     prefix = keys.members(group)
+    # Appending a zero byte gives the first key after the position `after`.
     rows = txn.scan(Table.KEYS, prefix + after + b"\x00", keys.prefix_end(prefix), max_count)
     return [
         MemberRow(key[len(prefix) :], raw[:ID_BYTES], bool(raw[ID_BYTES] & STEP), bool(raw[ID_BYTES] & ALIAS))
@@ -209,6 +214,7 @@ def read_members(txn: ReadTxn, group: bytes, after: bytes, max_count: int) -> li
 
 
 def member_at(txn: ReadTxn, group: bytes, position: bytes) -> bytes | None:
+    """Return the ID of the member at ``position`` in the group, or None. A member's row starts with that ID."""
     raw = txn.get(Table.KEYS, keys.members(group) + position)
     return None if raw is None else raw[:ID_BYTES]
 
@@ -231,15 +237,24 @@ def state_of(txn: ReadTxn, id: bytes) -> State | None:
 
 
 def has_work(txn: ReadTxn) -> bool:
+    """Return whether any stored action on a group, such as a cancellation of its members, is still unfinished."""
     return txn.first(Table.KEYS, keys.GROUP_WORK, WORK_END) is not None
 
 
 def content_hash(name: str) -> bytes:
-    """Return the hash for a group's tombstone. It cannot equal the hash of a task."""
+    """Return the hash of a group's name, for the record that remains after the group is purged (its tombstone).
+
+    The hash shows whether a later submission with the same ID is a repeat. The prefix keeps it from equalling the hash
+    of a task.
+    """
     return b"g" + keys.hash_key(name)
 
 
 def is_group_hash(content: bytes) -> bool:
+    """Return whether the hash in a tombstone (the record of a purged ID) belongs to a group instead of a task.
+
+    A group's hash is one byte longer, because ``content_hash`` gives it a prefix.
+    """
     return len(content) == 1 + keys.HASH_BYTES
 
 
@@ -285,6 +300,8 @@ def join(ctx: ApplyContext, item: Task | Group, member: Membership, submitted_id
     if isinstance(item, Task):
         item.flags |= IN_GROUP
     group.member_rows += 1
+    # The member's row holds its ID, one byte of flags and the submitted ID. The flag `STEP` marks an intermediate task
+    # of a chain, whose result is not part of the group's result.
     flags = STEP if member.is_step else 0
     ctx.txn.put(Table.KEYS, keys.members(group.id) + member.position, item.id + bytes((flags,)) + submitted_id)
 
@@ -296,12 +313,14 @@ def add_alias(ctx: ApplyContext, group: Group, id: bytes, submitted_id: bytes, *
     """
     position = keys.POSITION.pack(*ctx.next_position())
     group.placeholder_rows += 1
+    # `ALIAS` marks the row as an extra position, and `STEP` marks an intermediate task of a chain.
     flags = ALIAS | (STEP if is_step else 0)
     ctx.txn.put(Table.KEYS, keys.members(group.id) + position, id + bytes((flags,)) + submitted_id)
 
 
 def update_counts(ctx: ApplyContext, item: Task | Group, member: Membership) -> None:
     """Update a group's per-status member counts after one of its members has changed state."""
+    # `member.counted_as` is the counter that includes the member so far. Move the member to the one for its new state.
     counter_index = _counter_index(item, member)
     if counter_index == member.counted_as:
         return
@@ -310,6 +329,7 @@ def update_counts(ctx: ApplyContext, item: Task | Group, member: Membership) -> 
         group.counts[member.counted_as] -= 1
     group.counts[counter_index] += 1
     member.counted_as = counter_index
+    # The new counts may end the group, so have that checked.
     mark_dirty(ctx, group)
 
 
@@ -341,7 +361,8 @@ def remove_member(ctx: ApplyContext, member: Membership) -> None:
     """Remove a member that is being purged."""
     group = must_load(ctx, member.group)
     group.member_rows -= 1
-    # If the group stays, keep the member's position as a placeholder, so that the group's results stay in order.
+    # If the group stays, keep the member's position as a placeholder, so that the group's results stay in order. State
+    # formats before `WORKFLOW_RULES_FORMAT` have no placeholders.
     if ctx.state_format >= WORKFLOW_RULES_FORMAT and not group.is_purging:
         group.placeholder_rows += 1
     else:
@@ -386,10 +407,12 @@ def cancel(ctx: ApplyContext, group: Group, grace_ms: int) -> None:
 def retry(ctx: ApplyContext, group: Group, delay_ms: int, *, is_alone: bool = False) -> TqError | None:
     """Queue a retry of the group's failed members, or return an error if it has none.
 
-    With ``is_alone``, the tasks that were skipped because of the group or its members stay skipped.
+    A retry normally also restores the dependent tasks that were skipped because the group or its members failed. With
+    ``is_alone``, only the members are retried, and those dependent tasks stay skipped.
     """
     if group.state is State.COMPLETED or (group.state is State.RUNNING and not group.failure_count):
         return InvalidState(stored_text.GROUP_HAS_NO_FAILURES.format(id=group.id.hex()))
+    # The group stays unfinished until the retry has processed every member.
     group.pending_retries += 1
     group.is_retried_alone |= is_alone
     _queue_member_work(ctx, group, RETRY_ALONE if is_alone else RETRY, delay_ms)
@@ -424,4 +447,5 @@ def queue_work(ctx: ApplyContext, work: list[Any]) -> None:
     entry.
     """
     ctx.has_workflow_work = True
+    # The key is a new position that sorts after all earlier ones, so the work is done in order.
     ctx.txn.put(Table.KEYS, keys.group_work(keys.POSITION.pack(*ctx.next_position())), cbor.dumps(work))

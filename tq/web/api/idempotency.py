@@ -53,6 +53,7 @@ async def apply_idempotency_key(
         entry_name = await _get_key_prefix(context) + key_hash
         # A repeat must get status 200 instead of 201, so only operations that return 201 need to detect one.
         if STATUS_CREATED in operation.statuses:
+            # `notes` reads entries of the cluster's key-value store.
             _index, (stored_entry,) = await context.client.notes([entry_name])
             is_repeat = stored_entry is not None
         # The "count" operation of the cluster's key-value store gives each new request hash the next number, and
@@ -64,6 +65,7 @@ async def apply_idempotency_key(
         raise IdempotencyKeyReused(
             "this Idempotency-Key was already used for a different request. Use a new key for each request"
         )
+    # `once` derives the request's IDs from the given text, so the brokers recognize a repeat.
     deduplicating_client = context.client.once(key_hash + request_hash)
     return attrs.evolve(context, client=deduplicating_client), is_repeat
 
@@ -91,6 +93,7 @@ def deduplicate_form(client: AsyncClient, form_token: str, name: str, arguments:
 
 
 def _serialize_request(name: str, arguments: Mapping[str, Any]) -> str:
+    """Return an operation's name and arguments as JSON text that is the same for equal requests, for hashing."""
     return json.dumps([name, to_json_value(arguments, bytes.hex)], sort_keys=True)
 
 

@@ -73,8 +73,10 @@ def fill_message(message: Message, value: Any) -> None:
             continue
         target = getattr(message, name)
         if isinstance(target, Message) and target.DESCRIPTOR.full_name in JSON_MESSAGE_TYPES:
+            # These message types hold arbitrary JSON.
             json_format.ParseDict(to_json_value(item, _encode_base64), target)
         elif isinstance(target, Message):
+            # Mark the nested message as present, even if all of its fields stay unset.
             target.SetInParent()
             fill_message(target, item)
         elif isinstance(target, MutableMapping):

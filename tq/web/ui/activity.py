@@ -23,6 +23,7 @@ class TimeRange:
 
     @property
     def needs_day_history(self) -> bool:
+        """Whether the range is longer than an hour, so that its chart needs the statistics of the last day."""
         return self.length_s > HOUR_S
 
 
@@ -79,6 +80,7 @@ def build_activity(query: Mapping[str, str], history: History | None) -> Activit
     metric = query["metric"] if query.get("metric") in METRICS else DEFAULT_METRIC
     chosen_range = next((option for option in TIME_RANGES if option.name == query.get("range")), None)
     time_range = chosen_range or _choose_default_range(history)
+    # The history has percentiles of the tasks' timings for several periods. Select those for the chosen range.
     totals = () if history is None else history.timing_totals
     timings = next((total for total in totals if total.length == time_range.length_s), None)
     chart = None
@@ -89,8 +91,12 @@ def build_activity(query: Mapping[str, str], history: History | None) -> Activit
     return Activity(
         metric,
         time_range,
+        # The links of the two selectors. Each has a label, a query string, and whether it is selected.
         [Choice(label, urlencode({**query, "metric": name}), name == metric) for name, label in METRICS.items()],
-        [Choice(each.label, urlencode({**query, "range": each.name}), each is time_range) for each in TIME_RANGES],
+        [
+            Choice(range_option.label, urlencode({**query, "range": range_option.name}), range_option is time_range)
+            for range_option in TIME_RANGES
+        ],
         chart,
         timings,
     )

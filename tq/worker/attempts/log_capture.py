@@ -39,6 +39,7 @@ class LogCapture:
 
     def admit(self, now_ms: int) -> bool:
         """Count a line, and return whether the rate limit allows it to be written."""
+        # Start a new window when the current one has ended, or when the clock has moved backwards.
         if not 0 <= now_ms - self._window_start_ms < WINDOW_MS:
             self._window_start_ms, self._count = now_ms, 0
         self._count += 1
@@ -58,6 +59,7 @@ class LogCapture:
 
         ``now_ms`` is the Unix time at which the line was logged.
         """
+        # The line is stored even if the rate limit drops it, so that it can be shown with the attempt's error.
         self.keep(now_ms, fields)
         return self.admit(now_ms)
 
@@ -83,12 +85,15 @@ def _render_line(now_ms: int, fields: Mapping[str, Any]) -> str:
         if name not in _RESERVED_FIELDS and not name.startswith("_"):
             is_plain = isinstance(value, str) and value.isprintable() and " " not in value
             parts.append(f"{name}={_truncate(value if is_plain else safe_repr(value), VALUE_CHARS_MAX)}")
+    # Append a summary of the logged exception. If it is already a formatted traceback, use its last line.
     error = error_of(fields)
     if error is not None:
         parts.append(f"({type(error).__name__}: {safe_str(error)})")
     elif "exception" in fields:
         last_line = safe_str(fields["exception"]).rstrip().rpartition("\n")[2]
         parts.append(f"({last_line})")
+    # Colour codes are removed only if the application's log renderer added them (`Coloured`). Any other control
+    # characters are escaped.
     text = " ".join(parts)
     return _truncate(
         escape_controls(COLOUR.sub("", text) if isinstance(fields.get("event"), Coloured) else text), LINE_CHARS_MAX

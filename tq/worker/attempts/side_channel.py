@@ -240,6 +240,8 @@ class SideChannel:
             messages.append(m.Remember(rid, session, [item for write in writes for item in _wire_items(write)]))
         for rid, (request,) in self.page_requests.take_batches(next_rid, now_ms):
             context = request.context
+            # A page holds either step history or the results of dependencies. `grant_index` is the log index of this
+            # worker's latest leases, so a read at that index includes all earlier steps.
             if request.is_step_log:
                 messages.append(m.GetSteps(rid, context.id_bytes, request.cursor, self.grant_index))
                 continue
@@ -320,6 +322,7 @@ def _wire_items(write: StepWrite) -> list[list[Any]]:
 
 
 def _step_write_bytes(write: StepWrite) -> int:
+    """Return the size of a write of step records, including the compensation (``undo``) that a record may carry."""
     return sum([len(row) + len(undo or b"") for row, undo, _has_progressed in write.rows])
 
 

@@ -97,8 +97,13 @@ def _asyncio_tasks(context: Context) -> Iterator[Any]:
 
 
 def _awaits_only(task: Any, frames: list[FrameType], tasks: Container[object]) -> bool:
-    """Return whether an asyncio task awaits only other branches: directly, in ``gather`` or in ``asyncio.wait``."""
+    """Return whether an asyncio task only waits for other ``tasks``: directly, in ``gather`` or in ``asyncio.wait``.
+
+    ``frames`` is the task's stack, outermost first.
+    """
+    # `_fut_waiter` is the future on which the task is blocked.
     remaining = [getattr(task, "_fut_waiter", None)]
+    # `asyncio.wait` blocks on a private future. The futures that it really awaits are in its variable `fs`.
     if frames and _module(frames[-1]) == "asyncio.tasks" and frames[-1].f_code.co_name == "_wait":
         remaining = list(frames[-1].f_locals.get("fs", remaining))
     while remaining:
@@ -114,9 +119,11 @@ def _awaits_only(task: Any, frames: list[FrameType], tasks: Container[object]) -
 def _frames(coroutine: Any) -> Iterator[FrameType]:
     """Yield the frames of a suspended coroutine, outermost first."""
     while True:
-        # The object that awaits an async generator has no attribute that refers to the generator.
+        # Awaiting an async generator goes through a helper object, which has no attribute for the generator. Find the
+        # generator through the garbage collector instead.
         if type(coroutine).__name__ in _GENERATOR_CALL_TYPES:
             coroutine = next(item for item in gc.get_referents(coroutine) if isinstance(item, AsyncGeneratorType))
+        # Coroutines, generators and async generators use different names for their frame and for what they await.
         frame = _first_attribute(coroutine, "cr_frame", "gi_frame", "ag_frame")
         if frame is None:
             return
@@ -131,6 +138,7 @@ def _first_attribute(value: object, *names: str) -> Any:
 
 def _is_joining(frame: FrameType) -> bool:
     """Return whether the frame is the exit of a nursery or task group, which only waits for its child tasks."""
+    # `_JOINING_FUNCTIONS` maps the names of those exit functions to the prefixes of the modules that define them.
     return _module(frame).startswith(_JOINING_FUNCTIONS.get(frame.f_code.co_qualname, ()))
 
 

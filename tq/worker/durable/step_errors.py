@@ -49,18 +49,26 @@ class StepErrors:
         seen = self.pending.seen_by(branch)
         for pending in seen:
             self.pending.remove(pending)
+            # Take the step off the list of those that the next attempt would retry.
             self.unhandled_keys.pop(pending.key, None)
+            # The step's original exception is needed only while its error is unhandled.
             self._originals.pop(id(pending.error), None)
+            # A cancellation is not an error of the step itself, so it does not become final.
             if not pending.is_cancelled:
                 self.add_final(pending.error, pending.name)
         return seen
 
     def add_final(self, error: BaseException, name: str) -> None:
-        """Note that every later run will raise this error too."""
+        """Note that every later replay will raise ``error`` again. ``name`` is the step or wait that raised it."""
+        # The error is looked up by identity. Storing it too keeps its `id` from being reused.
         self._final[id(error)] = (error, name)
 
     def add_original(self, decoded: BaseException, original: BaseException) -> None:
-        """Note the exception that a step raised, for which the function receives ``decoded``."""
+        """Remember the exception that a step raised (``original``), so that ``original_of`` can find it later.
+
+        The task function does not receive that exception. It receives ``decoded``, a copy that was built from the
+        stored record, just as in a replay.
+        """
         self._originals[id(decoded)] = (decoded, original)
 
     def original_of(self, error: BaseException) -> BaseException:

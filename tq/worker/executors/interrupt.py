@@ -45,6 +45,11 @@ class _ReleasingStopped(Stopped):
     """A factory for ``Stopped``, which the interpreter calls in the interrupted thread, where it is interrupted."""
 
     def __new__(cls, *_arguments: object) -> Stopped:  # type: ignore[misc]
+        """Return a ``Stopped`` exception, after releasing any lock that the exception would leave locked.
+
+        That happens if the interrupted frame has acquired the lock of a ``with`` statement, but has not entered the
+        block.
+        """
         release_leaked_lock(sys._getframe(1))
         return Stopped()
 
@@ -62,6 +67,7 @@ def interrupt(thread_id: int) -> None:
         if not _is_in_critical_section(thread_id):
             break
         _NEVER.wait(POLL_S)  # This event is never set, so this is a short sleep.
+    # `_INTERRUPT_TYPE` is `Stopped`, or from Python 3.14 a factory that also releases a half-acquired lock.
     _set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(_INTERRUPT_TYPE))
 
 
@@ -81,6 +87,7 @@ def _clear_async_exception_flag() -> None:
     """
     try:
         _set_async_exc(ctypes.c_ulong(threading.get_ident()), ctypes.py_object(_DummyInterrupt))
+        # Keep executing bytecode until the interpreter delivers the exception.
         for _ in range(POLLS_MAX):
             pass
     except _DummyInterrupt:

@@ -152,6 +152,8 @@ class HeartbeatThread(threading.Thread):
         if wait_ms is None:
             return self._wakeup.wait()
         due_ms = self._clock.monotonic_ms() + wait_ms
+        # Wait in short intervals, and check the steps after each. While heartbeats are failing, a changed step does not
+        # shorten the backoff.
         while wait_ms > STEP_CHECK_MS:
             if self._wakeup.wait(STEP_CHECK_MS / 1000):
                 return True
@@ -295,10 +297,11 @@ class BlockingConnection:
     def __init__(
         self, address: Address, access: ConnectionOptions, client_name: str, timeout_s: float, resolver: CachingResolver
     ) -> None:
+        # Connect, with TLS if it is configured, and then exchange HELLO messages with the broker.
         self._protocol = ClientConnection()
         try:
-            steps = connect_steps(access, address, resolver.resolve(address, timeout_s))
-            self._socket, auth = run_blocking(steps, round(timeout_s * 1000))
+            connect_operation = connect_steps(access, address, resolver.resolve(address, timeout_s))
+            self._socket, auth = run_blocking(connect_operation, round(timeout_s * 1000))
             forks.close_on_fork(self._socket)
         except OSError as error:
             raise ConnectionLost(describe_error(error)) from error
@@ -326,7 +329,8 @@ class BlockingConnection:
                     if isinstance(message, m.ErrorReply) and message.rid is None:
                         raise ConnectionLost(from_wire(message.error).message)
                     if message.TYPE & REPLY_BIT:
-                        # Pushes are skipped, and the protocol state records GOAWAY.
+                        # This is the reply. Messages that the broker sent unasked are skipped. If one was GOAWAY, the
+                        # protocol's state is now LEAVING, which fails the next request.
                         return message  # type: ignore[no-any-return]
         except TimeoutError as error:
             raise ConnectionLost(f"the broker did not respond within {timeout_s:.3g} s") from error

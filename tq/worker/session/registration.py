@@ -42,4 +42,5 @@ def _check_name(label: str, name: str) -> None:
     try:
         check_name("name", name)
     except InvalidRequest as error:
+        # `detail["bound"]` describes the rule that the name violates.
         raise ConfigError(f"{label} is invalid: {error.detail['bound']}") from error
