@@ -64,13 +64,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     interrupt_on_sigterm()
     library = Path(sysconfig.get_paths()["stdlib"])
     files = sorted(path for path in library.rglob("*.py") if "site-packages" not in path.parts)[: options.files]
-    with Sandbox("tq-demo-") as ground:
-        demo = Demo(ground)
+    with Sandbox("tq-demo-") as sandbox:
+        demo = Demo(sandbox)
         try:
-            demo.run([*files, ground.folder / "late.py"])
+            # The last file does not exist yet, so that one task fails and the demo can show a retry.
+            demo.run([*files, sandbox.folder / "late.py"])
         except (DemoFailed, ProcessFailed, TqError) as error:
             print(f"\ndemo: {error}", file=sys.stderr)
-            for process in ground.processes:
+            for process in sandbox.processes:
                 print(process.tail(15), file=sys.stderr)
             return 1
         except KeyboardInterrupt:
@@ -115,27 +116,28 @@ class Demo:
             if self.web_url:
                 self.log(f"Web UI: {self.web_url}")
 
-            work = group(count.task(str(path)) for path in files).then(total).submit()
-            counted = work.steps[0]
+            workflow = group(count.task(str(path)) for path in files).then(total).submit()
+            # The workflow's first step is the group of tasks that count the files.
+            counting_group = workflow.steps[0]
             self.log(
                 f"Submitted {len(files):,} tasks that each count one file, and a final task that sums their results."
             )
 
-            self.report_until(lambda: client.group(counted.id).members["completed"] > len(files) // 4)
+            self.report_until(lambda: client.group(counting_group.id).members["completed"] > len(files) // 4)
             self.kill_and_restart(self.workers[0], "a worker. Its unfinished tasks will be retried")
-            self.report_until(lambda: client.group(counted.id).members["completed"] > len(files) // 2)
+            self.report_until(lambda: client.group(counting_group.id).members["completed"] > len(files) // 2)
             self.kill_and_restart(self.wait_for_leader(), "the leader. The other brokers will elect a new one")
             self.log(f"The new leader is {self.wait_for_leader().name}.")
 
-            self.report_until(lambda: work.status().ended)
+            self.report_until(lambda: workflow.status().ended)
             try:
-                work.result()
+                workflow.result()
             except TaskFailed as error:
                 self.log(f"One task failed three times and is in the dead-letter queue: {error.remote.message}")
             files[-1].write_text("print('better late than never')\n")
             self.log("Created the missing file. Retrying only the dead task, which then triggers the sum:")
-            work.retry()
-            actual = work.result(timeout=SECONDS_MAX)
+            workflow.retry()
+            actual = workflow.result(timeout=SECONDS_MAX)
 
         expected = total([count(str(path)) for path in files])  # calling a task directly runs it in this process
         self.log(f"    tq          {actual}")
@@ -159,6 +161,7 @@ class Demo:
                     raise DemoFailed(f"{process.name} exited unexpectedly with code {process.exit_code}")
             if time.perf_counter() > self.started_at + SECONDS_MAX:
                 raise DemoFailed(f"the workflow did not finish within {SECONDS_MAX:g} s")
+            # Sleep for one polling interval. The sleep ends early if that node exits.
             pause_while_alive(self.nodes[0])
 
     def kill_and_restart(self, process: Process, description: str) -> None:
@@ -175,6 +178,7 @@ class Demo:
                     return node
             if time.perf_counter() > self.started_at + SECONDS_MAX:
                 raise DemoFailed("no leader was elected")
+            # Sleep for one polling interval. The sleep ends early if that node exits.
             pause_while_alive(self.nodes[0])
 
     def log(self, text: str) -> None:

@@ -54,6 +54,7 @@ class DetachedProcess:
         self.name = name
         self.log = folder / f"{name}.log"
         self._argv = list(argv)
+        # This item of ``argv`` distinguishes the process from an unrelated one that has reused its pid.
         self._marker = mark
         self._pid_file = folder / f"{name}.pid"
         self._child: subprocess.Popen[bytes] | None = None
@@ -77,6 +78,7 @@ class DetachedProcess:
         running = self.pid
         if running is not None:
             raise ClusterError(f"{self.name} is already running (pid {running})")
+        # Delay Ctrl-C until the pid file is written, so that the new process can always be found and stopped.
         with self.log.open("ab") as log, defer_signals():
             self._child = subprocess.Popen(
                 self._argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
@@ -116,6 +118,7 @@ class Node(DetachedProcess):
 
     def __init__(self, cluster: ClusterSpec, id: str) -> None:
         config = str(cluster.config(id))
+        # The configuration file's path is unique, so it is also the argument by which the process is recognized.
         super().__init__(id, [*TQ_COMMAND, "broker", "--config", config], config, cluster.folder)
         self.spec = cluster.node(id)
 
@@ -149,6 +152,7 @@ class Cluster:
     def node(self, name: str) -> Node:
         """Return the node with this id, or the leader for ``leader``. Raises ConfigError or ClusterError."""
         if name != "leader":
+            # ``spec.node`` raises ConfigError for an unknown id.
             return next(node for node in self.nodes if node.name == self.spec.node(name).id)
         leaders = [node for node in self.nodes if node.pid is not None and node.role() == "leader"]
         if len(leaders) != 1:
@@ -287,6 +291,7 @@ def background(cluster: Cluster, with_proxy: bool) -> int:
         leader = cluster.wait_for_leader(started)
     except (ClusterError, KeyboardInterrupt):
         _kill(started)
+        # No node is left, so stop the proxy too.
         if not cluster.running:
             cluster.stop()
         raise

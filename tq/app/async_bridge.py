@@ -30,12 +30,12 @@ class AsyncClients:
     """An app's open ``AsyncClient`` objects, by event loop thread. All coroutines on a loop use the most recent one."""
 
     def __init__(self) -> None:
-        self._by_thread: dict[
-            int, list[tuple[int, AsyncClient]]
-        ] = {}  # Each client is stored with the ID of the coroutine task that opened it.
+        """Start with no clients. A thread ID maps to ``(ID of the opening task, client)`` pairs, oldest first."""
+        self._by_thread: dict[int, list[tuple[int, AsyncClient]]] = {}
 
     def current(self) -> AsyncClient | None:
         """Return the client of this thread's event loop, or None."""
+        # Each entry is a pair of a task ID and a client, and the last one is the most recent.
         entries = self._by_thread.get(threading.get_ident())
         return entries[-1][1] if entries else None
 
@@ -44,6 +44,7 @@ class AsyncClients:
         import anyio
 
         await client.__aenter__()
+        # Store the ID of the calling task too, so that `exit` can close the client that its caller opened.
         self._by_thread.setdefault(threading.get_ident(), []).append((anyio.get_current_task().id, client))
 
     async def exit(self) -> None:
@@ -54,6 +55,7 @@ class AsyncClients:
         import anyio
 
         thread = threading.get_ident()
+        # Each entry is a pair of the ID of the task that opened a client, and that client.
         entries = self._by_thread[thread]
         task_id = anyio.get_current_task().id
         index = next(
@@ -79,6 +81,7 @@ async def call_in_thread(client: Any, method: str, *args: Any, **kwargs: Any) ->
     import anyio
     import anyio.to_thread
 
+    # Setting this event interrupts the client's wait, which frees the thread after a cancellation.
     abandoned = threading.Event()
     call = partial(call_for_coroutine, abandoned, partial(getattr(client, method), *args, **kwargs))
     is_limited = method in _SHORT_METHODS and CURRENT.get(None) is not None

@@ -189,6 +189,7 @@ def new_client(brokers: str | None, timeout: float, **access: Any) -> Client:
     """
     from tq.client.sync_client import Client
 
+    # `reach` limits how long the client tries to reach any broker.
     return Client(
         brokers, timeout=timeout, reach=min(CONNECT_TIMEOUT_S, timeout), name=f"tq-cli/{os.getpid()}", **access
     )
@@ -274,6 +275,7 @@ def connect(context: typer.Context, common: CommonOptions) -> Any:
     """Create a client for this command. Use it as a context manager."""
     env = get_env(context)
     env.verbose = common.verbose
+    # `access` holds the API key and TLS options from the command line.
     return env.client_factory(common.brokers, common.timeout, **env.access)
 
 
@@ -442,6 +444,8 @@ FIELD_PARAMETERS = {
 def _find_rejected_parameter(error: errors.TqError, arguments: Mapping[str, Any]) -> str:
     """Return the name of the parameter that supplied the rejected request field, or an empty string."""
     field = str(error.detail.get("field")).removesuffix("_ms")
+    # `FIELD_PARAMETERS` lists the fields whose parameters have other names. Otherwise, the last part of the path is
+    # used.
     name = FIELD_PARAMETERS.get(field, field.rpartition(".")[2])
     return name if isinstance(error, errors.InvalidRequest) and arguments.get(name) is not None else ""
 
@@ -457,11 +461,13 @@ def _format_rejection(error: errors.InvalidRequest, arguments: Mapping[str, Any]
     if not name:
         return error.message
     argument = arguments[name]
-    # The request uses milliseconds, but the user typed a duration such as "5s". Show the limits as durations too.
+    # The request uses milliseconds, but the user typed a duration such as "5s". Remove the words "an integer"
+    # (`_INTEGER`), and show the limits as durations too.
     if str(error.detail["field"]).endswith("_ms"):
         requirement = re.sub(
             r"\d+", lambda number: times.format_duration(int(number[0]) / 1000), _INTEGER.sub("", requirement)
         )
+    # The message names a Python type, which means nothing on the command line.
     if "uuid.UUID" in requirement:
         requirement = "must be a UUID, such as the output of `uuidgen`"
     value = str(error.detail.get("value")) if isinstance(argument, list) else repr(argument)

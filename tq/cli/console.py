@@ -55,6 +55,7 @@ def prepare_streams() -> None:
                 os.close(opened)
             os.set_inheritable(descriptor, True)
             setattr(sys, name, os.fdopen(descriptor, "w" if descriptor else "r", encoding="utf-8", closefd=False))
+    # This error handler substitutes ASCII for characters that the stream's encoding lacks.
     for stream in (sys.stdout, sys.stderr):
         reconfigure: Any = getattr(stream, "reconfigure", None)
         if reconfigure is not None:
@@ -142,6 +143,7 @@ def is_output_error(error: OSError) -> bool:
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
+    # `_WRITERS` holds the code objects of the functions that write output, such as `echo`.
     return trace is not None and trace.tb_frame.f_code in _WRITERS
 
 

@@ -449,11 +449,13 @@ class AsyncEvents(EventsBase):
         if self._is_closed:
             raise StopAsyncIteration
         await self._open()
+        # Let other tasks run and allow cancellation, even if events are already buffered.
         await anyio.lowlevel.checkpoint()
         while not self._rows:
             if self._is_closed or not await self._wait_for_row():
                 raise StopAsyncIteration
         row = self._rows.popleft()
+        # A buffered error ends the subscription, and `_to_event` raises it.
         if isinstance(row, TqError):
             await self.close()
         return self._to_event(row)

@@ -42,9 +42,11 @@ class SteadyClock:
         readings were equal, or if the periodic check is due.
         """
         now_ms = self._read_ms() + self._offset_ms
+        # The clock has advanced, and the periodic check is not due yet.
         if self._last_ms < now_ms < self._next_check_ms:
             self._last_ms = now_ms
             return now_ms
+        # Calls within one millisecond get equal readings, but many equal readings suggest a frozen clock.
         if now_ms == self._last_ms and self._repeated_readings < EQUAL_READINGS_MAX:
             self._repeated_readings += 1
             return now_ms

@@ -89,9 +89,11 @@ def task_info(row: TaskView, index: int) -> TaskInfo:
     _decode_durable_fields(values)
     values["index"] = index
     payload = values.get("payload")
-    # A listing contains only the start of the payload, which is enough to preview the arguments.
+    # A listing contains only the start of the payload, which is enough to preview the arguments. ``TaskInfo`` has no
+    # such field, so it was moved to "more" with the unrecognized ones.
     payload_prefix = values["more"].pop("payload_start", payload)
     if payload_prefix is not None:
+        # Only a promise that was created with a key has this header.
         values["arguments"] = preview_arguments(payload_prefix, values["headers"].get(PROMISE_KEY_HEADER))
     if payload is not None:
         values["celery"] = celery_tasks.parse_task(payload, values["id"])
@@ -106,6 +108,7 @@ def _decode_durable_fields(values: dict[str, Any]) -> None:
     """
     if (row := values.get("divergence")) is not None:
         # `held` lists the names of the new calls that tq did not start, because the history has no record of them.
+        # `may_repeat` lists those among them that might repeat a stored step.
         fields = row | {name: tuple(row[name]) for name in ("held", "may_repeat")}
         fields["since_at"] = to_seconds(row["since_ms"])
         values["divergence"] = DivergenceInfo(**{name: fields[name] for name in attrs.fields_dict(DivergenceInfo)})
@@ -120,6 +123,7 @@ def progress(row: ProgressView | None) -> Progress | None:
 
 
 def attempt(row: AttemptView) -> Attempt:
+    """Decode one attempt from a task's history. Times become seconds, and unrecognized fields are kept in ``more``."""
     values = _collect_unknown_fields(_convert_times(row), _ATTEMPT_FIELDS)
     values["error"] = _error_tuple(values.get("error"))
     return Attempt(**values)
@@ -137,11 +141,14 @@ def explanation(why: str, row: WireFacts) -> Explanation:
         facts["id"] = to_text(facts["id"])
     if facts.get("group") is not None:
         facts["group"] = to_text(facts["group"])
+    # These facts are lists whose items start with a task ID.
     for name in ("depends_on", "waits_for", "failed_members", "dependents", "refused_undos", "failed_undos"):
         if name in facts:
             facts[name] = [[to_text(id), *rest] for id, *rest in facts[name]]
+    # The tasks that occupy the limit for which this task is waiting.
     if "held_by" in (limit := facts.get("limit") or {}):
         facts["limit"] = {**limit, "held_by": [to_text(id) for id in limit["held_by"]]}
+    # These facts are single IDs: the task's rerun, and the promise that the task is waiting for.
     for name in ("run_again_by", "question"):
         if name in facts:
             facts[name] = to_text(facts[name])
@@ -157,6 +164,7 @@ def explanation(why: str, row: WireFacts) -> Explanation:
 
 
 def queue_info(row: QueueView) -> QueueInfo:
+    """Decode a queue's task counts and settings. ``ready_types`` lists the types of the tasks that are ready to run."""
     values = _collect_unknown_fields(_convert_times(row), _QUEUE_FIELDS)
     values["settings"] = queue_settings(cast("QueueSettingsView", values.get("settings") or {}))
     values["ready_types"] = tuple(values.get("ready_types", ()))
@@ -178,6 +186,7 @@ def queue_settings(row: QueueSettingsView) -> QueueSettings:
 
 def failure_group(row: dict[str, Any]) -> FailureGroup:
     """Decode the broker's summary of tasks that failed with the same error, converting its times to seconds."""
+    # "example" is the ID of the task that failed last. "lately" counts the failures per five minutes of the last hour.
     values = {**row, "example": to_text(row["example"]), "lately": tuple(row.get("lately", ()))}
     first_at, last_at = [to_seconds(values.pop(name)) for name in ("first_ms", "last_ms")]
     return FailureGroup(**values, first_at=first_at, last_at=last_at)
@@ -189,9 +198,9 @@ def job(row: dict[str, Any]) -> Job:
     # Unrecognized fields were moved to "more". ``Job`` has no attribute for them, so drop them.
     del values["more"]
     values |= {
-        # The job's ID.
+        # A job is identified by the operation ID of the request that started it.
         "operation": to_text(row["operation"]),
-        # "end" is the reason why the job ended.
+        # "end" is the reason why the job ended, or None while it is running.
         "finished": row["end"] is not None,
         "filter": decode_filters(row.get("filter", {})),
     }
@@ -238,6 +247,7 @@ def _timings(row: TimingsRow) -> Timings:
 
 
 def worker_info(row: WorkerView) -> WorkerInfo:
+    """Decode a worker session. Times become seconds, and unrecognized fields are kept in ``more``."""
     values = _collect_unknown_fields(_convert_times(row), _WORKER_FIELDS)
     values["session"] = to_text(values["session"])
     values["types"] = tuple(values["types"])

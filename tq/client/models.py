@@ -154,6 +154,7 @@ class Job:
 
     @failed.default
     def _failed(self) -> int:
+        """Return the default for ``failed``: the number of tasks that matched the filter but were not changed."""
         return self.matched - self.done
 
     @classmethod

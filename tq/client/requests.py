@@ -102,10 +102,12 @@ def _raise_invalid_argument(message: m.Message, error: InvalidRequest | Protocol
     match = _FIELD_PATTERN.search(str(error.detail.get("field")))
     if match is None:
         raise InvalidRequest(error.message) from error
+    # The path names a field of the message, and may continue with a key if that field is a dictionary.
     name, key = match.groups()
     value = getattr(message, name)
     if key is not None and isinstance(value, dict):
         name, value = key, value.get(key)
+    # "bound" describes the requirement that the value failed.
     constraint = str(error.detail.get("bound"))
     constraint = PYTHON_TYPE_NAMES.get(constraint, constraint).replace("byte string", "bytes object")
     raise InvalidRequest.of(name, value, f"must be {constraint}") from None

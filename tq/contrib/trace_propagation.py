@@ -18,7 +18,8 @@ def add_trace_context(spec: TaskSpec, context: Mapping[str, str]) -> TaskSpec:
     """Return the task with the context added to its headers.
 
     Tracing must never make a submission fail, so a field that would exceed the size limit for headers is omitted. Trace
-    IDs are added first. Baggage is merged, because both SDKs write that header.
+    IDs are added first. The ``baggage`` header is a list of key-value pairs to which both Sentry and OpenTelemetry
+    contribute, so it is merged instead of replaced.
     """
     headers = dict(spec.headers or {})
     size = sum(map(_count_bytes, headers.items()))

@@ -155,6 +155,7 @@ async def _serve(
 
     if options.nodes > 1:
         hooks.write_configs(directory, nodes)
+    # This variable makes the brokers delete a temporary data directory if `tq dev` itself dies.
     temporary = {} if options.data is not None else {TEMPORARY_DIRECTORY_VARIABLE: str(directory)}
     # A cluster's startup logs are too verbose at the info level.
     log_level = "warning" if options.nodes > 1 and options.log_level == "info" else options.log_level
@@ -169,10 +170,12 @@ async def _serve(
                 for line in banner(options, nodes, directory, environ):
                     print_line("dev", line)
                 if options.nodes > 1:
+                    # The first broker's port identifies this `tq dev` process, and names its control socket.
                     port = nodes[0].listen.rpartition(":")[2]
                     nursery.start_soon(
                         control_socket.serve, port, partial(brokers.handle_command, nursery), partial(print_line, "dev")
                     )
+                # Print each task as it finishes, until the returned function is called.
                 stop_following_tasks = hooks.follow_tasks(_join_addresses(nodes))
                 await worker.start(nursery)
                 await shutdown.requested.wait()

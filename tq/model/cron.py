@@ -96,11 +96,14 @@ class Timetable:
             moment_ms = max(moment_ms, self._start_ms - 1)
         if moment_ms >= self._end_ms:
             return None
+        # An `@every` schedule runs at whole multiples of its interval after its start, or after 1970 if it has none.
         if self._every_ms:
             first_ms = self._start_ms or 0
             next_ms: int | None = moment_ms + self._every_ms - (moment_ms - first_ms) % self._every_ms
         else:
             after_s = moment_ms // SECOND_MS
+            # Across a daylight saving change, "every 15 minutes" follows elapsed time, and "at 03:00" follows the local
+            # clock.
             next_s = (
                 self._next_by_elapsed_time(after_s) if self._is_evenly_spaced else self._next_by_wall_clock(after_s)
             )
@@ -123,8 +126,12 @@ class Timetable:
     # The methods below use seconds. `wall_s` is a local wall-clock time, counted as if it were UTC.
 
     def _next_match(self, wall_s: int) -> int | None:
-        """Return the next wall-clock time that matches the expression, ignoring clock changes."""
+        """Return the first local time after ``wall_s`` that matches the expression, or None. Clock changes are ignored.
+
+        Both times are readings of the local clock, in seconds since 1970.
+        """
         try:
+            # `_matching_times` is a CronSim iterator, and setting `dt` makes it continue from that time.
             self._matching_times.dt = _EPOCH + timedelta(seconds=wall_s)
             return int((next(self._matching_times) - _EPOCH).total_seconds())
         except (StopIteration, OverflowError):
@@ -207,7 +214,9 @@ def describe_mistake(expression: str, zone: str, start_ms: int | None = None, en
     """
     timetable = get_timetable(expression, zone, start_ms, end_ms)
     fields = expression.split()
+    # An expression with six fields starts with the second.
     names = _FIELDS if len(fields) == 5 else ("second", *_FIELDS)
+    # Look for a step that exceeds its field's range, such as `*/90` minutes. Forms like `@daily` have no such fields.
     for name, field in zip(names, fields, strict=False) if not fields[0].startswith("@") else ():
         for part in field.split(","):
             mistake = _describe_step_mistake(name, part)
@@ -215,6 +224,7 @@ def describe_mistake(expression: str, zone: str, start_ms: int | None = None, en
                 return mistake
     if start_ms is not None and end_ms is not None and end_ms < start_ms:
         return f"the schedule ends at {format_local_time(end_ms, zone)}, before it starts at {format_local_time(start_ms, zone)}"
+    # Search from just before the start, because a run at the start itself counts.
     if timetable.next_after((start_ms or 0) - 1) is None:
         return "the schedule has no run between its start and its end"
     return None
@@ -229,13 +239,14 @@ def _describe_step_mistake(name: str, part: str) -> str | None:
     match = _STEP.fullmatch(part)
     if match is None:
         return None
-    size, unit = _SIZES[name]
+    # The number of values that the field has, and the corresponding unit of `@every`, which may be empty.
+    value_count, unit = _SIZES[name]
     first, last, step = (None if text is None else int(text) for text in match.groups())
     lowest = 1 if name in _ONE_BASED_FIELDS else 0
     if first is None:  # `*/step`
         first = lowest
     if last is None:  # `*/step` or `first/step`
-        last = lowest + size - 1
+        last = lowest + value_count - 1
     if step is None or step <= last - first + 1:
         return None
     advice = f'. To run every {step} {name.partition(" ")[0]}s, use "@every {step}{unit}"' if unit else ""
@@ -287,6 +298,7 @@ def _parse_expression(expression: str, fields: list[str]) -> CronSim:
 def _parse_interval_ms(expression: str, fields: list[str]) -> int:
     """Parse the words of an expression such as ``@every 1h30m`` into milliseconds. Raises InvalidRequest."""
     text = "".join(fields[1:]).lower()
+    # Each part is a number with a unit, such as "30m". Any text outside the parts makes the interval invalid.
     parts = _PART.findall(text)
     every_ms = sum(int(number) * _UNITS[unit] for number, unit in parts)
     if not parts or _PART.sub("", text) or every_ms % SECOND_MS or not INTERVAL_MS_MIN <= every_ms <= DURATION_MS_MAX:
@@ -346,6 +358,7 @@ def _is_misspelling(typed: str, zone: str) -> bool:
     if len(city) < _CITY_CHARS_MIN or abs(len(typed) - len(zone)) > 1:
         return False
     # A replaced letter does not count, because it often spells another city: Lublin and Dublin.
+    # Try each pair of adjacent letters with one of them dropped, with the two swapped, or with one of them doubled.
     return any(
         typed == zone[:at] + typo + zone[at + 2 :]
         for at, (first, second) in enumerate(pairwise(zone))

@@ -124,10 +124,15 @@ class StepRecord:
     @property
     def is_end(self) -> bool:
         """Whether this record is the final outcome of a step or wait: a result, error, timeout or finished wait."""
+        # CUT records a timeout. TASKS records a wait for other tasks, and is open while that wait continues.
         return self.kind in (Kind.RESULT, Kind.ERROR, Kind.CUT) or (self.kind is Kind.TASKS and not self.is_open)
 
     def ends_ms(self, time_ms: int) -> int | None:
-        """Return the Unix time at which the sleep or timeout ends, or None. ``time_ms`` is the record's log time."""
+        """Return the Unix time at which the sleep or timeout ends, or None if the record has neither.
+
+        A record has either a fixed end (``until_ms``) or a duration (``for_ms``). The duration counts from ``time_ms``,
+        the time at which the broker stored the record.
+        """
         return self.until_ms if self.for_ms is None else time_ms + self.for_ms
 
 

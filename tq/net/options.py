@@ -57,6 +57,7 @@ class ConnectionOptions:
         self._insecure = insecure
         self._key = api_key if api_key is not None else _key_from_addresses(brokers) or _key_from_environment()
         auth = self.read_auth()  # report an invalid key now, before connecting
+        # ``auth`` is ``["key", secret]``. If the key file is a pipe, keep the secret instead of the path.
         if auth is not None and isinstance(self._key, os.PathLike) and Path(self._key).is_fifo():
             self._key = auth[1]  # a pipe can be read only once
         if isinstance(self._key, os.PathLike) and portability.is_needlessly_exposed(self._key):
@@ -99,12 +100,14 @@ class ConnectionOptions:
         except ValueError as error:
             raise ConfigError(f"cannot read the API key file {os.fspath(key)}: {error}") from error
         try:
+            # The file contains either a password or API keys, of which the first is used.
             return ["key", text.strip() if passwords.parse(text) else api_keys.parse_file(text)[0].text]
         except InvalidRequest as error:
             raise InvalidRequest(f"{os.fspath(key)}: {error.message}", detail=error.detail) from error
 
     def check_plaintext_allowed(self, sock: socket.socket, address: Address) -> None:
         """Raise ConfigError if an API key would be sent in plain text to another machine without ``insecure``."""
+        # An IPv6 address can end with a zone, as in "fe80::1%eth0", which is removed before parsing.
         if not self._insecure and not ipaddress.ip_address(sock.getpeername()[0].partition("%")[0]).is_loopback:
             raise ConfigError(
                 f"the API key would be sent in plain text to {format_address(address)}, which is another machine. Use "

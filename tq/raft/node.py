@@ -143,7 +143,9 @@ class Node:
                 f"the heartbeat interval ({heartbeat_ms} ms) must be positive and below the election timeout range "
                 f"{election_ms} ms"
             )
-        pending = find_pending_id(disk)  # the code that installed it in the store has verified its digest
+        # A snapshot whose installation was interrupted, or None. Its digest was verified when it was loaded into the
+        # store.
+        pending = find_pending_id(disk)
         if pending is not None and applied_index < pending.index:
             raise InternalError(
                 f"the store has applied only entry {applied_index}: install the snapshot {complete_path(pending)} first"
@@ -257,8 +259,8 @@ class Node:
     def clock_offsets_ms(self) -> dict[str, int]:
         """Each other voter's wall clock minus this node's.
 
-        Peer clocks are extrapolated with the monotonic clock, so a jump of the local wall clock changes all offsets
-        equally, including those of silent peers.
+        Each peer's last reported time is stored relative to the local monotonic clock, so it keeps advancing between
+        messages. A jump of the local wall clock therefore changes all offsets equally, even those of silent peers.
         """
         own_offset_ms = self._clock.wall_ms() - self._clock.monotonic_ms()
         return {
@@ -270,12 +272,16 @@ class Node:
     def check_incarnation(self, peer: str, incarnation: bytes, index: int) -> str | None:
         """Return why ``peer`` may not connect with the data directory whose id is ``incarnation``, or None if it may.
 
-        ``index`` is the log entry that the peer claims admitted that directory to the cluster.
+        ``index`` comes from the peer. It is the index of the log entry that added this directory to the member list.
         """
         return self.membership.check_incarnation(peer, incarnation, index, self.commit_queue.commit_index)
 
     def is_peer_removed(self, peer: str, index: int) -> bool:
-        """Return whether the removal of ``peer``, which entry ``index`` admitted, is committed."""
+        """Return whether a committed log entry has removed ``peer`` from the cluster.
+
+        ``index`` is the index of the entry that added the peer. Until this node has committed that entry, the peer is
+        missing from the member list only because this node is behind.
+        """
         return self.membership.is_peer_removed(peer, index, self.commit_queue.commit_index)
 
     def statistics(self) -> NodeStatistics:
@@ -318,7 +324,8 @@ class Node:
             InvalidRequest: ``data`` is empty or larger than ``ENTRY_BYTES_MAX``.
         """
         self._check_accepts_proposals()
-        # PySyncObj reads an entry's first byte as its type, and would unpickle any entry that is not a NO_OP.
+        # PySyncObj reads an entry's first byte as its type. The type NO_OP makes it leave the entry alone, whereas it
+        # would try to unpickle an entry of another type.
         return self._proposals.add(self.term, data, prefix=NO_OP)
 
     def change_voters(self, voters: list[str], incarnation: bytes | None = None) -> tuple[int, int]:
@@ -410,6 +417,7 @@ class Node:
         """
         self._check_is_leader("Send the transfer request to the leader")
         peers = self.membership.peers
+        # ``progress`` is empty until the leader has started replicating to its peers.
         if not peers or not self._leader.progress or (target is not None and target not in peers):
             raise InvalidRequest.of(
                 "target", target, f"it must be one of the other voters ({', '.join(peers) or 'there are none'})"
@@ -491,6 +499,7 @@ class Node:
         if not self._should_process(peer, message, incarnation):
             self.ignored_messages += 1
             return
+        # An exception leaves this flag set, which marks the node as permanently failed.
         self._is_processing = True
         self._now_s, self._wall_ms = self._clock.monotonic_s(), self._clock.wall_ms()
         try:
@@ -593,6 +602,7 @@ class Node:
         )
         # Store the leader's wall clock relative to this node's monotonic clock, to detect clock skew later.
         self._peer_clock_offsets_ms[peer] = message.wall_ms - round(self._now_s * 1000)
+        # This flag was set if the election timer had expired or the leader's process had exited.
         self._candidate.is_leader_missing = False
         self.elections.on_leader_contact(self._now_s)
 
@@ -633,9 +643,10 @@ class Node:
             self._handle_snapshot_part(peer, message)
 
     def _install_snapshot(self) -> bool:
-        """Reset the log and PySyncObj to start after a complete snapshot, and return whether that was done.
+        """Replace the log with a fully received snapshot, and return whether that was done.
 
-        Nothing happens if no snapshot is complete or a sync is in progress.
+        The log and PySyncObj restart after the snapshot's last entry, with the snapshot's member list. Nothing happens
+        if no snapshot has been received completely, or if a disk sync is in progress.
         """
         if not self._snapshot_receiver.reset_log():
             return False
@@ -643,6 +654,7 @@ class Node:
         self.elections.set_voters(len(self.membership.voters), self._now_s)
         self._syncobj.recreate(self.membership.peers, self.journal.commit_index, self._now_s)
         self._syncobj_role = Role.FOLLOWER
+        # Discard the follower's state for the old log. The second argument limits how long it may delay a response.
         self._follower = Follower(self.journal, self._heartbeat_s / 2)
         self.commit_queue.commit_index = self.journal.base_index
         return True
@@ -667,7 +679,10 @@ class Node:
 
     @property
     def wake(self) -> Callable[[], None] | None:
-        """The callback that requests a ``turn``. The driver sets it, and any thread may call it."""
+        """The callback that makes the node's loop run again, for example when a disk sync has finished.
+
+        The code that runs the loop sets it, and any thread may call it.
+        """
         return self._sync.wake
 
     @wake.setter
@@ -854,6 +869,7 @@ class Node:
         tq applies the entries itself. PySyncObj's index still matters, because the library would stall if the log
         dropped entries that it has not passed yet.
         """
+        # A follower ticks again once its commit index is far enough beyond this value.
         self._last_tick_commit_index = self._syncobj.commit_index
         self._syncobj.tick(self._now_s)
 
@@ -1016,6 +1032,8 @@ class Node:
             self.commit_queue.commit_index = commit_index
             self._proposals.on_committed(commit_index)
             self._notify_removed_member()
+            # A new member list has just been committed. If members are still joining or leaving, a tick proposes the
+            # next step.
             if self.membership.on_committed(commit_index):
                 self._is_tick_requested |= not self.membership.is_stable
         # ``_leader.term`` is nonzero only while this node has the replication state of a leader.
@@ -1120,6 +1138,7 @@ class Node:
             case Role.CANDIDATE:
                 role, leader_id = Role.CANDIDATE, None
             case _:
+                # A follower reports no leader after its election timer has expired or the leader's process has exited.
                 role, leader_id = Role.FOLLOWER, None if self._candidate.is_leader_missing else self._known_leader()
         if term < self.term:
             raise InternalError(f"the term decreased from {self.term} to {term}")
@@ -1178,6 +1197,7 @@ class Node:
             self._refresh_state()
         # Keep ``_keep_bytes`` of the log for lagging peers, unless this node has no peers.
         if self.journal.compact(index, 0 if self._is_only_member else self._keep_bytes):
+            # Peers whose next entries were dropped now need a snapshot.
             self._leader.on_compacted()
 
     def close(self) -> None:

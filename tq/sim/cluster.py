@@ -89,6 +89,7 @@ class SimCluster(EventLoop):
         names = list(listed) or [*self.hosts, name]
         host = Host(name, names, self._leases, self.random.fork(), self.network, lambda: self.now_ms)
         host.clock.set_wall_ms(self.true_wall_ms)
+        # Run the safety checks whenever the host starts a broker or commits entries.
         host.on_broker, host.on_entries = self._watch_broker, self._watch_entries
         self.hosts[name] = host
         return host
@@ -100,7 +101,10 @@ class SimCluster(EventLoop):
             self.start(name)
 
     def start(self, name: str) -> bool:
-        """Start a node. Returns False if a power loss or an expected error interrupted the start."""
+        """Start a node, and return whether that succeeded.
+
+        A simulated power loss, or an error that the test allows (``_expected``), ends the process and gives False.
+        """
         host = self.hosts[name]
         try:
             host.start()
@@ -236,6 +240,7 @@ class SimCluster(EventLoop):
         self.logs.check_log(host.name, node.journal)
         if node.leader_term and self.leaders.record_leader(host.name, node.leader_term):
             self.committed.check_new_leader(host.name, node.leader_term, node.journal)
+        # Fail if a response to a client is overdue. Only the time in which the host was not paused counts.
         check_answered(host.clients, host.running_ms)
 
     # ---- checks ----
@@ -248,8 +253,11 @@ class SimCluster(EventLoop):
         self._cluster_id = self._cluster_id or host.identity.cluster_id
         if host.identity.cluster_id != self._cluster_id:
             raise InvariantViolation(f"{host.name} has formed a second cluster")
+        # The log may have changed during the restart, so it must be checked again from the start.
         self.logs.forget(host.name)
+        # This checker verifies that all nodes derive the same results from each log entry.
         self.effects.watch(host.process_name, broker)
+        # Tests can set this hook to observe each new broker.
         self.on_broker(host, broker)
 
     def _watch_entries(self, host: Host, entries: list[Entry]) -> None:
@@ -290,11 +298,13 @@ class SimCluster(EventLoop):
     def heal(self) -> None:
         """Clear all network, disk and process faults, and start every node that is down."""
         self.network.heal()
+        # Restore the default minimum and maximum latency.
         self.network.delay_ms = (1, 3)
         for host in self.hosts.values():
             host.is_paused = False
             host.disk.clear_faults()
             host.message_faults.loss = host.message_faults.duplicate = host.message_faults.late = 0
+            # A start can fail, so repeat it until the host is up.
             while not host.is_up:
                 self.start(host.name)
 

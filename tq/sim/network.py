@@ -69,6 +69,7 @@ class SimNetwork:
         self.delay_ms = (1, 3)  # The minimum and maximum one-way latency.
         self.powered: set[str] = set()  # The hosts that have power.
         self.listening: set[str] = set()  # The hosts on which a process accepts connections.
+        # The address on which each host accepts connections from other nodes, by host name.
         self.addresses: dict[str, str] = {}
         self._random = random
         self._blocked_directions: set[tuple[str, str]] = set()  # The (sender, receiver) pairs that are partitioned.
@@ -124,6 +125,7 @@ class SimNetwork:
                 while queue and queue[0][_DUE_MS] <= now_ms and (sender, receiver) not in self._blocked_directions:
                     _due, kind, data = queue.popleft()
                     arrived += self._arrive(now_ms, connection, receiver, kind, data)
+            # Forget the connection once both ends have closed it and nothing is in transit.
             if len(connection.closed) == 2 and not any(connection.in_transit.values()):
                 del self._connections[connection]
         return arrived
@@ -136,6 +138,7 @@ class SimNetwork:
 
         The result is a list that contains either this segment or nothing.
         """
+        # A host without power does not respond at all.
         if receiver not in self.powered:
             return []
         # A connection attempt is refused unless a process is listening.
@@ -154,6 +157,7 @@ class SimNetwork:
 
     def next_due_ms(self) -> int | None:
         """Return the time of the next deliverable segment, or None if there is none."""
+        # Recompute the cached time from the first segment in each direction that no partition blocks.
         if not self._is_next_arrival_cached:
             self._is_next_arrival_cached = True
             due = [

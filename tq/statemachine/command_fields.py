@@ -84,7 +84,10 @@ def is_error(value: Any) -> bool:
 
 
 def is_report_item(value: Any) -> bool:
-    """Check only the length of a REPORT item. ``decode.py`` validates its contents."""
+    """Return whether ``value`` has the four items of a reported outcome: ``[task ID, fencing token, outcome, body]``.
+
+    ``decode.py`` validates the items themselves.
+    """
     return value.__class__ is list and len(value) == 4
 
 
@@ -102,6 +105,7 @@ def is_promise_outcome(value: Any) -> bool:
         return is_error(body)
     return (
         outcome == COMPLETE
+        # The body must be a pair that starts with a string.
         and is_named_value(body)
         and is_bytes(body[COMPLETE_RESULT])
         and len(body[COMPLETE_CONTENT_TYPE]) <= limits.CONTENT_TYPE_CHARS_MAX
@@ -186,10 +190,12 @@ def is_named_value(value: Any) -> bool:
 
 
 def is_schedule_declaration(value: Any) -> bool:
+    """Return whether ``value`` is ``[schedule name, plan]``, where the plan is a map of the schedule's settings."""
     return is_named_value(value) and is_map(value[1])
 
 
 def is_reason(value: Any) -> bool:
+    """Return whether ``value`` is a string that is short enough to be stored as the reason for a pause."""
     return is_string(value) and len(value) <= limits.QUEUE_REASON_CHARS_MAX
 
 
@@ -198,7 +204,10 @@ def is_key_id(value: Any) -> bool:
 
 
 def is_secret(value: Any) -> bool:
-    """Check for ``[scheme, hash]``."""
+    """Return whether ``value`` is an API key's hashed secret, ``[scheme, hash]``.
+
+    The hashing scheme must be known, and the hash must not exceed that scheme's maximum size.
+    """
     return is_named_value(value) and is_bytes(value[1]) and 0 < len(value[1]) <= HASH_BYTES_BY_SCHEME.get(value[0], 0)
 
 

@@ -33,6 +33,7 @@ class Cluster(Simulation):
         return self
 
     def _start_nodes(self) -> None:
+        """Start the nodes, and wait until all of them recognize the first leader."""
         super()._start_nodes()
         self._runtime.elect(ELECTION_TIMEOUT_MS)
 

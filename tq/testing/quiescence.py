@@ -43,6 +43,7 @@ def is_quiescent(runtime: SimRuntime) -> bool:
     if queries.list_unfinished_jobs(broker.txn) or queries.has_workflow_work(broker.txn):
         return False
     settings = broker.replica.applier.machine.settings
+    # Timers for cleanup and for cron schedules (`BACKGROUND_TIMERS`) do not count as progress.
     timers = [queries.next_due_ms(broker.txn, kind, settings) for kind in Timer if kind not in BACKGROUND_TIMERS]
     # Any lease beyond those of the blocked handlers can still expire or be used, which would be progress.
     blocked_handler_count = len(runtime.sync_handlers.stack) + async_attempt_count
@@ -64,6 +65,7 @@ def _is_deadlocked(runtime: SimRuntime) -> bool:
         1 + runtime.scheduler.waiting_secondary_caller_count + sum(actor.sleeping for actor in runtime.actors)
     )
     test_wait_count = max(1, len(runtime.async_deadlines))  # An async test can wait in several coroutines.
+    # The waiting handlers must cover all running async attempts, and none of the waits may have a timeout.
     is_everyone_waiting = (
         waiting_handler_count >= sum(loop.attempt_count for loop in loops)
         and waiting_handler_count + test_wait_count <= runtime.untimed_waits

@@ -42,8 +42,10 @@ def assert_replays(
     """
     document = history if isinstance(history, Mapping) else json.loads(Path(history).read_bytes())
     loaded = LoadedApp(app.handlers, app.worker_middleware, app.resources, app)
+    # Make trio schedule coroutines first in, first out, as it does in a worker.
     with read_only(loaded), fifo_scheduling():
         report = replay_history(loaded, ExportedHistory.from_json(document), patience)
     if report.status is not ReplayStatus.OK:
+        # Held calls are those that the code made but the history lacks. They were not started.
         held = "".join([f"\n  held: {call}" for call in report.held_calls])
         raise AssertionError(f"cannot replay task {report.id} ({report.type}): {report.message}{held}")

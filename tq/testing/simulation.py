@@ -65,6 +65,7 @@ class Simulation:
         lease_ms = round(lease * 1000)
         leases = config.LeasesSection(lease_ms=lease_ms, heartbeat_ms=lease_ms // 2, session_ms=lease_ms)
         self._runtime = SimRuntime(seed, size, leases, round(self._start_time.timestamp() * 1000))
+        # `answers` maps promises to the values that complete them automatically.
         if answers:
             self._runtime.actors.append(PromiseCompleter(self._runtime, answers))
         self._history = HistoryRecorder(lambda: self._runtime.now_ms)
@@ -210,7 +211,8 @@ class Simulation:
         name = name or f"worker-{len(self._workers) + 1}"
         if name in self._runtime.hosts or name == "client" or any(name == other.name for other in self._workers):
             raise ConfigError(f"the name {name!r} is already in use. Give the worker another name.")
-        # Otherwise the tasks would send their submissions and waits to a real broker.
+        # Redirect an app whose client has not been replaced yet (`has_stand_in`). Otherwise its tasks would send their
+        # submissions and waits to a real broker.
         if hasattr(app, "use") and not getattr(app, "has_stand_in", True):
             self.use(app)
         worker = Worker(
@@ -356,5 +358,6 @@ class Simulation:
 
 
 def default_queues(app: Any) -> list[str]:
+    """Return the queues that an app's tasks declare, or only ``default`` if the object declares none."""
     queues = getattr(app, "queues", None)
     return sorted(queues) if queues else ["default"]

@@ -145,6 +145,8 @@ class SyncHandlers:
             return STOPPED_OUTCOME
         finally:
             self._stack.remove(frame)
+        # ``invoke`` has turned any exception into an outcome, so check the recorded errors for those that must reach
+        # the test.
         _task_id, last_error = self._errors[-1] if self._errors else (None, None)
         if isinstance(last_error, KeyboardInterrupt):
             self._errors.pop()
@@ -161,6 +163,7 @@ class SyncHandlers:
         def run(payload: bytes, context: Any) -> Any:
             try:
                 return function(payload, context)
+            # The worker raises this to stop the handler, so it is not the handler's own error.
             except Stopped:
                 raise
             except BaseException as error:

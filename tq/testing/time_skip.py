@@ -70,11 +70,13 @@ def _wait(
                     if (
                         is_quiescent and was_quiescent
                     ):  # The task may have just finished, so fail only at the second quiescent poll in a row.
+                        # This raises `WaitTimeout` with the reason why the wait would never end.
                         driver.check_quiescence(started_ms)
                     was_quiescent = is_quiescent
                 value = yield effect
                 polls += 1
                 skip_ms = _skippable_ms(runtime, end_ms) if polls >= POLLS_BEFORE_SKIP else 0
+                # Skip only if that covers more time than one long poll. The skip ends early if the task finishes.
                 if skip_ms > limits.WAIT_MS_MAX:
                     yield TimeSkip(skip_ms, lambda: has_finished(runtime, id))
             except TqError as error:
@@ -111,6 +113,7 @@ def has_finished(runtime: SimRuntime, id: bytes) -> bool:
     if leader is None:
         return False
     try:
+        # The 0 requests none of the task's optional parts, such as its payload.
         return queries.get_task(runtime.broker(leader).txn, id, 0)["state"] in FINAL_STATE_NAMES
     except NotFound:
         return True

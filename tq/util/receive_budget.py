@@ -128,6 +128,7 @@ class ReceiveBudget:
         if self._can_continue(sender, upload):
             self._charge(upload, received_bytes + limits.SOCKET_READ_BYTES)
             return None
+        # Pause the upload. `_has_waiters` wakes `watch`, which frees memory by disconnecting stalled senders.
         upload.resume_event = self._new_event()
         self._waiting[upload.is_large][sender] = upload
         self._has_waiters.set()
@@ -137,7 +138,9 @@ class ReceiveBudget:
         """Free the sender's share, because its message is complete or abandoned. This is idempotent."""
         upload = self._uploads.pop(sender, None)
         if upload is not None:
+            # The upload may be paused. Paused uploads are listed separately for small and large messages.
             self._waiting[upload.is_large].pop(sender, None)
+            # Set its share to zero, which may leave room for other paused uploads.
             self._charge(upload, 0)
             self._resume_waiters()
 
@@ -160,6 +163,7 @@ class ReceiveBudget:
         exempt.
         """
         cutoff_s = self._now_s() - STALLED_S
+        # Only a paused upload has a `resume_event`. `progress_s` is the time of an upload's last progress.
         for upload in [
             candidate
             for candidate in self._uploads.values()

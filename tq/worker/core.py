@@ -137,6 +137,7 @@ class PendingClaim:
 
     @property
     def is_prefetching(self) -> bool:
+        """Whether the claim asks for more tasks (``max_n``) than the worker has free slots."""
         return self.max_n > self.slots
 
 
@@ -208,10 +209,13 @@ class WorkerCore:
         self.leader_hint = None
         # The optional features depend on the cluster's version, which may have changed since the last connection.
         self.attempts.supports_prefetch = PREFETCH_FEATURE in hello.features
+        # Whether the broker stores the last log lines of attempts.
         self.attempts.last_lines.is_supported = LAST_LINES_FEATURE in hello.features
         self.side_channel.supports_steps = STEPS_FEATURE in hello.features
         self.attempts.supports_durable = DURABLE_FEATURE in hello.features
+        # Claims ask how long their tasks were queued only if an observer records such metrics.
         self._asks_for_waits = self.attempts.observer is not None and DURABLE_FEATURE in hello.features
+        # This is set again if a durable task still has to be postponed because the brokers are too old.
         self.attempts.is_waiting_for_upgrade = False
         self._connected_ms = now_ms
         self.statistics.connections += 1
@@ -229,7 +233,10 @@ class WorkerCore:
 
     @property
     def has_registered(self) -> bool:
-        """Whether the cluster has ever accepted this worker with its current configuration."""
+        """Whether the cluster has ever accepted this worker with its current configuration.
+
+        A worker can restart itself. ``has_registered_before`` means that it was accepted before such a restart.
+        """
         return self._settings.has_registered_before or self.statistics.sessions > 0
 
     @property
@@ -310,6 +317,7 @@ class WorkerCore:
         claims: list[m.Message] = []
         if self.session is not None and self.state is WorkerState.RUNNING:
             self._add_claim(claims, now_ms)
+            # Ask the broker whether tasks are queued while all of this worker's slots are in use.
             if self._backlog.is_wanted:
                 messages.append(self._backlog.create_request(self._next_rid()))
             messages += self._schedule_declarer.take_messages(self._next_rid, self.session, now_ms)
@@ -320,6 +328,7 @@ class WorkerCore:
         if side_channel.is_busy and self.session is not None:
             messages += side_channel.take_messages(self._next_rid, self.session, now_ms)
         if self.session is not None:
+            # Send the last log lines of attempts, which the broker stores for display.
             messages += self.attempts.last_lines.take_messages(self._next_rid, self.session)
         messages += claims
         if self.session is None:
@@ -420,6 +429,7 @@ class WorkerCore:
             claim.max_n = claim.slots = max(1, claim.slots)
         wait_ms = limits.CLAIM_WAIT_MS_MAX if claim.slots else 0
         slots = claim.slots if claim.is_prefetching else None  # None means that every claimed task has a free slot.
+        # ``_asks_for_waits`` requests how long each task was queued, for the worker's metrics.
         messages.append(
             m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots, self._asks_for_waits)
         )
@@ -520,6 +530,7 @@ class WorkerCore:
         The tasks are returned to the broker instead if the worker is no longer waiting for this claim, or if it is
         shutting down.
         """
+        # A successful reply resets the backoff between connections.
         self.success_count += 1
         claim = self._claim
         if claim is None or reply.rid != claim.rid:
@@ -559,6 +570,7 @@ class WorkerCore:
             return
         self._empty_claims += 1
         if self._empty_claims > 1:
+            # The pause is 2 ** count milliseconds, up to a limit.
             pause_ms = min(1 << min(self._empty_claims, 10), EMPTY_CLAIM_BACKOFF_MS_MAX)
             self._claim_after_ms = now_ms + pause_ms // 2 + self._random.below(pause_ms)
 
@@ -568,6 +580,7 @@ class WorkerCore:
         The reply has one status per outcome. A status that is a list means that the broker ignored the outcome, because
         this worker no longer held the task's lease.
         """
+        # A successful reply resets the backoff between connections.
         self.success_count += 1
         items = self._reports.acknowledge(reply.rid)
         forget_lease = self.attempts.forget_lease
@@ -612,6 +625,7 @@ class WorkerCore:
 
     def _on_drain_timeout(self) -> None:
         """End a graceful shutdown whose time is up: stop the handlers, and close the session to release their tasks."""
+        # A task is unfinished if its handler is still running, or if the broker has not acknowledged its outcome.
         count = self.attempts.stop_all() + len(self._reports)
         if count:
             self._log_event("drain timed out, releasing unfinished tasks", {"tasks": count})
@@ -622,6 +636,8 @@ class WorkerCore:
         if self.session is None:
             self._set_stopped()
         else:
+            # In this state, ``step`` sends the deregistration. The deadline of the graceful shutdown now limits that
+            # request.
             self.state = WorkerState.CLOSING
             self._drain_until_ms = self._clock.monotonic_ms() + CLOSE_TIMEOUT_MS
 
@@ -816,6 +832,7 @@ class WorkerCore:
         statistics = self.statistics
         running = self.attempts.running
         statistics.running = len(running)
+        # A handler is stuck if it is still running although the worker no longer holds its lease.
         statistics.stuck = sum(1 for attempt in running.values() if attempt.is_abandoned)
         statistics.unreported = len(self._reports)
         return statistics

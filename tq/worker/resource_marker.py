@@ -17,6 +17,8 @@ class ResourceMarker:
     """
 
     def __init__(self, name: str | None) -> None:
+        # The resource's name, or None for the parameter's name. The prefix avoids a clash with the resource's
+        # attributes.
         self.tq_name = name
 
     def __repr__(self) -> str:
@@ -24,6 +26,7 @@ class ResourceMarker:
 
     def __getattr__(self, attribute: str) -> Any:
         """Raise an explanation when code uses this placeholder as if it were the injected resource."""
+        # Tools such as `copy` and `inspect` probe for special attributes, and expect the usual error.
         if attribute.startswith("__"):
             raise AttributeError(attribute)
         raise NotInHandler(
@@ -57,6 +60,7 @@ def requested_resources(function: Callable[..., Any]) -> dict[str, str]:
     except (TypeError, ValueError):  # Some built-in callables have no signature.
         return {}
     return {
+        # `tq_name` is the name that was passed to `resource()`, if any.
         name: parameter.default.tq_name or name
         for name, parameter in parameters.items()
         if isinstance(parameter.default, ResourceMarker)

@@ -54,6 +54,7 @@ class _BaseStep(Generic[P, R]):
         A replay finds a call's record by the step's name and its arguments (or ``key``). If no record matches, it tries
         ``second_key``. The AI agent integrations use that to find a call by its position in the agent's run.
         """
+        # Copy the function's name and docstring to the step. ``Any`` satisfies the type checker.
         wrapper: Any = self
         functools.update_wrapper(wrapper, function)
         self.function = function
@@ -75,6 +76,7 @@ class _BaseStep(Generic[P, R]):
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         """Bind the step to an instance, so that ``@step`` works on methods."""
+        # The step was accessed on the class, or it wraps a callable that cannot be bound like a method.
         if instance is None or not hasattr(self.function, "__get__"):
             return self
         return type(self)(self.function.__get__(instance, owner), self.key, self.undo, **self._options)
@@ -95,11 +97,13 @@ class _BaseStep(Generic[P, R]):
                 "step in your own thread, wrap the function with `step()` inside the task, as in `pool.map(step(f), "
                 "files)`."
             )
+        # No other step is running around this call.
         if CURRENT_STEP.get() is None:
             if context is not None:
                 # Warn if the task function has already returned, because the step will then never run.
                 check_not_dropped(context, self.identity.name)
             return context
+        # The call is inside another step. A context without a channel to the broker is a placeholder outside a worker.
         if self.undo is not None and context is not None and context.channel is not None:
             raise InvalidState(
                 f"cannot call step {self.identity.name} inside another step because it has an `undo`. Call it from "
@@ -129,6 +133,8 @@ class _BaseStep(Generic[P, R]):
                 return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
         call = StepCall(self.identity, context, args, kwargs)
         call.has_undo = self.undo is not None
+        # A step that is already in the history, or that must wait before it starts, takes the slower ``begin``.
+        # ``arun_effects`` performs the waits that such a generator yields.
         if not call.begin_immediately():
             await arun_effects(call.begin())
             if call.has_outcome:
@@ -139,12 +145,14 @@ class _BaseStep(Generic[P, R]):
             await aflush(call.step_log)
             # Warn if the task function returned during that wait, because the step will then never run.
             check_not_dropped(context, call.name)
+            # A step without `retry` and `timeout` has a single try. `with call` marks the step as running.
             if self._try_policy is None:
                 with call:
                     value: R = call.record_result(await self.function(*args, **kwargs))
             else:
                 value = await arun_effects(run_tries(call, self._try_policy, lambda: self.function(*args, **kwargs)))
         except BaseException as error:
+            # Record the error. The exception to raise may be a different object than the one that was caught.
             delivered = await arun_effects(call.deliver_error(error))
             if delivered is error:
                 raise
@@ -169,14 +177,15 @@ class _BaseStep(Generic[P, R]):
                 f"cannot call `result()` on step {self.identity.name} here: it is available only inside the step's "
                 "`undo` task"
             )
+        # Look the step up once and cache it. The cached list holds that step, or is empty if the step has no result.
         if context.compensated_steps is None:
             context.compensated_steps = run_effects(find_compensated_step(self.undo.app, context))
         if not context.compensated_steps:
             return None
         step_info = context.compensated_steps[0]
-        hint = self.identity.definition.result_hint
+        return_type = self.identity.definition.result_hint
         value: R = decode(
-            context.codec or JSON_CODEC, step_info.result_content_type or "", step_info.result or b"", hint
+            context.codec or JSON_CODEC, step_info.result_content_type or "", step_info.result or b"", return_type
         )
         return value
 
@@ -215,6 +224,8 @@ class Step(_BaseStep[P, R]):
         call.has_undo = self.undo is not None
         # Register this thread, so that the task is not suspended while the thread is still working.
         call.step_log.waits.note_thread()
+        # A step that is already in the history, or that must wait before it starts, takes the slower ``begin``.
+        # ``run_effects`` performs the waits that such a generator yields.
         if not call.begin_immediately():
             run_effects(call.begin())
             if call.has_outcome:
@@ -223,12 +234,14 @@ class Step(_BaseStep[P, R]):
             if self.undo is not None:
                 call.record_undo(self.undo, args, kwargs)
             flush(call.step_log)
+            # A step without `retry` and `timeout` has a single try. `with call` marks the step as running.
             if self._try_policy is None:
                 with call:
                     value: R = call.record_result(self.function(*args, **kwargs))
             else:
                 value = run_effects(run_tries(call, self._try_policy, lambda: self.function(*args, **kwargs)))
         except BaseException as error:
+            # Record the error. The exception to raise may be a different object than the one that was caught.
             delivered = run_effects(call.deliver_error(error))
             if delivered is error:
                 raise
@@ -371,6 +384,7 @@ def standalone_context(name: str) -> Iterator[None]:
     if CURRENT.get(None) is not None:
         yield
         return
+    # One random ID serves as both the placeholder task's ID and ``current().step_id``.
     id = RealRandom().bytes(16)
     context_token, step_token = CURRENT.set(Context(id, name, "", 1, 0, 0, None, {})), CURRENT_STEP.set(lambda: id)
     try:
@@ -404,6 +418,7 @@ def _step_name(function: Any, key: StepKey | None, name: str | None) -> str:
             raise InvalidRequest.of("name", name, "must be a non-empty string of printable characters")
         return name
     name = getattr(function, "__qualname__", None) or getattr(function, "__name__", None)
+    # The names of lambdas and nested functions contain "<lambda>" or "<locals>".
     if key is None and (name is None or "<" in name):
         raise InvalidRequest(
             f"cannot make {function!r} a step: it has no stable name by which a replay could identify it. Define it "

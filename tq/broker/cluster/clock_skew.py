@@ -66,6 +66,7 @@ class ClockSkewMonitor:
         now_ms = self._clock.monotonic_ms()
         if self._peer_ids and now_ms >= self._next_poll_ms:
             self._requested_ms, self._next_poll_ms = now_ms, now_ms + POLL_INTERVAL_MS
+            # ``on_report`` records each peer's time as it arrives, so the callback ignores the collected reports.
             self._request_status(lambda _reports: self.evaluate())
 
     def on_report(self, peer: str, wall_ms: int) -> None:

@@ -237,6 +237,7 @@ class Relay:
         if is_supported:
             return [[principal_id(requester.principal), requester.peer]]
         is_leader_outdated = is_supported is False
+        # A client that used the admin key file has full access too, but is forwarded only to a leader known to be old.
         if requester.principal is UNRESTRICTED or (is_leader_outdated and requester.principal is ADMIN_KEY_FILE_CLIENT):
             return []
         raise BrokerUnavailable(
@@ -258,6 +259,7 @@ class Relay:
 
     def _remove(self, outgoing: OutgoingRelay) -> None:
         """Stop tracking a client's forwarded connection and its unanswered requests. This sends nothing."""
+        # This count does not include long polls.
         self._in_flight_count -= len(outgoing.in_flight) - len(outgoing.long_polls)
         del self._outgoing[outgoing.id]
         del self._by_requester[outgoing.requester]

@@ -118,6 +118,8 @@ class WriteHandlers:
             )
             return
         self._leadership.propose(
+            # For an API key that is restricted to some queues, the command may have to check them again when it is
+            # applied.
             self._with_queue_check(requester, commands.Submit(specs, message.atomic)),
             len(specs),
             size,
@@ -132,6 +134,9 @@ class WriteHandlers:
     ) -> commands.Command:
         """Return a variant of a submission that checks the API key's allowed queues again when it is applied.
 
+        A submitted task can turn out to be a duplicate of a task in a forbidden queue, to which its dependents or group
+        would then refer. That is known only when the command is applied.
+
         Return ``command`` unchanged if the key may use all queues, the submission needs no such check, or some node is
         too old to read the variant.
         """
@@ -143,6 +148,7 @@ class WriteHandlers:
         ):
             return command
         if isinstance(command, commands.SubmitGroups):
+            # A submission with groups is always atomic. ``by`` is the running task that makes it, if any.
             return commands.SubmitScoped(command.specs, True, list(scope.patterns), command.groups, command.by)
         return commands.SubmitScoped(command.specs, command.atomic, list(scope.patterns))
 
@@ -196,7 +202,8 @@ class WriteHandlers:
         """
         rid, rows = message.rid, message.rows
         queue_filter.check_task(self._replica.txn, requester, message.task)
-        # An API key that is restricted to some queues may use neither a reserved ID nor the ID of a hidden task.
+        # An API key that is restricted to some queues may not use an ID from the range that is reserved for promises
+        # with a key. Nor may it use the ID of a task in a queue that it cannot see.
         queue_filter.check_new_id(requester, message.id)
         if scoped_ids.is_hidden_id(self._replica.txn, requester, message.id):
             raise scoped_ids.name_conflict()
@@ -220,8 +227,10 @@ class WriteHandlers:
         check_range("ids", len(message.ids), 1, limits.BATCH_TASKS_MAX)
         check_range("grace_ms", message.grace_ms, 0, limits.DAY_MS)
         ids, hidden = self._split_hidden(requester, message.ids)
+        # An operator is a caller whose API key has a name and the OPERATE permission.
         if ids and principal.name and Permission.OPERATE in principal.permissions:
-            # The record and the cancellation are proposed together, so the cancellation does not wait for the record.
+            # `proceed` would run once the audit record is stored. It does nothing here, because the cancellation is
+            # proposed immediately.
             self._auditor.record(requester, "tasks.cancel", {"tasks": len(ids)}, proceed=lambda: None)
         self._leadership.propose(
             commands.Cancel(ids, message.grace_ms),
@@ -270,6 +279,7 @@ class WriteHandlers:
         """
         rid = message.rid
         changes: list[list[object]] = [[name, message.changes[name]] for name in sorted(message.changes)]
+        # The change is attributed to the API key, or else to the name that the client gave.
         actor = requester.principal.name or message.by
         self._auditor.propose(
             requester,
@@ -302,7 +312,11 @@ class WriteHandlers:
         return visible_ids, hidden_results
 
     def _redact_results(self, requester: Requester, items: list[Any], hidden: dict[int, Any]) -> list[Any]:
-        """Remove references to hidden tasks from the results, and insert the results for the hidden IDs."""
+        """Return one result for each requested task ID, without revealing tasks that the caller's API key may not see.
+
+        ``items`` has the results for the visible tasks, whose errors may mention other tasks. Such mentions of hidden
+        tasks are removed. ``hidden`` has the "not found" result for each hidden ID, by its position in the request.
+        """
         return queue_filter.merge_hidden(queue_filter.redact_errors(self._replica.txn, requester, items), hidden)
 
     def _notify_claims(self, specs: list[bytes]) -> None:
@@ -342,6 +356,7 @@ class WriteHandlers:
         rid, ids, filter_ = message.rid, message.ids, message.filter
         if ids is not None and filter_ is None:
             check_range("ids", len(ids), 1, limits.BATCH_TASKS_MAX)
+            # ``hidden`` has a "not found" result for each task that the caller's API key may not see.
             ids, hidden = self._split_hidden(requester, ids)
             self._auditor.propose(
                 requester,
@@ -355,6 +370,7 @@ class WriteHandlers:
                 ),
             )
         elif filter_ is not None and ids is None:
+            # None makes the job cover the tasks that exist now. The last argument names the caller, for display.
             command = commands.JobBegin(
                 message.operation, verb, queries.filter_to_command(filter_), message.limit, delay_ms, None, requester.principal.name or requester.peer
             )  # fmt: skip
@@ -391,5 +407,8 @@ def _find_oversized(specs: list[bytes]) -> dict[int, TqError]:
 
 
 def _change_bytes(name: object, value: object) -> int:
-    """Return an upper estimate of one queue setting's size in a command."""
+    """Return an upper estimate of one queue setting's size in a command.
+
+    The 64 bytes allow for the encoding and for any value that is not a string.
+    """
     return 64 + len(str(name).encode()) + (len(value.encode()) if isinstance(value, str) else 0)

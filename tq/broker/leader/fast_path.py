@@ -44,6 +44,8 @@ class FastPath:
 
         Returns False at the end of the stream.
         """
+        # While this is set, a handler that queues a command only sets ``_has_queued_command`` instead of waking the
+        # loop.
         self._is_reading = True
         is_same_client = False
         try:

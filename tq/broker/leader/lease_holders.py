@@ -25,6 +25,7 @@ class LeaseHolders:
     def __init__(self, leases: LeaseTable, propose: Propose, router: Router) -> None:
         self._leases = leases
         self._propose = propose
+        # The router reports whether this node is serving as the leader.
         self._router = router
         self._connections: dict[bytes, Requester] = {}  # The connection of each session's latest claim.
 
@@ -43,6 +44,7 @@ class LeaseHolders:
     def push_cancels(self, cancels: list[tuple[bytes, int, bytes, int]]) -> None:
         """Notify workers that their running tasks were cancelled. Each item is ``(id, fence, session, grace_ms)``."""
         for id, fence, session, grace_ms in cancels:
+            # Heartbeat replies repeat the cancellation, in case the worker does not receive the message below.
             self._leases.mark_cancelled(fence, grace_ms)
             requester = self._connections.get(session)
             if requester is not None:
@@ -72,4 +74,5 @@ class LeaseHolders:
 
 def release_command(session: bytes, held: Iterable[Sequence[Any]]) -> commands.Report:
     """Build the command that releases a session's ``(id, fence)`` leases without counting an attempt or a crash."""
+    # The last argument seeds the jitter of retry backoffs, which a release does not need.
     return commands.Report(session, [[id, fence, RELEASE, None] for id, fence in held], 0)

@@ -63,6 +63,11 @@ class Proposer:
     """
 
     def __init__(self, node: Node, log_time: LogTime, format_gate: FormatGate, wake: Callable[[], None]) -> None:
+        """Create an empty queue.
+
+        ``log_time`` timestamps the entries, and ``format_gate`` reports which log formats all voters can read. ``wake``
+        schedules the next iteration of the node's loop, which proposes the queued commands.
+        """
         self._node = node
         self._format_gate = format_gate
         self._log_time = log_time
@@ -122,6 +127,7 @@ class Proposer:
             supported = self._reject_unsupported(batch)
             has_rejected, batch = len(supported) < len(batch), supported
             if not batch:
+                # Nothing is proposed now, so schedule another turn for the remaining commands.
                 if self._queue:
                     self._wake()
                 return True
@@ -181,6 +187,7 @@ class Proposer:
             if rejection is None:
                 supported.append(item)
             else:
+                # The log index is 0, because the command entered no entry.
                 done(rejection, 0)
         return supported
 
@@ -227,6 +234,7 @@ class Proposer:
 
     def on_leadership_lost(self, leader: str | None) -> None:
         """Fail all commands. The outcome of those in flight is unknown, and the queued ones were not executed."""
+        # Each callback receives a result and a log index. The index is 0, because no entry was applied.
         if self._in_flight is not None:
             _term, _index, callbacks = self._in_flight
             self._in_flight = None

@@ -20,6 +20,7 @@ def remove_purged_lines(txn: ReadTxn, ids: list[bytes], propose: Propose) -> Non
     # Every key-value entry has an expiry time, so no next expiry means that the store is empty.
     if not ids or key_values.next_expiry_ms(txn) is None:
         return
+    # A key-value entry is called a note. Each item is ``[action, key, value, time to live]``.
     items: list[Any] = [
         [int(NoteAction.REMOVE), key, None, 0] for id in ids for key in last_log_lines.keys_of_purged(txn, id)
     ]

@@ -63,7 +63,8 @@ def begin(disk: Disk, random: Random, node_id: str) -> None:
     """Mark a data directory as being restored, so that no broker starts on it until the restore has finished.
 
     The remains of an interrupted restore are deleted first. Otherwise, the directory must have no data. The identity of
-    a node that was never admitted to a cluster does not count as data, and neither do ``lost-N`` subdirectories.
+    a node that was never admitted to a cluster does not count as data, and neither do ``lost-N`` subdirectories, which
+    hold data that was moved aside earlier.
 
     Raises:
         ConfigError: The directory holds data.
@@ -97,7 +98,10 @@ def check_not_restored(disk: Disk) -> None:
 
 
 def prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool = True) -> int:
-    """Durably turn the state into that of a new cluster. Return the index after which the new log starts."""
+    """Durably turn a restored state into that of a new cluster, and return the index after which the new log starts.
+
+    Without ``with_keys``, the API keys are deleted. If the store is full, it is enlarged and the work is repeated.
+    """
     while True:
         try:
             return _try_prepare_new_cluster(store, wall_ms, with_keys=with_keys)
@@ -156,6 +160,7 @@ def move_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
     record, names = bootstrap.read_identity(disk), disk.list()
     with ExitStack() as undo:
         if _is_interrupted(record):  # An earlier call has moved the data, into the subdirectory with the highest N.
+            # Comparing the lengths first sorts "lost-10" after "lost-9".
             subdirectory = max(
                 filter(SET_ASIDE_PATTERN.fullmatch, names), key=lambda name: (len(name), name), default=None
             )
@@ -198,7 +203,10 @@ def _move_back(disk: Disk, names: Collection[str], old_identity: bytes | None) -
 
 
 def _is_interrupted(record: bootstrap.IdentityRecord | None) -> bool:
-    """Return whether the identity record marks a restore that was started but not finished."""
+    """Return whether a data directory's identity record marks a restore that was started but not finished.
+
+    A restore sets ``is_restored`` when it starts, and ``admitted_index`` only when it finishes.
+    """
     return record is not None and record.is_restored and not record.admitted_index
 
 
@@ -208,6 +216,7 @@ def _clear(disk: Disk) -> None:
     The identity file stays. It marks the restore as unfinished, so that no broker starts on the directory.
     """
     for name in _data_files(disk):
+        # These directories hold the log and the store. Each must be emptied before it can be removed.
         if name in DIRECTORIES:
             for part in disk.list(name):
                 disk.remove(f"{name}/{part}")
@@ -243,7 +252,8 @@ def _restore(
     """Mark a data directory as being restored, let ``fill`` populate its store, and make it ready for a new cluster.
 
     ``header`` describes the data to restore. ``fill`` returns the final header, which may be more recent if it has
-    applied log entries. Everything is undone if any step fails.
+    applied log entries. Without ``with_keys``, the API keys in the data are deleted. Everything is undone if any step
+    fails.
     """
     if clock.wall_ms() < header.time_ms - limits.CLOCK_OFFSET_LEAD_MS_MAX:
         raise ConfigError(
@@ -251,14 +261,15 @@ def _restore(
             "clock, and run this command again"
         )
     with ExitStack() as undo:
+        # `begin` overwrites the file that identifies the node and its cluster, so save its content for the undo.
         old_identity = checksummed_file.read(disk, bootstrap.FILE_NAME)
         begin(disk, random, node_id)
         undo.callback(_abandon, disk, old_identity)
         with closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
             header = fill(store)
-            index = prepare_new_cluster(store, clock.wall_ms(), with_keys=with_keys)
+            last_index = prepare_new_cluster(store, clock.wall_ms(), with_keys=with_keys)
             task_counts, key_names = StateMachine(store.txn).task_counts, sorted(Keyring(store.txn).active)
-        finish(disk, random, index)
+        finish(disk, random, last_index)
         undo.pop_all()
     return RestoreResult(header, task_counts, key_names)
 

@@ -116,6 +116,7 @@ def open_stopped_node(root: str, clock: Clock) -> Iterator[StoppedNode]:
         cluster, name = _read_cluster(store.txn)
         index = max(log.last_index, store.checkpointed_index)
         members = _read_members(disk, log.read_membership())
+        # Describe the data as if it were a backup. There is no backup file, so the size and digest are empty.
         header = BackupHeader(
             index, size=0, digest=b"", time_ms=queries.log_time_ms(store.txn), cluster=cluster, name=name,
             version=VERSION, members=members,
@@ -159,7 +160,7 @@ def rank_by_last_entry(roots: Sequence[str], clock: Clock) -> dict[str, LogPosit
 
 
 def _read_cluster(txn: ReadTxn) -> tuple[str, str]:
-    """Return the cluster's ID and name."""
+    """Return the cluster's ID in hexadecimal and its name, or ``("", "?")`` if the store has none yet."""
     id, name = cbor.loads(txn.get(Table.META, keys.CLUSTER) or cbor.dumps([b"", "?"]))
     return id.hex(), name
 

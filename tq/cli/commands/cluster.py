@@ -224,6 +224,7 @@ def format_fix(problem: Problem) -> str:
 
     if not problem.action:
         return ""
+    # Do not suggest `tq cluster-status`, because the user is already reading its output.
     command = "" if problem.command in ("", STATUS_COMMAND) else f": `{problem.command}`"
     return f". {problem.action[0].upper()}{problem.action[1:]}{command}"
 

@@ -139,6 +139,7 @@ def _build_terminal_rows(env: CliEnv, schedule: Any) -> list[dict[str, Any]]:
     """Return a schedule's table rows, one for each upcoming run."""
     last_run = "never"
     if schedule.last_at is not None:
+        # Show the last run's error or state. If there is neither, its task has been purged.
         last_run = (
             f"{schedule.last_error or schedule.last_state or 'purged'} {times.format_age(schedule.last_at, env.now())} "
             "ago"
@@ -154,6 +155,7 @@ def _build_terminal_rows(env: CliEnv, schedule: Any) -> list[dict[str, Any]]:
         }
         for epoch in schedule.next
     ]
+    # The first row has the schedule's details and its next run. The other rows have only the later runs.
     return [{**first_row, **(rows[0] if rows else {})}, *rows[1:]]
 
 
@@ -224,6 +226,7 @@ def set_(
             task_payload.data,
             tz=tz,
             queue=queue,
+            # `with_fields` adds the options in `SCHEDULE` to this command, and passes their values in `field_values`.
             **parse_fields(SCHEDULE, field_values, now=now),
             **fields,
         )
@@ -371,6 +374,7 @@ def sync(
     names = {spec.name for spec in specs}
     with connect(context, CommonOptions(brokers, verbose=verbose, timeout=timeout)) as client:
         if specs and not dry_run:
+            # Only a worker session can declare schedules, so open one that claims no tasks.
             with client.register_worker(app.handlers.types, app.queues, name="tq-cron-sync") as session:
                 for spec, error in zip(specs, session.declare_crons(specs), strict=True):
                     if error is not None:

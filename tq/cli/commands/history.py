@@ -62,6 +62,7 @@ def history(
     chart_width = (
         min(CHART_CELLS_MAX, max(1, env.terminal_size()[0] - LABEL_CELLS)) if env.is_terminal() else CHART_CELLS_MAX
     )
+    # Each name is an attribute of `activity` that holds one value per time interval.
     rows = [_build_row(name, getattr(activity, name), chart_width) for name in names]
     if env.is_terminal():
         rows = [{**row, "name": SERIES_LABELS.get(name, name)} for name, row in zip(names, rows, strict=True)]
@@ -84,6 +85,7 @@ def _build_row(name: str, values: Sequence[float | None], chart_width: int) -> d
     last = samples[-1] if samples else 0
     return {
         "name": name,
+        # The gauge "oldest" is the age of the oldest pending task, in seconds.
         "total": times.format_duration(last) if name == "oldest" else last,
         "chart": draw_sparkline(values, chart_width, is_gauge=True),
     }
@@ -129,6 +131,7 @@ def _print_run_times(env: CliEnv, activity: History, chart_width: int) -> None:
 
 def _print_operational_events(env: CliEnv, activity: History) -> None:
     """Print the most recent operational events, such as leader changes and queue pauses."""
+    # Each mark is one event, and its `facts` are details such as the node or queue.
     rows = [
         {"at": times.format_timestamp(mark.at), "what": mark.kind.replace("_", " "), **mark.facts}
         for mark in activity.marks[-MARKS_SHOWN:]

@@ -143,6 +143,8 @@ def _export_access_options(access: Mapping[str, Any]) -> None:
     """Put the API key and CA file in the environment, so that apps in child processes use them too."""
     key = access.get("api_key")
     if key is not None:
+        # `key` is either the secret or the path of a file. An inherited TQ_API_KEY would take precedence over that
+        # file.
         os.environ.pop("TQ_API_KEY", None)
         os.environ["TQ_API_KEY" if isinstance(key, str) else "TQ_API_KEY_FILE"] = str(key)
     if "ca_file" in access:

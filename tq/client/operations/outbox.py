@@ -59,6 +59,8 @@ class OutboxEntry:
 
 
 class Outbox(Protocol):
+    """A store for submissions in the caller's database transaction. They are sent after the commit."""
+
     def write(self, entries: list[OutboxEntry]) -> Awaitable[None] | None:
         """Add the requests to the current transaction. If an awaitable is returned, the caller must await it."""
         ...
@@ -311,6 +313,7 @@ def _subtract_elapsed(raw: bytes, waited_ms: int) -> bytes:
     if not waited_ms:
         return raw
     spec = parse(raw)
+    # A deadline or expiry that has already passed becomes 1 ms, so that it still applies.
     changes: dict[str, Any] = {}
     if spec.deadline_ms is not None:
         changes["deadline_ms"] = max(1, spec.deadline_ms - waited_ms)

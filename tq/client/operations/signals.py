@@ -88,6 +88,8 @@ class SignalOperations(BaseOperations):
             raise PayloadTooLarge.of("data", len(data), limits.SIGNAL_BYTES_MAX, "the signal")
         if not is_valid_content_type(content_type):
             raise InvalidRequest.of("content_type", content_type, CONTENT_TYPE_RULE)
+        # The broker recognizes a repeated signal by its operation ID, so an equal idempotency key must give an equal
+        # ID.
         if idempotency_key is None:
             operation = self.new_id()
         else:
@@ -120,8 +122,8 @@ class SignalOperations(BaseOperations):
         """Wait up to ``wait_ms`` for a running task's next signal, without removing it from the mailbox.
 
         Return the oldest signal whose number is above ``after``, or None if there is none. ``until_ms`` is the task's
-        deadline for the signal, on the replicated log's clock. After that deadline, a result of None is final: no
-        signal with an earlier time can still arrive.
+        deadline for the signal, in cluster time. If the result is None after that deadline, the wait has definitely
+        timed out, because any signal that arrives later gets a later timestamp.
         """
         # A fencing token encodes the index of the log entry that started the attempt. A node that has applied that
         # entry has also recorded every signal that earlier attempts received.

@@ -102,6 +102,8 @@ class WorkerLifecycle(worker.Worker):
 
 
 class TaskAwareFormatter(logging.Formatter):
+    """A log formatter that uses Celery's task format, which names the task, while a task is running."""
+
     def __init__(self, default_formatter: logging.Formatter, task_formatter: logging.Formatter) -> None:
         super().__init__()
         self._default_formatter = default_formatter
@@ -120,6 +122,7 @@ class MainProcess:
         """Fork the main process, which calls ``create_lifecycle``. Raises ConfigError if it fails to start."""
         parent_socket, child_socket = socket.socketpair()
         parent = os.getpid()
+        # Flush before forking, so that buffered output is not written by both processes.
         for stream in (sys.stdout, sys.stderr):
             stream.flush()
         self.pid = os.fork()
@@ -130,6 +133,7 @@ class MainProcess:
         self._socket = parent_socket
         self._send_lock = threading.Lock()  # Keeps messages from interleaving.
         self._ping_responder: PingResponder | None = None
+        # The main process sends one byte once it has started. The stream ends instead if that process exits.
         if not parent_socket.recv(1):
             os.waitpid(self.pid, 0)
             raise ConfigError("Celery's main process failed to start. See the traceback above")
@@ -149,6 +153,7 @@ class MainProcess:
         if not response:
             parent_socket.close()
             raise BrokenPipeError(errno.EPIPE, "cannot start a task process: Celery's main process has exited")
+        # The process ID arrives in the same integer format as an exit code.
         return ForkedProcess(EXIT_CODE.unpack(response)[0], parent_socket)
 
     def respond_to_pings(self, app: Any, node_name: str) -> None:
@@ -167,7 +172,10 @@ class MainProcess:
             self._ping_responder.start()
 
     def report_lost(self, text: str, monitor: Mapping[str, Any] | None) -> None:
-        """Have a lost task logged as Celery logs it, and its Sentry check-in, if any, closed as failed."""
+        """Ask the main process to log that a task's process has died, with ``text`` as the reason.
+
+        ``monitor`` identifies the Sentry cron monitor that tracks the task, if any. Its run is reported as failed.
+        """
         self._send(LOST, text, monitor)
 
     def on_drain(self) -> None:
@@ -244,6 +252,7 @@ def _log_lost(text: str, monitor: Mapping[str, Any] | None) -> None:
 
     The record uses Celery's logger, message and exception class, so that existing alerts and Sentry issues match it.
     """
+    # Raise and catch the error, so that the log record has an exception with a traceback.
     try:
         raise WorkerLostError(f"Worker exited prematurely: {text}")
     except WorkerLostError as error:
@@ -254,7 +263,8 @@ def _log_lost(text: str, monitor: Mapping[str, Any] | None) -> None:
 
 def _read_message(control: socket.socket) -> tuple[list[Any] | None, list[int]]:
     """Return the next length-prefixed JSON message and its file descriptors. The message is None at the end."""
-    start, descriptors, _flags, _address = socket.recv_fds(control, 1, 3)  # Descriptors arrive with the first byte.
+    # A message has at most three file descriptors, which arrive with its first byte.
+    start, descriptors, _flags, _address = socket.recv_fds(control, 1, 3)
     prefix = start + _read_exactly(control, MESSAGE_LENGTH.size - 1)
     if len(prefix) < MESSAGE_LENGTH.size:
         return None, descriptors
@@ -294,6 +304,7 @@ class ForkLoop:
         signal_reader, signal_writer = socket.socketpair()
         for end in (signal_reader, signal_writer):
             end.setblocking(False)
+        # Python writes the wakeup byte only for signals that have a handler, so install one that does nothing.
         signal.signal(signal.SIGCHLD, _ignore_signal)
         signal.set_wakeup_fd(signal_writer.fileno(), warn_on_full_buffer=False)
         poll = portability.new_poll()
@@ -320,6 +331,8 @@ class ForkLoop:
             return False
         command, *arguments = message
         if command == START:
+            # The worker sent the socket on which it expects the exit code, its pipe to the new process, and optionally
+            # a shared memory file.
             exit_code_socket, pipe, *shared_memory_fds = descriptors
             self._fork_count += 1
             main_pid, pid = os.getpid(), os.fork()
@@ -327,6 +340,7 @@ class ForkLoop:
                 self._run_child(f"ForkPoolWorker-{self._fork_count}", main_pid, arguments, pipe, *shared_memory_fds)
             os.close(pipe)
             self._running[pid] = [exit_code_socket, *shared_memory_fds]
+            # A process ID is sent in the same integer format as an exit code.
             self._control.send(EXIT_CODE.pack(pid))
         elif command == READY:
             self._lifecycle.signal_ready()
@@ -362,6 +376,7 @@ class ForkLoop:
 
     def _reap(self) -> None:
         """Collect the child processes that have exited, and send each task process's exit code to the worker."""
+        # Some short-lived children only log a task whose process died. Keep those that are still running.
         self._lost_task_logger_pids = [pid for pid in self._lost_task_logger_pids if not os.waitpid(pid, os.WNOHANG)[0]]
         for pid in list(self._running):
             ended, status = os.waitpid(pid, os.WNOHANG)

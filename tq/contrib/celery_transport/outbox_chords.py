@@ -19,6 +19,7 @@ class OutboxChords:
     """The chords that one thread is currently writing to an outbox."""
 
     def __init__(self) -> None:
+        # Each chord's final task, by group ID. An entry disappears when nothing else refers to that task.
         self._open: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
     def begin(self, group_id: str, body: Any, members: Any) -> None:
@@ -48,7 +49,11 @@ class OutboxChords:
 
 
 def clear_state(body: Any) -> None:
-    """Remove the state of an earlier call from a frozen ``body`` that is now sent directly."""
+    """Remove the chord size and member list that an earlier write to an outbox left in ``body``, the chord's final
+    task.
+
+    An application can reuse the same signature for a chord that is sent without an outbox.
+    """
     body.pop(_CHORD_STATE_KEY, None)
 
 

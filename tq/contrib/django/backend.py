@@ -53,6 +53,7 @@ class TqBackend(Base):  # type: ignore[misc]
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
+        # With this option, a task is submitted only if the current database transaction commits.
         self._enqueue_on_commit = bool(self.options.get("enqueue_on_commit", False))
         self.app = self._get_app()
 
@@ -117,6 +118,7 @@ class TqBackend(Base):  # type: ignore[misc]
             signals.task_enqueued.send(type(self), task_result=result)
             return result
 
+        # The task is submitted only if the current transaction commits, so return the result that was built in advance.
         if self._enqueue_on_commit:
             submit_after_commit(submit)
             return result
@@ -134,6 +136,7 @@ class TqBackend(Base):  # type: ignore[misc]
         """Run Django's system checks on the backend's settings, without contacting a broker."""
         yield from super().check(**kwargs)
         try:
+            # Creating the client validates the connection settings.
             _ = self.app.client
         except TqError as error:
             yield checks.Error(f"TASKS[{self.alias!r}]: {error.message}", id="tq.E001")

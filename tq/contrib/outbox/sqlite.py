@@ -21,6 +21,8 @@ def decode_text(value: bytes) -> str | bytes:
 
 
 class Sqlite(Database):
+    """An SQLite database with outbox tables. It connects on first use, and again after ``close``."""
+
     errors = (sqlite3.Error,)
 
     def __init__(self, path: str) -> None:
@@ -28,14 +30,17 @@ class Sqlite(Database):
         self._connection: sqlite3.Connection | None = None
 
     def run(self, sql: str, *values: Any) -> list[Any]:
+        """Execute an SQL statement and return its rows, connecting first if necessary."""
         if self._connection is None:
             uri = f"file:{quote(os.fsencode(self.path))}?mode=rw"  # A mistyped path must not create a database.
+            # `isolation_level=None` disables implicit transactions, because `transaction` starts them explicitly.
             self._connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
             self._connection.text_factory = decode_text
         return self._connection.execute(sql, values).fetchall()
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
+        """Run the block in a transaction that takes the write lock immediately. An exception rolls it back."""
         self.run("BEGIN IMMEDIATE")
         try:
             yield

@@ -133,6 +133,7 @@ class ThreadSync:
     """Runs jobs on a thread that starts with the first job and exits in ``close``."""
 
     def __init__(self, clock: Clock, durations: SyncDurations | None = None) -> None:
+        # The sync thread calls this after each job, so that the event loop collects the result.
         self.wake: Callable[[], None] | None = None
         self.durations = SyncDurations() if durations is None else durations
         self._clock = clock

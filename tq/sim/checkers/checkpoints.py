@@ -54,6 +54,7 @@ def _find_problem(received: str | None, end: int, earlier: list[CheckpointWrite]
     ``received`` is None if the worker got no checkpoint. That is valid if no write was acknowledged, if a write may
     have cleared the checkpoint, or if the task was manually retried.
     """
+    # A write's position is its attempt's fencing token and its number, which orders all writes of a task.
     acknowledged = max(
         ((write.position, write.data) for write in earlier if write.is_acknowledged),
         default=None,

@@ -350,8 +350,10 @@ def _parse_final(record: dict[str, Any]) -> FinalState:
         record["crashes"],
         record["reason"],
         record["body"],
+        # The fencing token and the outcome of each attempt in the task's attempt history.
         tuple(record["fences"]),
         tuple(record.get("outcomes", ())),
+        # The number of attempts that were trimmed from the task's attempt history.
         record.get("dropped", 0),
     )
 
@@ -365,6 +367,7 @@ def _add_call(history: History, call: dict[str, Any], response: dict[str, Any] |
     """
     sender, start, operation = call["by"], call["t"], call["call"]
     end = None if response is None else response["t"]
+    # A response can include the log index that the broker had reached. Each such index is recorded in ``seen``.
     index = None if response is None else response.get("index")
     if end is not None and index is not None:
         history.seen.append(SeenIndex(sender, start, end, index))
@@ -393,6 +396,7 @@ def _add_call(history: History, call: dict[str, Any], response: dict[str, Any] |
     elif operation == "read":
         if response is not None and end is not None and index is not None:
             fence = response.get("fence") or 0
+            # Whether the client asked for a linearizable read.
             linear = call.get("linear", False)
             read = Read(sender, start, end, call["min_index"], index, call["id"], response["state"], fence, linear)
             history.reads.append(read)
@@ -430,6 +434,7 @@ def _parse_submits(
     """
     submits = []
     for row, answer in zip(call["tasks"], _item_responses(response, len(call["tasks"])), strict=True):
+        # ``is_order_exempt`` excludes the task from the check of the order in which tasks start.
         id, content, type_, queue, priority, is_order_exempt, *optional = row
         outcome, existing_id = (answer, None) if answer is None or isinstance(answer, str) else answer
         task_fields = (id, content, type_, queue, priority, is_order_exempt, outcome, existing_id)

@@ -18,7 +18,8 @@ from tq.sim.checkers.tasks import TaskHistory, Violation
 def check_inputs(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
     """Yield a violation for each attempt whose worker received other inputs than the task had declared.
 
-    An input is the result of another task, and ``submit.takes`` lists the declared ones. The rule's name is "taken".
+    An input is the result of another task, and ``submit.takes`` lists the declared ones. A grant is the lease that
+    starts an attempt. Violation reports call this rule "taken".
     """
     for id, task in tasks.items():
         has_inputs = any(submit.takes for submit in task.submits)

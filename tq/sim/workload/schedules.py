@@ -38,6 +38,7 @@ class ScheduleAdmin(Actor):
         elif self.workload.is_draining:
             if not self._is_removed:
                 self._change(self.random.bytes(16), "remove")
+        # ``chance(1)`` is true in 1% of the calls.
         elif not self._is_created or self.chance(1):
             self._change(self.random.bytes(16), "set")
 
@@ -61,6 +62,7 @@ class ScheduleAdmin(Actor):
                 assert reply.error[ERROR_IS_RETRYABLE] or is_unsupported, (
                     f"the schedule change {action!r} was rejected: {reply.error}"
                 )
+                # The request had no effect, so drop it. ``act`` sends a new one later.
                 if is_unsupported:
                     self._pending = None
 

@@ -99,6 +99,7 @@ class ReadyIndex:
         queue_heads = self._heads_by_queue.get(queue)
         if queue_heads is not None:
             queue_heads.put(lane, position)
+        # Update the stored counter too, from which this index is rebuilt after a restart.
         self._counts.add(keys.count_ready(queue, lane), count)
 
     def remove(self, queue_lane: QueueLane, count: int) -> None:
@@ -124,6 +125,7 @@ class ReadyIndex:
                 queue_heads.drop(lane, remaining > 0)
             else:
                 del self._heads_by_queue[queue]
+        # Update the stored counter too, from which this index is rebuilt after a restart.
         self._counts.add(keys.count_ready(queue, lane), -count)
 
     def find_candidates(self, queues: list[int], lanes: set[int]) -> list[tuple[int, int]]:
@@ -170,6 +172,7 @@ class ReadyIndex:
             claimable = [lane for lane in lanes if lane in ready_lanes]
             self._refresh_heads(txn, queue, queue_heads, [lane for lane in claimable if lane in queue_heads.stale])
             return iter(sorted((queue_heads.heads[lane], lane) for lane in claimable))
+        # Otherwise, bring the whole cache up to date and filter its sorted ``(position, lane)`` pairs.
         self._refresh_heads(txn, queue, queue_heads, list(queue_heads.stale))
         return (head for head in queue_heads.order if head[1] in lanes)
 

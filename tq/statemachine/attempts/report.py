@@ -71,12 +71,14 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
     # The general path handles every item individually, through ``_report_one``.
     needs_general_path = (
         len(set(ids)) < len(ids)
+        # A result that expires before its task needs a timer, which only the general path sets.
         or ctx.settings.finished_keep_ms > limits.RESULT_TTL_MS_DEFAULT
         # One item may start waiting for a task that another item completes. Only the general path notifies such a
         # waiter.
         or not {FOLLOW, WAIT}.isdisjoint([item[ITEM_OUTCOME] for item in items])
     )
     headers: dict[Any, bytes] = {} if needs_general_path else ctx.txn.get_many(Table.TASKS, ids)
+    # The loop is hot, so look these functions and values up once.
     unpack, pack, pack_ended = FRONT_PARTS.unpack_from, FRONT_PARTS.pack, keys.pack_ended
     dumps_bytes = cbor.dumps_bytes
     time_ms = ctx.time_ms
@@ -86,6 +88,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
     ended_rows: list[tuple[bytes, bytes]] = []
     result_prefixes: dict[str, bytes] = {}  # By content type.
     lease_keys: list[bytes] = []  # Keys in HELD.
+    # The completed tasks that have per-key limits, which must be released afterwards.
     limited: list[tuple[bytes, t.KeyLimitIds]] = []
     header_classes: dict[bytes, HeaderClass | None] = {}  # By header prefix. None means the general path.
     ended_at = keys.pack_u64(time_ms)
@@ -108,8 +111,10 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
             current_class = None
             responses.append(_report_one(ctx, session, id, fence, outcome, body, random_bits, item_index))
             continue
+        # Rebuild the front of the header with the state COMPLETED and the end time.
         front = pack(header_class.new_prefix, attempt, crashes, counts, fence, started, ended_at, spec_bytes)
         header_class.count += 1
+        # Per-key limits are stored after the header. Cut them out of ``raw``, and store their form for finished tasks.
         if header_class.is_limited:
             limit_ids = t.unpack_limits(raw)
             raw = raw[:HEADER_BYTES] + raw[HEADER_BYTES + t.LIMITS.size :]
@@ -121,17 +126,20 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
             header_rows.append((id, front + raw[FRONT_BYTES:]))
         holder = raw[HEADER_BYTES : HEADER_BYTES + 16]  # The ID of the session that holds the lease.
         content_type, result = body
+        # A result is stored as the CBOR array [content type, result], whose start is encoded once per content type.
         result_prefix = result_prefixes.get(content_type)
         if result_prefix is None:
             result_prefix = result_prefixes[content_type] = cbor.array_header(2) + cbor.dumps(content_type)
         result_rows.append((id, result_prefix + dumps_bytes(result)))
         ended_rows.append((pack_ended(_COMPLETED, time_ms, id), b""))
         lease_keys.append(holder + id)
+        # Consecutive completions of one class share a run of events, which is filled through these two lists.
         if header_class is not current_class:
             current_class = header_class
             completed_ids, fences = start_event_run(_COMPLETED_EVENT, header_class.queue, header_class.type)
         completed_ids.append(id)
         fences.append(fence)
+        # Report that the lease has ended.
         released.append((id, fence))
         completions_by_session[holder] = completions_by_session.get(holder, 0) + 1
         responses.append(_APPLIED)
@@ -144,6 +152,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
         txn.delete_many(Table.HELD, lease_keys)
         for holder, count in completions_by_session.items():
             ctx.sessions[holder].held_count -= count
+        # Move the tasks from the running to the completed counters of their queue and priority range (``band``).
         add_count = ctx.counts.add
         for header_class in header_classes.values():
             if header_class is not None and header_class.count:
@@ -202,6 +211,7 @@ def _report_one(
         was_reported = history.find_report(ctx.txn, task, fence, outcome) is not None
     if was_reported:
         return _ALREADY if _matches_recorded_outcome(ctx, task, fence, outcome, body) else [_STALE, int(task.state)]
+    # The attempt lost its lease before it reported this outcome. Note the late report in the task's history.
     history.record_stale(ctx, task, session, fence, outcome)
     save(ctx, task)
     emit(ctx, EventKind.STALE_REFUSED, task, fence)
@@ -232,7 +242,8 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
     if outcome != Outcome.FAIL:
         return True
     reported_error, _permanent, retry_after_ms, *_optional_flag = body
-    # Compare the errors in both their packed and unpacked forms, because an older leader does not pack errors.
+    # A leader "packs" an error by moving the excess of a long message into the traceback. An older leader does not, so
+    # compare both forms.
     if (
         truncate_error(reported_error) not in (error, truncate_error(unpack_error(error)))
         and truncate_error(unpack_error(reported_error)) != error
@@ -241,10 +252,13 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
     # After a later attempt or a cancellation, the task's reason and due time no longer reflect this failure.
     if not is_latest_attempt or task.state is State.CANCELLED:
         return True
+    # The report and the task must agree on why the failure is permanent. Reasons that no worker can report count as
+    # none.
     if _final_reason(body) != (task.reason if task.reason in _WORKER_REASONS else Reason.NONE):
         return False
     if delay_ms is None:
         return True
+    # The task's delay must equal the one that the worker requested, or else fit the task's retry policy.
     return is_possible_backoff(ctx, task, attempt, delay_ms) if retry_after_ms is None else delay_ms == retry_after_ms
 
 
@@ -281,6 +295,7 @@ def _apply_outcome(
         pause_record.clear(ctx, task)
     if outcome is Outcome.COMPLETE:
         to_completed(ctx, task, Event.COMPLETE, body)
+        # The sender of a signal can ask for a new task to receive the signal if this task never reads it.
         signals.forward_unread(ctx, task)
     elif outcome is Outcome.FAIL:
         fail(
@@ -289,6 +304,7 @@ def _apply_outcome(
     elif outcome is Outcome.SNOOZE:
         _snooze(ctx, task, body, random_bits, item_index)
     elif outcome is Outcome.FOLLOW and not task.is_cancelling:
+        # The task will run again, and receive the delegate's result as the input named ``parameter``.
         delegate_id, parameter = body
         error = delegation.validate(ctx, task, delegate_id)
         if error is None:
@@ -312,6 +328,7 @@ def _apply_outcome(
         # The worker gave the task back, or the task is being cancelled. A cancelled task that wanted to suspend will
         # never collect the results of its children, so cancel them too.
         if outcome is Outcome.WAIT:
+            # The ``Suspension`` is not stored. It only decodes the list of children from the body.
             queue_child_cancellations(
                 ctx, task, Suspension(task.fence, b"", *body).children, limits.CANCEL_GRACE_MS_DEFAULT
             )
@@ -347,6 +364,7 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
     """
     confirms_cancel = outcome in (Outcome.CANCELLED, Outcome.WAIT, Outcome.PAUSE) and task.is_cancelling
     history.record(ctx, task, history.CANCELLED if confirms_cancel else history.RELEASED, outcome, None)
+    # The claim has counted this attempt, so take that back.
     task.attempt -= 1
     if not confirms_cancel:
         emit(ctx, EventKind.RELEASED, task)
@@ -356,13 +374,18 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
         # The attempt does not count, so its start must not count toward the queue's or the key's rate limit either.
         if ctx.queue_settings.limited:
             queue_limits.refund_rate(ctx, task.queue)
+        # The task has a per-key limit.
         if task.flags & t.LIMITED:
             key_limits.refund_rate(ctx, task)
+        # A task that the worker never started returns to its previous place in the queue.
         to_pending(ctx, task, Event.RELEASE, keeps_position=outcome is Outcome.UNSTARTED)
 
 
 def _snooze(ctx: ApplyContext, task: Task, delay_ms: int, random_bits: int, item_index: int) -> None:
-    """Reschedule a task without counting the attempt. Beyond SNOOZES_MAX, a snooze counts as a failure."""
+    """Reschedule a task without counting the attempt. Beyond SNOOZES_MAX, a snooze counts as a failure.
+
+    ``random_bits`` and ``item_index`` determine the jitter of the backoff after such a failure.
+    """
     if task.snoozes >= limits.SNOOZES_MAX and not task.is_cancelling:
         error = ["TooManySnoozes", stored_text.TOO_MANY_SNOOZES.format(count=limits.SNOOZES_MAX), ""]
         fail(ctx, task, history.FAILED, Outcome.SNOOZE, error, random_bits, item_index)

@@ -68,6 +68,7 @@ class Session:
         return self._lanes
 
     def save(self, txn: Txn) -> None:
+        """Store the session's main row. It ends with the ID of the owning API key, if the session has one."""
         fields = [self.name, self.types, self.queues]
         txn.put(Table.SESSIONS, self.id, cbor.dumps(fields if self.key is None else [*fields, self.key]))
 
@@ -100,10 +101,12 @@ def load_sessions(txn: ReadTxn) -> dict[bytes, Session]:
 def read_leases(txn: ReadTxn, session: bytes) -> list[tuple[bytes, int]]:
     """Return ``(task ID, fence)`` for each task that the session holds."""
     rows = txn.scan(Table.HELD, session, keys.prefix_end(session), limits.SESSION_TASKS_MAX)
+    # Each key is the 16-byte session ID followed by a task ID, and each value is the lease's fencing token.
     return [(key[16:], keys.unpack_u64(fence)) for key, fence in rows]
 
 
 def read_worker_name(txn: ReadTxn, session: bytes) -> str | None:
     """Return the name of a session's worker, or None if the session is not open."""
     raw = txn.get(Table.SESSIONS, session)
+    # The row is a list whose first item is the worker's name.
     return None if raw is None else str(cbor.loads(raw)[0])

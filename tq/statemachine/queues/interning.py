@@ -55,7 +55,10 @@ class NameTable:
                     self.marked.add(number)
 
     def has_capacity(self, new_names: int) -> bool:
-        """Return whether this many more names can be interned."""
+        """Return whether this many more names can be interned.
+
+        The number of names is limited. In addition, their numbers are never reused and must fit into 32 bits.
+        """
         return len(self.names) + new_names <= limits.NAMES_MAX and self._highest_number + new_names < 1 << 32
 
     def intern(self, txn: Txn, name: str) -> int:
@@ -73,6 +76,7 @@ class NameTable:
         number = self._highest_number = self._highest_number + 1
         self.names[number] = name
         self.numbers[name] = number
+        # Invalidate the caches that were computed from the names.
         self.version += 1
         txn.put(Table.NAMES, keys.name_by_number(self._kind, number), name.encode())
         txn.put(Table.NAMES, keys.number_by_name(self._kind, name), keys.pack_number(number, self.sweep))
@@ -106,6 +110,7 @@ class NameTable:
             return
         name = self.names.pop(number)
         del self.numbers[name]
+        # Invalidate the caches that were computed from the names.
         self.version += 1
         txn.delete(Table.NAMES, keys.name_by_number(self._kind, number))
         txn.delete(Table.NAMES, keys.number_by_name(self._kind, name))

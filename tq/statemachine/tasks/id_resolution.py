@@ -24,6 +24,7 @@ def with_resolved_parents(spec: Spec, targets: Mapping[bytes, bytes]) -> Spec:
         return spec
     return spec._replace(
         depends_on=tuple(sorted({(targets.get(parent, parent), condition) for parent, condition in spec.depends_on})),
+        # Inputs are the parents whose results the task receives as arguments.
         inputs=tuple([(targets.get(parent, parent), parameter) for parent, parameter in spec.inputs]),
     )
 
@@ -57,7 +58,11 @@ class IdResolver:
         self._root_causes[id] = cause
 
     def find_rejection(self, ids: Iterable[bytes]) -> RootCause | None:
-        """Return the root cause for the first of these IDs that was rejected."""
+        """Return why the first rejected item among ``ids`` was rejected, or None if none of them was.
+
+        The result is the ID and error message of the item at fault, which may be one of that item's dependencies.
+        """
+        # A rejected ID maps to None. An ID from outside this submission is not in the map, and counts as accepted.
         return next((self._root_causes[id] for id in ids if self._actual_ids.get(id, id) is None), None)
 
     def get(self, id: bytes) -> bytes | None:
@@ -65,7 +70,10 @@ class IdResolver:
         return self._actual_ids.get(id)
 
     def resolve(self, id: bytes) -> bytes:
-        """Return the ID of the task or group that ``id`` now refers to."""
+        """Return the ID of the task or group that ``id`` now refers to.
+
+        A duplicate refers to its original. A task that debouncing has replaced refers to its replacement.
+        """
         return debounce.find_replacement(self._txn, self._actual_ids.get(id) or id)
 
     def resolve_many(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:

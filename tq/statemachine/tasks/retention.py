@@ -62,18 +62,24 @@ def content_hash(spec: Spec) -> bytes:
     """
     if spec.promise:
         spec = Spec(spec.id, spec.type, b"", spec.queue, promise=True)
-    extended = later_options(spec)
-    digest = blake2b(bytes((HASH_VERSION_EXTENDED if extended else HASH_VERSION,)), digest_size=keys.HASH_BYTES)
+    # The options from later releases that this task sets, by name.
+    newer_options = later_options(spec)
+    digest = blake2b(bytes((HASH_VERSION_EXTENDED if newer_options else HASH_VERSION,)), digest_size=keys.HASH_BYTES)
+    # This slice holds the queue and the options that the first release already had.
     digest.update(cbor.dumps(spec[_ORIGINAL_FIELDS]))
-    if extended:
-        digest.update(cbor.dumps(sorted(extended.items())))
+    if newer_options:
+        digest.update(cbor.dumps(sorted(newer_options.items())))
     digest.update(cbor.dumps(spec.type))
     digest.update(spec.payload)
     return digest.digest()
 
 
 def original_content_hash(txn: ReadTxn, id: bytes) -> bytes | None:
-    """Return the content hash of a task's submission if the task has continued as new, which changed its spec."""
+    """Return the hash of a task's content as it was first submitted, or None if that content is unchanged.
+
+    A task that continues as new restarts with other arguments. Its original hash is stored so that a repeated
+    submission is still recognized as a duplicate.
+    """
     return txn.get(Table.KEYS, keys.original_content(id))
 
 
@@ -91,6 +97,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
         task_inputs = inputs.read_inputs(txn, task.id)
         release_inputs(ctx, task, is_purging=True)
         txn.delete(Table.KEYS, keys.inputs(task.id))
+        # This row names the task to which this task had delegated its result.
         txn.delete(Table.KEYS, keys.followed(task.id))
         suspend.clear(ctx, task)
     # The tombstone needs the hash of the task as it was submitted. Dependencies and inputs are stored outside the spec,
@@ -108,6 +115,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     if task.member is not None:
         group.remove_member(ctx, task.member)
     history.delete(txn, task)
+    # A rerun may still be copying this task's step records, so finish such copies before the records are deleted.
     step_copy.release(ctx, task)
     step_log.delete(ctx, task)
     if ctx.state_format >= DURABLE_FORMAT:
@@ -143,18 +151,19 @@ def expire_task(ctx: ApplyContext, task: Task, *, is_over_capacity: bool = False
     if ctx.state_format < WORKFLOW_RULES_FORMAT:
         is_referenced = task.member is not None and inputs.find_purge_blocker(ctx.txn, task) is not None
     else:
-        outermost = retention_refs.find_outermost_group(ctx, task)
+        # Groups can be nested, and a member is kept until the outermost group is purged.
+        outermost_group = retention_refs.find_outermost_group(ctx, task)
         is_referenced = (
-            outermost is not None
+            outermost_group is not None
             or retention_refs.find_referrer(ctx, task, is_over_capacity=is_over_capacity) is not None
         )
         if (
             is_over_capacity
-            and outermost is not None
-            and outermost.state in FINISHED_STATES
-            and not retention_refs.find_referrer(ctx, outermost, is_over_capacity=True)
+            and outermost_group is not None
+            and outermost_group.state in FINISHED_STATES
+            and not retention_refs.find_referrer(ctx, outermost_group, is_over_capacity=True)
         ):
-            group.purge(ctx, outermost)
+            group.purge(ctx, outermost_group)
     if is_referenced or undo.is_pending(ctx.txn, task):
         extend_retention(ctx, task)
     else:
@@ -235,6 +244,7 @@ def next_due_ms(txn: ReadTxn, settings: Settings, finished: int) -> int | None:
     Dead tasks are due after ``dead_keep_ms``. Other finished tasks are due after ``finished_keep_ms``. If their number,
     ``finished``, exceeds the limit, the oldest one is due immediately.
     """
+    # For each state, where the search resumes. The tasks before that position have their own purge timers.
     scan_positions = _read_scan_positions(txn)
     oldest = _oldest_finished(txn, scan_positions)
     times = []
@@ -250,6 +260,7 @@ def next_due_ms(txn: ReadTxn, settings: Settings, finished: int) -> int | None:
 
 def _read_scan_positions(txn: ReadTxn) -> dict[int, bytes]:
     """Return, for each final state, the key in the ENDED index after which the search for expired tasks resumes."""
+    # Each position is stored under the prefix RETAINED, followed by one byte for the state.
     return {key[-1]: position for key, position in scan(txn, Table.META, keys.RETAINED)}
 
 
@@ -265,9 +276,11 @@ def _oldest_finished(txn: ReadTxn, scan_positions: dict[int, bytes]) -> _Finishe
 def _oldest(txn: ReadTxn, scan_positions: dict[int, bytes], state: State) -> _FinishedTask | None:
     """Return ``(end time, ID)`` of the task in ``state`` that finished first, or None if there is none.
 
-    The index entries up to ``scan_positions[state]`` are ignored. Those tasks are purged by their own timers.
+    The ENDED index is sorted by state and end time. The search starts after the key ``scan_positions[state]``, because
+    the tasks up to that key have their own purge timers.
     """
     position = scan_positions.get(state)
+    # Appending a zero byte gives the first possible key after ``position``.
     start = bytes((state,)) if position is None else position + b"\x00"
     row = txn.first(Table.ENDED, start, bytes((state + 1,)))
     if row is None:

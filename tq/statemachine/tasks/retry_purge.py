@@ -41,7 +41,10 @@ def retry(ctx: ApplyContext, command: Retry) -> object:
 
 
 def retry_alone(ctx: ApplyContext, command: RetryAlone) -> object:
-    """Retry tasks or groups by ID, without retrying the dependents that were skipped because of them."""
+    """Retry tasks or groups by ID, without retrying the dependents that were skipped because of them.
+
+    ``command.operation`` is a unique ID for the request, so a repeated request retries nothing twice.
+    """
     return _run_once(
         ctx,
         command.operation,
@@ -73,6 +76,7 @@ def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool =
         # handled the task. Otherwise, queue the task directly.
         if not dependencies.retry(ctx, task, delay_ms):
             spec = read_spec(ctx, task.id)
+            # ``effective_options`` are the task's options merged with its queue's defaults. There, 0 means no expiry.
             expires_in_ms = (
                 spec.expires_in_ms if task.effective_options is None else task.effective_options.expires_in_ms or None
             )
@@ -110,6 +114,7 @@ def find_response(ctx: ApplyContext, operation: bytes, op: Op) -> object | None:
     if raw is not None:
         kind, response = cbor.loads(raw)
         return response if kind == op else _operation_conflict(operation)
+    # Only a request that starts a job may repeat a running job's ID.
     if op is not Op.JOB_START and ctx.txn.get(Table.JOBS, operation) is not None:
         return _operation_conflict(operation)
     return None
@@ -129,6 +134,7 @@ def _run_once(ctx: ApplyContext, operation: bytes, op: Op, execute: Callable[[],
     current wording before they are returned.
     """
     items: Any = find_response(ctx, operation, op)
+    # The ID was already used for another type of command.
     if isinstance(items, TqError):
         return items
     if items is None:
@@ -152,7 +158,10 @@ def _read_limit_item(task: Task) -> list[Any]:
 
 
 def _retry_one(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = False) -> list[Any]:
-    """Retry the task or group with this ID. Return ``[state afterwards, error or None]``."""
+    """Retry the task or group with this ID. Return ``[state afterwards, error or None]``.
+
+    With ``is_alone``, the dependents that were skipped because of this item are not retried.
+    """
     task = load(ctx, id)
     if task is None:
         found_group = group.load(ctx, id)
@@ -165,6 +174,7 @@ def _retry_one(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = 
     error = dependency_edges.validate_retry(ctx.txn, task)
     if error is not None:
         return [int(task.state), to_wire(error)]
+    # One log entry may read only a limited number of bytes. Beyond that, the error tells the client to try again.
     if ctx.is_read_budget_spent:
         return _read_limit_item(task)
     retry_task(ctx, task, delay_ms, is_alone=is_alone)
@@ -182,6 +192,7 @@ def _purge_one(ctx: ApplyContext, id: bytes) -> list[Any]:
         found_group = group.load(ctx, id)
         if found_group is None:
             return [None, to_wire(task_not_found(ctx.txn, id))]
+        # A blocker is a task that still needs the group. Without one, ``group.purge`` returns its own error or None.
         rejection = inputs.purge_error(inputs.find_direct_blocker(ctx.txn, id, found_group.state)) or group.purge(
             ctx, found_group
         )

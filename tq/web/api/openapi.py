@@ -40,6 +40,7 @@ def build_document(path_prefix: str = "") -> dict[str, Any]:
             "description": "The HTTP API of tq, a distributed task queue.",
         },
         "servers": [{"url": path_prefix + API_PREFIX}],
+        # The empty alternative makes the API key optional, because a cluster may not require one.
         "security": [{"key": []}, {}],
         "paths": paths,
         "components": {
@@ -101,6 +102,7 @@ def _describe_parameters(operation: Operation) -> list[dict[str, Any]]:
             )
         )
     if operation.method == "POST":
+        # The pattern allows printable ASCII characters other than the space.
         schema = {"type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_CHARS_MAX, "pattern": "^[!-~]+$"}
         parameters.append({"name": "Idempotency-Key", "in": "header", "required": False, "schema": schema})
     return parameters
@@ -123,7 +125,8 @@ def _describe_name_in_query_variant(described: dict[str, Any]) -> dict[str, Any]
     This variant exists because proxies split a path at a slash inside a name. ``name`` is the first parameter.
     """
     name_parameter, *others = described["parameters"]
-    # In the path, the schema's "not" clause excludes the placeholder "~". In the query, "~" is an ordinary name.
+    # A path has "~" in place of a name that is sent in the query, so the path's schema forbids "~" with a "not" clause.
+    # The query needs no such clause.
     schema = {keyword: value for keyword, value in name_parameter["schema"].items() if keyword != "not"}
     return {
         **described,

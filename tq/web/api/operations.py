@@ -53,6 +53,7 @@ class Operation:
         groups: dict[str, ParameterGroup] = {}
         for parameter in parameters:
             (validator,) = hints[parameter.name].__metadata__
+            # `**kwargs` and parameter groups stand for several request parameters, so each has a mapping of validators.
             if parameter.kind is parameter.VAR_KEYWORD:
                 validators.update(validator)
             elif isinstance(validator, ParameterGroup):
@@ -60,7 +61,9 @@ class Operation:
                 validators.update(validator)
             else:
                 validators[parameter.name] = validator
+        # A parameter is required if it has no default.
         required = [p.name for p in parameters if p.default is REQUIRED and p.name in validators]
+        # The class is frozen, so ordinary assignment would fail.
         object.__setattr__(self, "validators", validators)
         object.__setattr__(self, "required", required)
         object.__setattr__(self, "groups", groups)
@@ -143,6 +146,7 @@ class Operation:
             )
         elif document is not None:
             raise InvalidRequest("this endpoint takes no request body. Send the request without one")
+        # Some parameters, such as a list's filters, reach the handler together as one dictionary.
         return self.group_arguments(arguments)
 
     def parse_form(self, form: Mapping[str, Sequence[str]]) -> dict[str, Any]:

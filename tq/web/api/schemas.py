@@ -120,6 +120,7 @@ class Boolean:
 
     def parse(self, field: str, texts: Sequence[str]) -> bool:
         text = get_single_value(field, texts)
+        # Text that does not spell a boolean is passed on unchanged, so that ``validate`` rejects it.
         return self.validate(field, _BOOLEANS.get(text, text))
 
 
@@ -296,6 +297,7 @@ class OneOf:
         return self.validators[name].validate(field, value)
 
     def parse(self, field: str, texts: Sequence[str]) -> Any:
+        """Parse with the first validator, because a value in a URL or form has no JSON type to select one."""
         return next(iter(self.validators.values())).parse(field, texts)
 
 
@@ -332,11 +334,15 @@ def _build_validator(form: options.Form) -> Validator:
             return Boolean()
         case options.Timestamp():
             return Nullable(Number(0, limits.TIME_MS_MAX // 1000))
+    # The remaining type is a duration, which HTTP expresses in seconds.
     return Number(form.minimum_ms / 1000 if form.minimum_ms else 0, form.maximum_ms // 1000)
 
 
 def build_validators(fields: Iterable[options.Field]) -> dict[str, Validator]:
-    """Return validators, by name, for the options that have a shared type. Other options are skipped."""
+    """Return a validator, by name, for each option whose type (``form``) the CLI, the Python API and HTTP share.
+
+    Options without such a type are skipped.
+    """
     return {field.name: _build_validator(field.form) for field in fields if field.form is not None}
 
 
@@ -368,6 +374,7 @@ class Record:
         self.exclusive_pairs = exclusive_pairs
         self.requires = requires
         self.validators = validators
+        # A field is required if the factory's parameter of that name has no default.
         signature = inspect.signature(factory)
         self.required = [
             name

@@ -258,6 +258,7 @@ class Pages:
             "form_token": "" if page is None else page.context.client.new_ids(1)[0],
             "flash": "" if is_refresh else flash.removeprefix(FLASH_ERROR_PREFIX),
             "is_flash_error": flash.startswith(FLASH_ERROR_PREFIX),
+            # Pages that show the cluster's health override this. An urgent problem changes the browser tab's icon.
             "severity": None,
         }
         html = self._renderer.render(template, **(common_values | values))
@@ -388,6 +389,7 @@ class Pages:
             workers=workers,
             activity=activity.build_activity(request.query_params, history and _filter_marks(history, name)),
             defaults=_get_queue_defaults(status),
+            # The page already shows the number of dead tasks.
             problems=[problem for problem in list_problems(HEALTHY_STATUS, [queue], workers) if problem.code != "dead"],
             run_times=() if history is None else history.run_times,
         )
@@ -458,6 +460,7 @@ class Pages:
         id = tasks.UUID.validate("id", page.request.path_params["id"])
         client = page.context.client
         task, explanation = await gather(lambda: tasks.get_task(page.context, id), lambda: client.explain(id))
+        # Only a group has members.
         if task.members is not None:
             return self._redirect(f"/groups/{id}")
         step_table, same_divergence = await gather(
@@ -499,6 +502,7 @@ class Pages:
             id,
             request.query_params.get("cursor"),
             self._api.now_s(),
+            # An automatic refresh skips the expensive counting of members by task type.
             is_refresh=_is_automatic_refresh(request),
         )
         return self._render(request, page, "group.html", **values)
@@ -535,6 +539,7 @@ class Pages:
         )
 
     async def _show_schedules(self, page: PageRequest) -> Response:
+        """Render one page of the schedules. It starts at the schedule ``name``, or after the schedule ``after``."""
         query = page.request.query_params
         return self._render(
             page.request,
@@ -639,6 +644,7 @@ class Pages:
             action=action,
             effect=effect,
             operation=name,
+            # The form repeats the filters. ``as_of`` excludes the tasks that arrive after this preview.
             fields=list(parameters.items()) + ([] if preview.as_of is None else [("as_of", preview.as_of)]),
             back=f"/tasks?{urlencode(parameters)}",
             command_line=f"{operation.command} {options}",
@@ -658,9 +664,11 @@ class Pages:
         ids = selection.parse_ids(form.get("id", ()))
         if not ids:
             return self._redirect_with_error(back, "No tasks were selected.")
+        # The form's unique token makes a double click apply the action only once.
         client = deduplicate_form(page.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], action.name, {"ids": ids})
         try:
             outcome = await selection.apply_action(client, action, ids)
+        # The caller turns these into an error page or a redirect to the sign-in page.
         except (PermissionDenied, Unauthenticated):
             raise
         except TqError as error:
@@ -684,12 +692,14 @@ class Pages:
         form_token = form.pop(FORM_TOKEN_FIELD, [""])[0]
         try:
             arguments = operation.parse_form(form)
+            # The form's unique token makes a double click apply the action only once.
             client = deduplicate_form(page.context.client, form_token, operation.name, arguments)
             result = await operation.handler(attrs.evolve(page.context, client=client), **arguments)
             flash = _describe_outcome(operation.name, form, result)
             # Older brokers report no start time, and cannot show an operation's progress.
             if isinstance(result, Job) and not result.finished and result.started_at is not None:
                 return self._redirect(f"/jobs/{result.operation}?{urlencode({'of': expected_count})}")
+        # The caller turns these into an error page or a redirect to the sign-in page.
         except (PermissionDenied, Unauthenticated):
             raise
         except TqError as error:
@@ -726,6 +736,7 @@ class Pages:
             retry=None if original.attempts_max is None else Retry(original.attempts_max),
             content_type=original.content_type or CONTENT_TYPE_DEFAULT,
         )
+        # The form's unique token makes a double click submit only one copy.
         form_token = form.get(FORM_TOKEN_FIELD, [""])[0]
         client = deduplicate_form(page.context.client, form_token, "again", {"spec": spec})
         submitted = await client.submit_spec(spec)
@@ -759,9 +770,11 @@ class Pages:
                 back, f"The signal was not sent, because its value is not valid JSON: {error}."
             )
         arguments = {"id": id, "name": name, "data": data}
+        # The form's unique token makes a double click send the signal only once.
         client = deduplicate_form(page.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], "signal", arguments)
         try:
             await client.signal(id, name, data, content_type=JSON)
+        # The caller turns these into an error page or a redirect to the sign-in page.
         except (PermissionDenied, Unauthenticated):
             raise
         except TqError as error:
@@ -806,6 +819,8 @@ class Pages:
         next_ = _sanitize_redirect(request.query_params.get("next", "/"))
         login_error = ""
         try:
+            # Reject requests from other sites. A wrong Host header gets an error page, and other errors appear in the
+            # form.
             self._api.check_page_request(request)
             if request.method == "POST":
                 form = await read_form(request)
@@ -826,6 +841,7 @@ class Pages:
         )
 
     async def _sign_out(self, request: Request) -> Response:
+        """Delete the login cookie and redirect to the sign-in page. A request from another site is rejected."""
         try:
             self._api.check_page_request(request)
         except TqError as error:
@@ -867,6 +883,7 @@ CLI_OPTION_NAMES: Final = {
 
 def quote_argument(value: str) -> str:
     """Quote a value for a shell, in the same way as in the CLI commands that the web UI displays."""
+    # Build the command `tq status VALUE`, and keep only its quoted argument.
     return build_cli_command("get_task", {"id": value}).removeprefix("tq status ")
 
 
@@ -945,6 +962,7 @@ def _read_edited_payload(original: TaskInfo, form: Mapping[str, Sequence[str]]) 
     """
     payload = original.payload or b""
     original_text = _get_editable_payload(original)
+    # The form could not offer this payload for editing, for example because it is binary.
     if original_text is None:
         return payload
     if original.celery is not None:
@@ -955,6 +973,7 @@ def _read_edited_payload(original: TaskInfo, form: Mapping[str, Sequence[str]]) 
     if edited_text == LINE_END.sub("\n", original_text):
         return payload
     if original.content_type == JSON:
+        # Parse the text only to validate it.
         json.loads(edited_text)
     line_end = next(iter(LINE_END.findall(original_text)), "\n")
     return edited_text.replace("\n", line_end).encode()
@@ -971,7 +990,10 @@ def _get_recent_rates(history: History | None) -> dict[str, tuple[float, float, 
 
 
 def _filter_marks(history: History, queue: str) -> History:
-    """Remove the events that concern other queues from a history."""
+    """Return an activity history without the chart events (``marks``) that concern other queues.
+
+    Events that name no queue, such as leader changes, are kept.
+    """
     return attrs.evolve(history, marks=tuple(mark for mark in history.marks if mark.facts.get("queue", queue) == queue))
 
 
@@ -1069,6 +1091,7 @@ def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any
         return "Submitted the schedule's task."
     if isinstance(result, tasks.State):
         return f"The task is now {result.state}." if operation != "purge_task" else "Task deleted."
+    # The confirmation may mention what was changed. Different forms have that in different fields.
     subject = form.get("name") or form.get("key") or form.get("to") or [""]
     return ACTION_CONFIRMATIONS.get(operation, "Done.").format(subject[0])
 

@@ -306,6 +306,7 @@ AUDIT_ACTIONS: Final = {
 
 def describe_audit_action(change: Change) -> str:
     """Return an audit log entry's action as a phrase, such as ``paused queue``."""
+    # ``outcome`` is the error code of a failed request. ``what`` is the kind of change, and ``facts`` has its details.
     if change.outcome:
         return f"requested {change.what}, which failed:"
     if change.what == "queue.set" and "paused" in change.facts:
@@ -343,6 +344,7 @@ UNLABELED_DETAILS: Final = ("queue", "name", "key", "to", "node", "worker", "per
 
 def strip_port(address: str) -> str:
     """Remove the port from a client address, because an ephemeral port means nothing to the reader."""
+    # Only "host:port" and "[IPv6]:port" have a port. A bare IPv6 address has colons too.
     return address.rpartition(":")[0] if address.count(":") == 1 or "]:" in address else address
 
 

@@ -18,6 +18,8 @@ class Call(Protocol[H_co]):
 
 
 class AsyncCall(Protocol[H_co]):
+    """A workflow that a running ``async def`` task can submit as a member of its own group."""
+
     def asubmit_by(self, task: AttemptRef) -> Awaitable[H_co]: ...
 
 

@@ -96,6 +96,7 @@ class _ReadOnlyClient:
         """
         if method in _READ_METHODS and self._client is not None:
             return getattr(self._client, method)
+        # Code that probes for private or special attributes expects the usual error.
         if method.startswith("_"):
             raise AttributeError(method)
         raise InvalidState(f"a dry run cannot call the client's `{method}`. Move that call into a step")
@@ -204,7 +205,8 @@ def _run_on_thread(
             return future.result()
         if was_decided:
             break
-        # The verdict is known if the code no longer matches the history, or if the whole history has been replayed.
+        # The verdict is known if the code no longer matches the history (a divergence). It is also known if the run has
+        # been stopped with nothing left to replay (`is_rerun` is false).
         was_decided = step_log.divergence is not None or (step_log.sequencer.is_stopped and not step_log.is_rerun)
     step_log.context.cancel()
     return STOPPED_OUTCOME if was_decided else None
@@ -212,6 +214,7 @@ def _run_on_thread(
 
 def _run_handler(loaded: LoadedApp, handler: Handler, payload: bytes, context: Context) -> AttemptOutcome:
     """Create the handler's resources, and run it in this thread or on a new event loop."""
+    # `handler.asks` maps the handler's parameters to the names of the resources that they request.
     factories = {name: factory for name, factory in loaded.resources.items() if name in handler.asks.values()}
     async_names = [name for name, factory in factories.items() if is_async_factory(factory)]
     missing = set(handler.asks.values()) - factories.keys()
@@ -227,6 +230,7 @@ def _run_handler(loaded: LoadedApp, handler: Handler, payload: bytes, context: C
         resources = create_resources([name for name in factories if name not in async_names], factories, stack)
         if not handler.is_async:
             return invoke(_prepare(loaded, handler, resources), payload, context)
+        # The executor "async" means trio.
         if handler.executor == "async":
             return trio.run(arun, resources, trio.Cancelled)
         try:
@@ -271,6 +275,7 @@ def _classify(history: ExportedHistory, step_log: StepLog, outcome: AttemptOutco
     kind, body = outcome
     # The codec is set just before the task function is called.
     was_called = step_log.context.codec is not None
+    # MISMATCHED is a failure that a worker with another version of the app might not have.
     if kind in (FAIL, MISMATCHED):
         error_type, message, _traceback = body[FAIL_ERROR]
         is_expected = error_type == error_type_name(Stopped) or (was_called and history.state == "dead")

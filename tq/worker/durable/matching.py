@@ -98,6 +98,8 @@ class Matcher:
         entry = self._entries.get(key)
         if entry is not None:
             self._matched.add(key)
+            # The entry is in at most one of these: the entries that the replay must still match, and those that it may
+            # reuse.
             self.unmatched.pop(key, None)
             self.unused_reusable.pop(key, None)
         return entry
@@ -182,13 +184,16 @@ class Matcher:
         entries = [next(iter(self.unmatched.values()))] if self.unmatched else list(self.unused_reusable.values())
         new_calls = [call for call in held if call.entry is None]
         for entry in entries:
+            # A permission to run applies only to a pause at an unmatched entry. Each permission is stored as a history
+            # row.
             permissions = history.run_permissions if self.unmatched else {}
-            for number, permission in permissions.items():
+            for permission_row, permission in permissions.items():
                 call = next((call for call in new_calls if call.name == permission.name), None)
                 if permission.position == entry.number and call is not None:
-                    call.resolution = number
-                    history.use_run_permission(number)
+                    call.resolution = permission_row
+                    history.use_run_permission(permission_row)
                     return call
+            # `assigned_calls` maps an entry's row number to the name of the call that is to receive its outcome.
             calls = [call for call in new_calls if call.name == history.assigned_calls.get(entry.number)]
             # Several waiting calls can have that name. Prefer one that follows the same step as the recorded call did,
             # and then one that has the same position among the run's calls.
@@ -238,6 +243,7 @@ class Matcher:
             entry.step
             for key, entry in self._attempt_history.required.items()
             if key not in self._matched
+            # CUT is the record of a cancelled call.
             and entry.step.kind is not Kind.CUT
             and entry.number not in self._history.skipped_rows
         ]
@@ -256,8 +262,10 @@ class Matcher:
 
         A result is ignored if an operator has allowed the call to run in spite of it.
         """
+        # Nothing resembles a call that is already matched, or that failed earlier and is now meant to run again.
         if call.entry is not None or call.key in self._attempt_history.retried:
             return None
+        # `call.after` is the key of the step that precedes the call.
         candidates = [self._only_successors.get(call.after), *(self._bare_results if call.is_bare else ())]
         for entry in candidates:
             if entry is not None and entry.first_record.name == call.name and entry.step.key in self.unused_reusable:
@@ -301,5 +309,8 @@ class Matcher:
 
 
 def _is_same_call(call: Call, record: StepRecord) -> bool:
-    """Return whether a call equals the recorded one of the same name, apart from the step that precedes it."""
+    """Return whether a call equals the recorded one of the same name, apart from the step that precedes it.
+
+    The two are equal if neither has arguments (``is_bare``). Otherwise the call's own test, ``same_call``, decides.
+    """
     return (call.is_bare and record.is_bare) or (call.same_call is not None and call.same_call(record))

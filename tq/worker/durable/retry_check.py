@@ -38,6 +38,7 @@ def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> 
         # Mark the coroutines and threads of this replay, so that none can take part in the retry.
         CHECK.set(sequencer)
         try:
+            # This pauses the task if the function ends before it has made every recorded call.
             with step_log.checking_end():
                 function()
         except BaseException:  # noqa: BLE001  # The function is expected to fail, as it did before.
@@ -45,6 +46,7 @@ def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> 
 
     for attempt_history in step_log.history.attempts_to_check():
         copy_context().run(run, step_log.begin_replay(attempt_history))
+        # Wait for any steps that the replay has left running, and then reset the replay state for the retry.
         wait_until(step_log, step_log.is_idle)
         _begin_retry(step_log)
 
@@ -59,10 +61,12 @@ async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Await
     """
 
     async def run(sequencer: Sequencer) -> None:
+        # Clear the context variables that track steps, so that the replay does not inherit them from the caller.
         enter_function()
         # Mark the coroutines and threads of this replay, so that none can take part in the retry.
         CHECK.set(sequencer)
         try:
+            # This pauses the task if the function ends before it has made every recorded call.
             with step_log.checking_end():
                 await function()
         except BaseException:  # noqa: BLE001  # The function is expected to fail, as it did before.
@@ -80,6 +84,7 @@ async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Await
             task = library.ensure_future(run(sequencer))
             sequencer.on_stop = task.cancel
             await task
+        # Wait for any steps that the replay has left running, and then reset the replay state for the retry.
         await await_until(step_log, step_log.is_idle)
         _begin_retry(step_log)
 

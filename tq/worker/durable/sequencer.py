@@ -58,7 +58,8 @@ class Waiter:
         self.task = task
         self.is_waiting = True  # False once the call has been resumed or has given up waiting.
         self.is_cancelled = False  # Whether the call was cancelled, and only waits for the right moment to raise that.
-        # If an earlier run cancelled the call, whether the responsible timeout could be made to fire again.
+        # If a timeout cancelled the call in an earlier run, the replay tries to fire that timeout again. This is the
+        # result of that try, or None before it.
         self.expiry: Expiry | None = None
 
 
@@ -119,6 +120,7 @@ class Sequencer:
             loop = self._own_loop()
             if loop is None or (is_due and entry.step.kind is not Kind.CUT and self._is_only_runnable(loop)):
                 if is_optional:
+                    # Store when the result was delivered, so that later replays deliver it at the same point.
                     self._record_reuse(call)
                 return None
             waiter = self._create_waiter(call, loop)
@@ -135,6 +137,8 @@ class Sequencer:
         is needed in a thread, or if no other coroutine could run first.
         """
         with self._lock:
+            # If an operator allowed this call in order to resume a paused task, the other calls need no longer wait for
+            # it.
             self.operator_allowed_calls.discard(call)
             loop = None if self.is_stopped else self._own_loop()
             if loop is None or self._is_only_runnable(loop):
@@ -212,11 +216,15 @@ class Sequencer:
         idle_polls, unmatched = 0, self.matcher.unmatched
         while unmatched and idle_polls < CATCH_UP_POLLS and not self.is_stopped:
             count_before = len(unmatched)
+            # Nothing sets this event, so this is a sleep. Meanwhile, other threads remove entries from `unmatched`.
             threading.Event().wait(CATCH_UP_POLL_S)
             idle_polls = idle_polls + 1 if len(unmatched) == count_before else 0
 
     def note_match(self) -> None:
-        """Handle a call that has matched a history entry: reset the stall timer, and let waiting calls proceed."""
+        """Handle a call that has matched a history entry, and let waiting calls proceed.
+
+        The replay has made progress, so the timer that detects a stalled replay is reset.
+        """
         self._stalled_since_ms = None
         # Waiting coroutines are resumed by their event loop. If only threads are waiting, resume them from here once
         # the whole history has been matched.
@@ -242,9 +250,10 @@ class Sequencer:
     def must_hold_new_calls(self) -> bool:
         """Whether a step that has no stored outcome must wait instead of starting.
 
-        Only a run that must replay its whole history first holds steps back, so that changed code cannot repeat a step.
-        A step then waits during the replay, while a failed attempt has results that it might reuse, and behind other
-        waiting steps. A dry run only checks the code against the history, so its new steps always wait.
+        A durable task must replay its whole history before it starts new steps, so that changed code cannot repeat a
+        step. Other tasks never wait. A durable task's new step waits in four cases: the replay is in progress, a failed
+        attempt has results that the step might reuse, earlier steps are still waiting, or this is a dry run, which only
+        checks the code against the history.
         """
         log = self._step_log
         return log.requires_full_replay and bool(
@@ -307,10 +316,12 @@ class Sequencer:
                 *self._held_new_calls.values(),
                 *self._idle_waiters,
             ):
+                # `waiter.task` is None for a caller that polls, such as a thread. Any thread can wake such a caller.
                 if waiter.is_waiting and (is_on_loop or waiter.task is None):
                     self._resume(waiter)
             self._new_outcomes.clear()
             if self._loop is not None and is_on_loop:
+                # This only releases what the sequencer has set up on the event loop, such as its timer.
                 self._loop.close()
 
     # ---- Waiting -------------------------------------------------------------------------------------
@@ -355,6 +366,7 @@ class Sequencer:
         """
         with self._lock:
             while waiter.is_waiting and not self._waiting_coroutine_count and not self.is_stopped:
+                # `FROZEN_POLLS` polls count as one whole timeout for a stalled replay.
                 assumed_wait_ms = frozen_polls * self._step_log.stall_timeout_ms // FROZEN_POLLS
                 if not self._resume_next(assumed_wait_ms):
                     break
@@ -458,6 +470,7 @@ class Sequencer:
             return False
         # A stored outcome is due once the function has made every call whose outcome came earlier.
         waiter = _first_waiting(self._recorded_outcomes)
+        # `[0][0]` is the position of this waiter's outcome in the stored order.
         if waiter is not None and (
             not requires_full_replay or self._recorded_outcomes[0][0] < matcher.first_uncalled_order
         ):
@@ -495,7 +508,8 @@ class Sequencer:
         if entry.step.kind is Kind.CUT and not waiter.is_cancelled:
             if waiter.expiry is None:
                 waiter.expiry = expire_timeout(waiter.task, self._step_log.context, entry.step, self._step_log.ended_s)
-                # `_has_waited` starts a timer, which is needed if the expired timeout does not cancel the call.
+                # The fired timeout should now cancel the call. In case it does not, `_has_waited` is called for its
+                # side effect, which is to set a timer for checking again.
                 if waiter.expiry is Expiry.EXPIRED:
                     self._has_waited(self._step_log.stall_timeout_ms)
                     return True
@@ -504,6 +518,7 @@ class Sequencer:
             if waiter.expiry is not Expiry.REMOVED and not self._has_waited(limit_ms):
                 return False
         elif self.matcher.is_optional(entry):
+            # The result may be from a failed attempt. Store when it was delivered, so that later replays do the same.
             self._record_reuse(waiter.call)
         self._resume(waiter)
         return True
@@ -525,6 +540,7 @@ class Sequencer:
         Otherwise, a call may match an entry that was recorded at the same place in the code with other arguments.
         Return whether a call was resumed.
         """
+        # `apply_resolution` returns the waiting call that the operator's decision names, if there is one.
         call = self.matcher.apply_resolution(self._held_new_calls)
         call = call or next((call for call in self._held_new_calls if self.matcher.match_same_place(call)), None)
         if call is None:
@@ -572,10 +588,11 @@ class Sequencer:
         return False
 
     def _has_waited(self, limit_ms: int, waited_ms: int = 0) -> bool:
-        """Return whether the replay has made no progress for ``limit_ms``.
+        """Start the stall timer if it is not running, and return whether it has been running for ``limit_ms``.
 
-        If the limit has not been reached, set a timer on the event loop that checks again at the limit. ``waited_ms``
-        is a lower bound on the elapsed time. It is needed in tests, whose virtual clock may stand still.
+        The timer measures how long the replay has made no progress. If the limit has not been reached, the event loop
+        is also asked to check again at the limit. ``waited_ms`` is a lower bound on the elapsed time. It is needed in
+        tests, whose virtual clock may stand still.
         """
         now_ms = self._step_log.now_ms
         if self._stalled_since_ms is None:

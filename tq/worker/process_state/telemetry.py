@@ -57,12 +57,14 @@ def flush(timeout_ms: int = FLUSH_MS) -> None:
 
 def _find_flushers() -> list[tuple[str, Callable[[], object]]]:
     """Return the name and flush function of each SDK that the application has loaded."""
+    # Combine the OpenTelemetry providers that were registered explicitly with the global ones.
     providers = list(_providers)
     for module, getter in GLOBAL_PROVIDERS.items():
         # vars() avoids the deprecation warnings that a renamed module raises on attribute access.
         get = vars(sys.modules[module]).get(getter) if module in sys.modules else None
         if get is not None:
             providers.append(get())
+    # A provider can be in both sets. Placeholder providers have nothing to flush.
     unique = {id(provider): provider for provider in providers if hasattr(provider, "force_flush")}
     flushers = [(f"OpenTelemetry {type(provider).__name__}", provider.force_flush) for provider in unique.values()]
     get_client = getattr(sys.modules.get("sentry_sdk"), "get_client", None)

@@ -59,6 +59,7 @@ class NameCollector:
         new names do not fit. It also starts when the number of names has grown halfway from the last sweep's result to
         that limit. Sweeps are separated by a pause, which is shorter while commands are waiting.
         """
+        # Reject the commands that have waited too long for room for their new names.
         self._name_admission.reject_expired()
         # ``_name_admission`` is truthy while commands are waiting.
         paused_until_ms = self._urgent_paused_until_ms if self._name_admission else self._paused_until_ms
@@ -116,6 +117,7 @@ class NameCollector:
             self._name_admission.on_sweep_finished(is_final_attempt=True)
         else:
             assert started_ms is not None
+            # The larger of the numbers of queue names and type names. Its growth determines when the next sweep starts.
             self._names_after_sweep = max(self._machine().name_counts.values())
             duration_ms = now_ms - started_ms
             # Pause in proportion to the sweep's duration. The shorter, urgent pause applies while commands are waiting.

@@ -69,6 +69,7 @@ class CronService:
                 )
                 continue
             try:
+                # The second and third arguments estimate how many tasks the command changes, and its size in bytes.
                 self._propose(
                     command, OPERATIONS, COMMAND_BYTES + len(schedule.plan.task), self._make_callback(command)
                 )
@@ -135,11 +136,13 @@ def next_cron_command(schedule: Schedule, now_ms: int, id: bytes) -> CronTick | 
     while next_ms is not None and next_ms <= now_ms and len(due_times) < DUE_TIMES_PER_COMMAND:
         due_times.append(next_ms)
         next_ms = times.next_after(next_ms)
-    missed = bisect.bisect_left(due_times, now_ms - plan.grace_ms)
-    has_timely_run = missed < len(due_times) or (next_ms is not None and next_ms <= now_ms)
+    # The list is sorted, so the missed runs are those before the start of the grace period.
+    missed_count = bisect.bisect_left(due_times, now_ms - plan.grace_ms)
+    has_timely_run = missed_count < len(due_times) or (next_ms is not None and next_ms <= now_ms)
     # The "once" policy needs no catch-up run if a more recent run is due anyway.
     catch_up_count = 0 if plan.misfire == "once" and has_timely_run else CATCH_UP_RUNS[plan.misfire]
-    skipped = max(missed - catch_up_count, len(due_times) - limits.CRON_MISSED_MAX)
+    # Skip the missed runs that the policy does not catch up on, and any that exceed the limit on catching up.
+    skipped = max(missed_count - catch_up_count, len(due_times) - limits.CRON_MISSED_MAX)
     run_times = [*due_times, next_ms]  # The last item is None if the schedule has no further run.
     if skipped > 0:
         first_kept_ms = run_times[skipped]
@@ -151,6 +154,7 @@ def next_cron_command(schedule: Schedule, now_ms: int, id: bytes) -> CronTick | 
 def _new_task_id(now_ms: int, random: Random) -> bytes:
     """Return a UUIDv7, like the IDs that clients generate, because tasks are listed in the order of their IDs."""
     random_bits = int.from_bytes(random.bytes(10), "big")
+    # The layout is 48 bits of time, the version (7), 12 random bits, the variant (2), and 62 random bits.
     return (
         now_ms << 80 | 7 << 76 | (random_bits >> 62 & 0xFFF) << 64 | 2 << 62 | random_bits & (1 << 62) - 1
     ).to_bytes(16, "big")
