@@ -60,10 +60,12 @@ def stored_path(path: str) -> str:
 
 
 def is_permanent(path: str) -> bool:
+    """Return whether ``path`` is an old module path that stays supported without a warning, or is inside one."""
     return any(f"{path}.".startswith(f"{prefix}.") for prefix in PERMANENT)
 
 
 def is_old_package(path: str) -> bool:
+    """Return whether ``path`` was a package in an earlier release, which means that a moved module was inside it."""
     return any(old.startswith(f"{path}.") for old in old_paths())
 
 

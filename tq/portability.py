@@ -188,9 +188,9 @@ def is_world_accessible(path: str | os.PathLike[str]) -> bool:
 
 
 def is_needlessly_exposed(path: str | os.PathLike[str]) -> bool:
-    """Return whether other users can access a file whose mode could be restricted. Raises OSError.
+    """Return whether other users can access a file although its permissions could be changed. Raises OSError.
 
-    The mode cannot be changed on a read-only file system, such as a Kubernetes secret mount.
+    The result is False on a read-only file system, such as a Kubernetes secret mount, where they cannot be changed.
     """
     if sys.platform == "win32":
         return is_world_accessible(path)
@@ -253,6 +253,7 @@ def raise_open_file_limit() -> None:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if soft == hard:
             return
+        # macOS reports an unlimited hard limit but may reject it as the soft limit, so smaller values are tried next.
         fallbacks = MACOS_OPEN_FILE_LIMITS if hard == resource.RLIM_INFINITY else ()
         for limit in (hard, *(limit for limit in fallbacks if limit > soft)):
             try:
@@ -383,6 +384,7 @@ def private_socket_address(name: str) -> str:
 
 def remove_socket_file(address: str) -> None:
     """Remove the file of an address from ``private_socket_address``, if it has one."""
+    # An address that starts with a zero byte is an abstract address of Linux, which has no file.
     if not address.startswith("\0"):
         with suppress(FileNotFoundError):
             os.unlink(address)

@@ -84,6 +84,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
     def __reduce__(self) -> Any:
         """Pickle this object as the declared task plus the options that differ from it."""
         task = self.app.tasks[self.name]
+        # ``chosen`` holds the submission options of a task object.
         declared_options, options = task.chosen, self.chosen
         changed = {name: value for name, value in options.items() if declared_options.get(name, _UNSET) is not value}
         removed = [name for name in declared_options if name not in options]
@@ -182,6 +183,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         if context is not None and (context.step_log is not None or self.chosen.get("undo")):
             return self._to_task_handle(await self.task(*args, **kwargs).asubmit())
         spec = self.spec(*args, **kwargs)
+        # ``ask`` calls the client method with this name without blocking the event loop.
         submitted: Submitted = await self.app.ask("submit_spec", spec)
         if context is not None:  # The calling task may start a step history later, which must include this submission.
             _note_early_submission(context, spec, submitted)
@@ -231,6 +233,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         Raises:
             InvalidRequest: ``id`` is not a UUID.
         """
+        # Nothing was submitted, so the handle has no submission outcome ("") and no known state (None).
         return self._make_handle(Submitted(to_bytes("id", id), "", None))
 
     def check(self) -> None:
@@ -244,9 +247,11 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         }
         spec = TaskSpec(self.definition.name, **keys, **self._static_fields)
         try:
+            # Sixteen zero bytes are the placeholder for the task ID.
             parse(encode(spec, bytes(16)))
         except (InvalidRequest, PayloadTooLarge) as error:
             raise InvalidRequest(f"task {self.name}: {error.message}", detail=error.detail) from error
+        # The stack level skips tq's own frames, so that the warning points at the code that declares the task.
         warn_about_conflicts(spec, stacklevel=5)
 
     # ---- Internal ------------------------------------------------------------------------------------
@@ -278,12 +283,14 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
     def _build_spec(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskSpec:
         """Build the ``TaskSpec`` for one call, evaluating the options that are functions of the arguments."""
         content_type, payload = self.definition.encode_call(args, kwargs)
+        # The per-call options are keys, such as ``idempotency_key``, and computed tags. The static fields come from all
+        # other options, and are the same for every call.
         if not self._per_call_options:
             return TaskSpec(self.definition.name, payload, content_type=content_type, **self._static_fields)
-        call_key_function = self.definition.parameters.call_with_arguments
+        call_with_arguments = self.definition.parameters.call_with_arguments
         computed = {
-            name: call_key_function(key, args, kwargs) if callable(key) else key
-            for name, key in self._per_call_options.items()
+            name: call_with_arguments(option, args, kwargs) if callable(option) else option
+            for name, option in self._per_call_options.items()
         }
         fields = {**self._static_fields, **computed}
         if "tags" in computed:
@@ -343,6 +350,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
 
         A durable task submits even a single task as a workflow, so that the submission is recorded in its step history.
         """
+        # The new handle keeps the workflow's submission outcome, such as "created". The task's state is unknown (None).
         return self.handle(workflow_handle.id).submitted_as(
             Submitted(to_bytes("id", workflow_handle.id), workflow_handle.outcome, None)
         )
@@ -423,7 +431,11 @@ class _DeclaredTask(BoundTask[P, R]):
         continue_as_new(self.definition, args, kwargs)
 
     def __reduce__(self) -> str:
-        """Pickle the task as a reference to its module-level name, like a function. ``stands_as`` caches that name."""
+        """Pickle the task as a reference to its module-level name, like a function.
+
+        Pickle looks up the returned name in the module ``__module__``. The name is kept in the attribute ``stands_as``,
+        so that the next search starts with it.
+        """
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as or self.__qualname__))
         return self.stands_as
 

@@ -66,6 +66,10 @@ def format_markdown(host: HostInfo, measurements: Sequence[Measurement]) -> str:
 
 
 def format_json(host: HostInfo, measurements: Sequence[Measurement]) -> str:
+    """Return the machine's description (``facts``) and the measurements (``lines``) as JSON.
+
+    Each measurement gains the field ``kept``, which tells whether it met its performance target (its budget).
+    """
     measured = [{**attrs.asdict(measurement), "kept": measurement.meets_budget} for measurement in measurements]
     return json.dumps({"facts": attrs.asdict(host), "lines": measured}, indent=2)
 

@@ -70,6 +70,7 @@ class BootstrapResponder:
     # ---- called by the listener --------------------------------------------------------------------
 
     def receive_data(self, connection: Connection, data: bytes) -> bool:
+        """Handle the complete requests in a client's bytes. Return False at the end of the stream."""
         return receive_data(self, connection, data)
 
     def handle_request(self, connection: Connection, message: m.Message) -> None:
@@ -79,6 +80,7 @@ class BootstrapResponder:
             case m.Hello():
                 self._handle_hello(connection, message)
             case m.Ping():
+                # The reply holds the last applied log index, which is 0 because this node has applied nothing.
                 connection.send(m.PingReply(rid, 0))
             case m.ClusterStatus():
                 connection.send(m.ClusterStatusReply(rid, dict(self.status())))
@@ -93,12 +95,17 @@ class BootstrapResponder:
                 connection.send(m.GoAway("this node does not belong to a cluster yet", self._leader_address()))
 
     def flush(self) -> None:
+        """Write the pending output of each connection that has any, and remove the connection from ``unflushed``."""
         while self.unflushed:
             connection = next(iter(self.unflushed))
             del self.unflushed[connection]
             connection.flush()
 
     def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
+        """Fail, because no worker can have claimed tasks from this node.
+
+        On a real broker, this method releases the claimed tasks (``grants``) that could not be sent to a worker.
+        """
         raise AssertionError("a node without a cluster never grants tasks")
 
     def on_connection_rejected(self) -> None:
@@ -109,8 +116,10 @@ class BootstrapResponder:
     def describe_wait(self) -> str:
         """Return a human-readable description of what this node is waiting for."""
         node_id, peer_states = self.config.node.id, self._peer_states()
+        # A node either forms a new cluster together with its configured peers, or joins an existing cluster.
         if not self._is_joining():
             reasons = [f"{id} ({_wait_reason(peer_states.get(id, {}))})" for id in self._awaited_nodes()]
+            # An obstacle is the description of a problem that an operator must fix before this node can serve.
             if (obstacle := self._obstacle()) is not None:
                 return f"{obstacle}. {node_id} is also waiting for {', '.join(reasons)}" if reasons else obstacle
             if not reasons:
@@ -132,6 +141,7 @@ class BootstrapResponder:
     def status(self) -> ClusterStatus:
         """Return the cluster status as this node sees it before it has joined or formed a cluster."""
         config = self.config
+        # This node's own row of the status. ``_revision`` returns the source revision of this build of tq.
         own_report = waiting_node(
             config.node.id,
             config.client_address,
@@ -140,6 +150,7 @@ class BootstrapResponder:
             self._clock.monotonic_ms() - self._started_ms,
             self._revision(),
         )
+        # The other configured nodes are not queried, so they are listed as unreachable.
         return waiting_view(config.cluster.name, own_report, config.cluster.peers, self._peer_states())
 
     def close(self) -> None:
@@ -176,6 +187,7 @@ class BootstrapResponder:
             version=m.PROTOCOL_VERSION,
             features=[],
             limits=HELLO_LIMITS,
+            # The deduplication window: how long a broker remembers the ID of a deleted task.
             memory_window_ms=self.config.retention.tombstone_keep_ms,
             cluster_id=NO_CLUSTER,
             node=self.config.node.id,

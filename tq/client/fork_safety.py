@@ -29,6 +29,7 @@ def register_for_fork(instance: ForkAware) -> None:
 
 
 def _reset_all() -> None:
+    """Reset the locks and connections of every registered object. This runs in the child after each fork."""
     for instance in list(_REGISTERED):
         instance.begin_anew()
 

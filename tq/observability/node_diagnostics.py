@@ -84,6 +84,7 @@ def format_headline(status: ClusterStatus) -> str:
     name = f"Cluster {cluster.get('name')}" + (
         f" ({id if len(id) <= ID_DIGITS else f'{id[:ID_DIGITS]}…'})" if id else ""
     )
+    # ``waits`` describes what a cluster that has not formed yet is waiting for.
     if cluster.get("waits"):
         return f"Unavailable. {name} has not formed yet: {cluster['waits']}"
     if (removed_id := get_removed_responder(status)) is not None:
@@ -96,6 +97,7 @@ def format_headline(status: ClusterStatus) -> str:
         )
     if not cluster.get("leader"):
         return f"Unavailable. {name} has no leader. Writes are not accepted until one is elected."
+    # The cluster is degraded if one more node failure would cost its quorum, or if it has an urgent problem.
     is_degraded = lacks_redundancy(status) or any(problem.urgency == "now" for problem in find_node_problems(status))
     return (
         f"{'Degraded' if is_degraded else 'Healthy'}. {name} {describe_tolerance(status['may_lose'])}. "
@@ -105,6 +107,7 @@ def format_headline(status: ClusterStatus) -> str:
 
 def lacks_redundancy(status: ClusterStatus) -> bool:
     """Return whether a cluster of several nodes would lose its quorum if one more node failed."""
+    # ``may_lose`` is the number of further node failures that the cluster tolerates.
     return len(status.get("nodes", [])) > 1 and not status["may_lose"]
 
 
@@ -270,18 +273,20 @@ class _ClusterView:
         reachable_non_voters = sorted(
             (node for node in reachable_nodes if _is_non_voter(node)), key=lambda node: bool(node.get("copy"))
         )
-        reachable, voters = _count_voters(status)
+        reachable_voter_count, voter_count = _count_voters(status)
         responder = status["cluster"].get("answered_by")
         return cls(
             nodes=nodes,
+            # The state of the connections from the node that produced the status to each of its peers.
             connections=next((node.get("peers") or {} for node in nodes if node["id"] == responder), {}),
             is_reachable={node["id"]: node in reachable_nodes for node in nodes},
             unreachable_voters=[node["id"] for node in nodes if _is_voter(node) and node not in reachable_nodes],
             standbys=[node["id"] for node in reachable_non_voters],
+            # Whether enough voters would remain if one were removed without a replacement.
             can_remove_voter=sum(1 for node in nodes if _is_voter(node)) > limits.RAFT_VOTERS_SAFE_MIN,
             add_command=_format_add_command(status),
             is_single_node=len(nodes) == 1,
-            has_quorum=reachable * 2 > voters,
+            has_quorum=reachable_voter_count * 2 > voter_count,
         )
 
     def list_connected_to(self, name: str) -> list[str]:
@@ -301,16 +306,20 @@ class _ClusterView:
 
 
 def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:
-    """Yield the cluster-wide problems: availability, voter count, log time and version differences."""
+    """Yield the cluster-wide problems: availability, voter count, log time and version differences.
+
+    A problem's urgency is "now", or "today" if it can wait.
+    """
     cluster, nodes = status["cluster"], status.get("nodes", [])
-    reachable, voters = _count_voters(status)
+    reachable_voters, voters = _count_voters(status)
+    # ``waits`` describes what a cluster that has not formed yet is waiting for.
     if cluster.get("waits"):
         text = f"The cluster has not formed yet and accepts no tasks: {cluster['waits']}"
         yield Problem("not_formed", "now", text, action="start the other nodes", command=STATUS_COMMAND)
-    elif reachable * 2 <= voters:
+    elif reachable_voters * 2 <= voters:
         text = (
-            f"No quorum: only {reachable} of {voters} voters can be reached. Writes are not accepted, and reads may be "
-            "stale"
+            f"No quorum: only {reachable_voters} of {voters} voters can be reached. Writes are not accepted, and "
+            "reads may be stale"
         )
         yield Problem("no_majority", "now", text, action="start the other nodes", command=STATUS_COMMAND)
     elif not cluster.get("leader"):
@@ -321,6 +330,8 @@ def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:
             f"The cluster has an even number of voters ({voters}), which tolerates no more failures than {voters - 1}"
         )
         yield Problem("even", "today", text, action="add another node", command=_format_add_command(status))
+    # Log time is the cluster's clock for delays. It never runs backwards, so it runs at half speed while it is ahead.
+    # Real time therefore needs twice the lead to catch up.
     ahead_s = max((node.get("log_time_ahead_ms") or 0 for node in nodes), default=0) / 1000
     if ahead_s > LOG_TIME_AHEAD_MAX_S:
         text = (
@@ -376,6 +387,7 @@ def _check_peer_lists(nodes: Sequence[NodeStatus]) -> Iterator[Problem]:
             f"{_format_union(missing)}). A node "
             "needs that list only if it cannot reach any address in its log"
         )
+        # "today" is the urgency of a problem that can wait.
         yield Problem(
             "peers", "today", text, "cluster.peers", action=f"list {join_names(sorted(ids))} in cluster.peers"
         )
@@ -400,6 +412,7 @@ def _check_newcomers(status: ClusterStatus) -> Iterator[Problem]:
     ready = [str(node["id"]) for node in list_newcomers(status) if node["reachable"]]
     if ready:
         text = f"{join_names(ready)} {'is' if len(ready) == 1 else 'are'} waiting to be added to the cluster"
+        # "today" is the urgency of a problem that can wait. The shared problem is listed under the first node.
         yield Problem(
             "waiting",
             "today",
@@ -466,8 +479,10 @@ def _describe_vote_condition(node: NodeStatus, cluster: _ClusterView) -> str:
     """Return what a joining node is waiting for before it becomes a voter, as a clause that follows "when"."""
     if cluster.unreachable_voters:
         return f"{join_names(cluster.unreachable_voters)} can be reached again or has been removed"
+    # ``copy`` is set while a node is still copying the leader's data.
     if node.get("copy"):
         return f"it is up to date ({describe_copy_progress(node)})"
+    # Voters are added in pairs to keep their number odd, so the node may be waiting for another joining node.
     partners = [other for other in cluster.nodes if _is_joining(other) and other["id"] != node["id"]]
     late = [other["id"] for other in partners if other.get("copy") or not other.get("reachable")]
     if late and len(late) == len(partners):

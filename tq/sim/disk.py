@@ -97,7 +97,12 @@ class _Inode:
         self.live = bytearray(self.durable)
 
     def _lose_blocks(self, before: bytes, start: int, random: Random) -> None:
-        """Revert random blocks from offset ``start`` onwards to their content in ``before``."""
+        """Simulate writes that never reached the disk, by reverting about a third of the blocks from offset ``start``
+        on.
+
+        ``durable`` is the content that survives the power loss, and ``before`` is that content without the unsynced
+        writes. A lost block beyond the end of ``before`` becomes zeros.
+        """
         for block in range(start // BLOCK_BYTES * BLOCK_BYTES, len(self.durable), BLOCK_BYTES):
             if random.below(3) == 0:
                 begin = max(block, start)
@@ -203,6 +208,7 @@ class SimFile:
         """
         self._check()
         growth_bytes = max(0, offset + len(data) - max(offset, len(self._inode.live)))
+        # ``take_bytes`` allocates as much of the growth as the free space allows, and returns that amount.
         missing_bytes = growth_bytes - self._disk.take_bytes(growth_bytes)
         self._inode.write(offset, bytes(data[: len(data) - missing_bytes]))
         self._disk.step()
@@ -210,11 +216,19 @@ class SimFile:
             raise OSError(errno.ENOSPC, "no space left on device", self.path)
 
     def read(self, offset: int, count: int) -> bytes:
+        """Return up to ``count`` bytes from the file's current (``live``) content, including unsynced writes.
+
+        Raises EBADF if the handle is no longer valid, and ``PowerLoss`` while the simulated power is off.
+        """
         self._check()
         self._disk.check_power()
         return bytes(self._inode.live[offset : offset + count])
 
     def size(self) -> int:
+        """Return the size of the file's current (``live``) content, including unsynced writes.
+
+        Raises EBADF if the handle is no longer valid, and ``PowerLoss`` while the simulated power is off.
+        """
         self._check()
         self._disk.check_power()
         return len(self._inode.live)
@@ -225,6 +239,7 @@ class SimFile:
         """
         self._check()
         self._disk.check_power()
+        # Shrinking the file frees space. If the file grows, the amount is negative and uses space.
         self._disk.give_bytes(len(self._inode.live) - size)
         self._inode.truncate(size)
         self._disk.step()
@@ -232,8 +247,10 @@ class SimFile:
     def sync(self) -> None:
         """Make the file's writes durable, unless a test has injected a power loss, a failed sync or a skipped sync."""
         self._check()
+        # Count this disk operation, which raises ``PowerLoss`` if a test has scheduled one for it.
         self._disk.step()
         if self._disk.should_fail_sync():
+            # As on Linux, the data of a failed sync stays readable but is never written.
             self._inode.drop_dirty_pages()
             raise OSError(errno.EIO, "input/output error", self.path)
         if not self._disk.should_skip_sync():
@@ -274,6 +291,7 @@ class SimDisk:
         """
         self.check_power()
         parent, name = self._parent(path)
+        # ``live`` holds a directory's current entries, including unsynced ones.
         node = parent.live.get(name)
         if create:
             if node is not None:
@@ -351,12 +369,14 @@ class SimDisk:
         """Remove a file or an empty directory. This counts as a disk operation, at which a test may cut the power."""
         self.check_power()
         parent, name = self._parent(path)
+        # ``live`` holds a directory's current entries, including unsynced ones.
         node = parent.live.get(name)
         if node is None:
             raise FileNotFoundError(errno.ENOENT, "no such file", path)
         if isinstance(node, _Directory) and node.live:
             raise OSError(errno.ENOTEMPTY, "directory not empty", path)
         self._release_space(node)
+        # Setting the name to None removes it.
         parent.change((name, None))
         self.step()
 
@@ -370,6 +390,7 @@ class SimDisk:
             raise FileNotFoundError(errno.ENOENT, "no such directory", path)
         if isinstance(node, _Inode):
             raise NotADirectoryError(errno.ENOTDIR, "not a directory", path)
+        # Count this disk operation, which raises ``PowerLoss`` if a test has scheduled one for it.
         self.step()
         if self.should_fail_sync():
             raise OSError(errno.EIO, "input/output error", path)
@@ -393,6 +414,7 @@ class SimDisk:
 
     def crash(self) -> None:
         """Simulate a process crash. Handles are closed and the lock is released, but no write is lost."""
+        # A file handle is valid only while ``generation`` has the value that it had when the file was opened.
         self.generation += 1
         self._locked = False
 
@@ -400,6 +422,7 @@ class SimDisk:
         """Simulate a power loss and reboot. ``random`` decides which unsynced changes are kept, torn or lost."""
         self.crash()
         self._root.apply_power_loss(random)
+        # Restore the power, and cancel any power loss or sync failure that is still scheduled.
         self._is_powered_off = False
         self._power_loss_step = None
         self._syncs_until_failure = None
@@ -521,4 +544,5 @@ class SimDisk:
     def _release_space(self, node: _Node | None) -> None:
         """Add the size of a deleted or replaced file to the free space. Directories use no space."""
         if isinstance(node, _Inode):
+            # ``live`` is the file's current content, including unsynced writes.
             self.give_bytes(len(node.live))

@@ -80,9 +80,12 @@ class StateMachine:
     """
 
     def __init__(self, txn: Txn, settings: Settings = _SETTINGS_DEFAULT) -> None:
+        # The highest log format version that has been applied so far.
         self._format = format_version.load(txn)
+        # The ``settings`` argument applies only until a log entry has stored the cluster's settings.
         self.settings = load_settings(txn) or settings
         self.index = 0  # The last entry that this object applied.
+        # The cluster's clock (log time), which is the latest timestamp of any applied entry.
         self.time_ms = keys.unpack_u64(txn.get(Table.META, keys.LOG_TIME))
         self._txn = txn
         sweep = interning_gc.current_sweep(txn)  # The garbage collection of unused names that is running, or 0.
@@ -100,7 +103,7 @@ class StateMachine:
 
     @property
     def format(self) -> int:
-        """The highest format of any applied entry."""
+        """The highest log format of any applied entry. A format is the version number that each entry declares."""
         return self._format
 
     @property
@@ -115,7 +118,7 @@ class StateMachine:
 
     @property
     def is_sweeping(self) -> bool:
-        """Whether a garbage collection of names (NAMES_FORGET) is in progress."""
+        """Whether a garbage collection (a sweep) of unused queue and task type names is in progress."""
         return self._queues.sweep != 0
 
     def take_changed_queues(self) -> set[int]:
@@ -123,15 +126,18 @@ class StateMachine:
         return self._counts.take_changed_queues() | self._queue_settings.take_changed_queues()
 
     def queue_name(self, number: int) -> str:
-        """Return a queue's name, or an empty string for the NO_QUEUE of group events."""
+        """Return the name of the queue with this number. The number ``NO_QUEUE``, which group events have, gives ""."""
         return self._queues.name_of(number) if number != NO_QUEUE else ""
 
     def type_name(self, number: int) -> str:
-        """Return a task type's name, or an empty string for the NO_TYPE of queue and group events."""
+        """Return the name of the task type with this number.
+
+        An event about a queue or a group has no task type. Its number is ``NO_TYPE``, which gives an empty string.
+        """
         return self._types.name_of(number) if number != NO_TYPE else ""
 
     def queue_number(self, name: str) -> int | None:
-        """Return a queue's number, or None if its name is not interned."""
+        """Return the number by which stored tasks refer to this queue, or None if the name has no number."""
         return self._queues.numbers.get(name)
 
     def lane_name(self, number: int) -> str:
@@ -142,10 +148,10 @@ class StateMachine:
         return feature_queues.format_name(number, self._types.name_of(feature_queues.type_of(number)))
 
     def lane_number(self, name: str) -> int | None:
-        """Return the number of the lane with this name, or None if its task type is not interned.
+        """Return the number of the lane with this name, or None if its task type is unknown.
 
         A lane holds the ready tasks of one type that require the same worker features. Its name is the type's name,
-        preceded by any such features.
+        preceded by any such features. Its number is the type's number, with an extra bit set for each feature.
         """
         type_, feature_bits = feature_queues.parse_name(name)
         number = self._types.numbers.get(type_)
@@ -157,12 +163,15 @@ class StateMachine:
         Paused queues and queues at their limit do not count. Neither do tasks that need a feature that the worker
         lacks, such as replaying steps.
         """
+        # ``ready_counts`` is empty if no task is claimable. Otherwise, look up the numbers under which the names are
+        # stored.
         if not self.ready_counts:
             return False
         queue_numbers = [
             number for name in queues if (number := self._queues.numbers.get(name)) is not None and self.queue_capacity(number)
         ]  # fmt: skip
         type_numbers = [number for name in types if (number := self._types.numbers.get(name)) is not None]
+        # Ready tasks are indexed by queue and lane. A lane is a task type plus the worker features that it requires.
         return bool(
             self._ready_index.find_candidates(queue_numbers, feature_queues.claimable_lanes(type_numbers, features))
         )
@@ -203,10 +212,13 @@ class StateMachine:
             self._sessions, self.keyring, self._queue_limits,
         )  # fmt: skip
         responses = [_apply_command(ctx, array, format_) for array in arrays]
+        # Update the groups and the dependent tasks that these commands have affected.
         if ctx.has_workflow_work:
             group_transitions.finish_entry(ctx)
+        # Save the per-key concurrency and rate limits that the commands have used.
         if ctx.key_limits:
             key_limits.flush(ctx)
+        # Wake the workers that wait for a queue whose limit now allows more tasks to start.
         if self._queue_settings.limited or ctx.changed_limit_queues:
             queue_limits.wake_claims(ctx)
         self.settings = ctx.settings
@@ -259,6 +271,7 @@ def _apply_audited(ctx: ApplyContext, command: c.Audited) -> object:
 
 
 def _set_settings(ctx: ApplyContext, command: c.SettingsSet) -> None:
+    """Replace the cluster-wide settings. The command has the same fields as ``Settings``, in the same order."""
     ctx.settings = Settings(*attrs.astuple(command))
     save_settings(ctx.txn, ctx.settings)
 

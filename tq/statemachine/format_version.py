@@ -36,7 +36,10 @@ def required_format(commands: Sequence[Command]) -> int:
 
 
 def preferred_format(commands: Sequence[Command]) -> int:
-    """Return the format that an entry with these commands gets once all voters support it."""
+    """Return the best log format for an entry with these commands, which the leader uses once all voters support it.
+
+    This can be higher than the format that the commands require, because a newer format can have better rules for them.
+    """
     return max([command.preferred_format for command in commands], default=1)
 
 

@@ -96,6 +96,7 @@ class ThreadScheduler:
         thread_id = threading.get_ident()
         enclosing_call = self._callers.get(thread_id)
         had_control = self.controlling_thread_id == thread_id
+        # A nested call from a thread that still has control needs no bookkeeping.
         if had_control and enclosing_call is not None:
             yield
             return
@@ -113,6 +114,7 @@ class ThreadScheduler:
                 del self._callers[thread_id]
             else:
                 self._callers[thread_id] = enclosing_call
+            # Release only the control that this call acquired, and only if no other thread has taken it over.
             if not had_control and self.controlling_thread_id == thread_id:
                 self.release()
 
@@ -122,6 +124,7 @@ class ThreadScheduler:
             if self.controlling_thread_id == NO_THREAD:
                 self.controlling_thread_id = threading.get_ident()
                 return
+            # This thread waits only for control, so it has no deadline and is always ready to continue.
             waiter = self._add_waiter(lambda: True, None)
         self._sleep(waiter)
 
@@ -159,7 +162,8 @@ class ThreadScheduler:
                 waiter = self._add_waiter(is_ready, deadline_ms)
                 self._give_control_to(other)
             was_handed_over = self._sleep(waiter)
-            # Nothing has used the simulation for a while, so the other threads are probably waiting for this one.
+            # This thread took control by itself, because nothing had used the simulation for a while. The other threads
+            # are probably waiting for this one, so do not yield to them again.
             if not was_handed_over:
                 return
 
@@ -236,6 +240,7 @@ class ThreadScheduler:
     # ---- called with the mutex held -------------------------------------------------------------------
 
     def _find_ready(self) -> Waiter | None:
+        """Return the first waiting thread whose wait is over, or None."""
         return next((waiter for waiter in list(self._waiting.values()) if waiter.is_ready()), None)
 
     def _find_thread_to_advance_time(self, before: int | None = None) -> Waiter | None:
@@ -259,9 +264,11 @@ class ThreadScheduler:
         A thread that a task started may advance time only while at least one ``def`` task function is running, because
         that function may be waiting for the thread.
         """
+        # ``_callers`` has the threads that are inside a call to the simulation. Other threads are not restricted.
         caller = self._callers.get(thread_id)
         if caller is None:
             return True
+        # A handler is a ``def`` task function. ``handlers_on_entry`` is how many were running when the thread entered.
         handlers_min = 1 if caller.is_from_handler else 0
         return handlers_min <= self._count_handlers() <= caller.handlers_on_entry
 
@@ -275,6 +282,7 @@ class ThreadScheduler:
             waiter.wakeup.release()
 
     def _add_waiter(self, is_ready: Callable[[], bool], deadline_ms: int | None) -> Waiter:
+        """Register the calling thread as waiting until ``is_ready`` is true or virtual time reaches a deadline."""
         waiter = Waiter(threading.get_ident(), is_ready, deadline_ms)
         self._waiting[waiter.thread_id] = waiter
         return waiter
@@ -305,13 +313,17 @@ class ThreadScheduler:
                     last_activity = self._activity
         except BaseException:  # Ctrl-C
             with self._mutex:
+                # Stop waiting. If control had just been given to this thread, pass it on, so that the other threads do
+                # not hang.
                 if self._waiting.pop(waiter.thread_id, None) is None and self.controlling_thread_id == waiter.thread_id:
                     self._give_control_to(self._find_ready() or self._find_thread_to_advance_time())
             raise
+        # Only ``close`` wakes a thread without giving it control.
         if self.controlling_thread_id != waiter.thread_id:
             raise InvalidState(CLOSED_MESSAGE)
         return was_handed_over
 
     def _is_user_code_running(self) -> bool:
         """Return whether user code is running, which may be blocked on a thread that is waiting for the simulation."""
+        # User code runs in the thread that has control, and in synchronous task functions (handlers).
         return self.controlling_thread_id != NO_THREAD or self._count_handlers() > 0

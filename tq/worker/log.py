@@ -41,13 +41,19 @@ def configure_logging(level: str, format_: str, raw: log_setup.RawStream | None 
     latest lines are also kept, to be stored with its error. ``raw`` is the output stream, and defaults to standard
     error.
     """
+    # The two callbacks return the fields that identify the task, and apply the rate limit while keeping the latest
+    # lines.
     log_setup.configure(level, format_, current_task_fields, raw, admit_and_capture)
-    # This handles the application's calls to logging libraries.
+    # Do the same for the lines that the application logs through ``logging`` or structlog.
     log_bridge.install(level, admit_line, capture_line)
 
 
 def mirror_to(write: Callable[[int, str, int], None]) -> None:
-    """Also pass each kept line to ``write``, with the attempt's fence and its count of unreported drops."""
+    """Copy each log line that is kept for a task's error to ``write``, so that the line survives a crash.
+
+    ``write`` receives the attempt's fencing token, the line, and the number of lines that the rate limit has dropped
+    and that were not reported yet.
+    """
     _State.mirror = write
 
 
@@ -107,11 +113,13 @@ def _get_capture(context: Context) -> LogCapture:
 
 def with_last_lines(context: Context, outcome: AttemptOutcome) -> AttemptOutcome:
     """Return a finished attempt's outcome, with its most recent log lines attached to the error if it failed."""
+    # Log any text that the task printed without a final newline.
     log_setup.flush_printed()
     capture = context.log_capture
     if capture is None:
         return outcome
     report_dropped_lines(context)
+    # MISMATCHED is a failure that a worker with another version of the app might not have.
     if outcome[OUTCOME_KIND] in (FAIL, MISMATCHED):
         error, *rest = outcome[OUTCOME_BODY]
         return outcome[OUTCOME_KIND], [attach_log(error, capture.lines()), *rest]
@@ -119,14 +127,15 @@ def with_last_lines(context: Context, outcome: AttemptOutcome) -> AttemptOutcome
 
 
 def warn_needs_upgrade(context: Context, error: NeedsUpgrade) -> None:
+    """Warn that a task was postponed because it needs a newer version of tq. ``error`` tells what to upgrade."""
     get_log().warning("task postponed until tq is upgraded", **_task_fields(context), reason=str(error))
 
 
 def warn_unused_steps(context: Context) -> None:
     """Warn if a task completed without using some of its stored step results. Those steps may have run more than once.
 
-    The check is skipped if this run did not call the task function, in which case ``context.codec`` is None. That
-    happens when the run only finishes a task whose returned workflow has ended.
+    A task that returns a workflow gets one more run after that workflow has ended. That run does not call the task
+    function, so it uses no steps and is not checked. ``context.codec`` is None in such a run.
     """
     names = context.step_log.unused_step_names if context.step_log is not None and context.codec is not None else []
     if names:
@@ -139,6 +148,7 @@ def warn_unused_steps(context: Context) -> None:
 
 
 def warn_self_duplicate(context: Context) -> None:
+    """Warn that a task submitted a task with its own deduplication key, so the broker created no new task."""
     get_log().warning(
         "submission was dropped as a duplicate of the task that made it",
         **_task_fields(context),
@@ -166,6 +176,10 @@ def warn_ambiguous_calls(context: Context, name: str) -> None:
 
 
 def warn_cannot_suspend(context: Context) -> None:
+    """Warn that a waiting durable task keeps its slot, because it waits inside a timeout such as ``asyncio.timeout``.
+
+    A suspended task resumes by replaying its function, which would restart that timeout.
+    """
     get_log().warning(
         "task cannot be suspended inside an event loop timeout",
         **_task_fields(context),
@@ -191,13 +205,17 @@ def report_dropped_lines(context: Context, count: int = 0) -> None:
 
 
 def get_log() -> Any:
-    """Return the worker's own logger."""
+    """Return the worker's own logger.
+
+    Inside a ``pinned_logger`` block, this is a saved logger that the application's logging configuration cannot change.
+    """
     return structlog.get_logger(LOGGER_NAME) if _State.log is None else _State.log
 
 
 @contextmanager
 def pinned_logger() -> Iterator[None]:
     """Pin the worker's logger to the current structlog configuration, so that the application cannot change it."""
+    # A structlog logger normally reads the configuration lazily. ``bind`` returns one with the current configuration.
     _State.log = structlog.get_logger(LOGGER_NAME).bind()
     try:
         yield

@@ -98,6 +98,7 @@ class Worker:
         )
         self._loaded = loaded
         self._module = module
+        # The brokers' addresses and the options for connecting to them.
         self._access = access
         self._recycling = recycling
         self._metrics = metrics
@@ -108,11 +109,14 @@ class Worker:
         self._clock = RealClock()
         self._random = RealRandom()
         self._planned_exit_code = EXIT_OK  # The exit code, or `RESTART`.
+        # Whether a shutdown signal has arrived.
         self._is_signalled = False
         self._client_name = f"tq-worker/{self._settings.name}"
         self._call_soon = _CallSoon()
         self._watchdog = Watchdog(self._clock, self._run_periodic_checks, self._wake_heartbeats, self._force_exit)
-        self._core: WorkerCore | None = None  # This and the following attributes are set while the worker starts.
+        # The next five attributes are set while the worker starts. ``_core`` is the state machine that decides what the
+        # worker does, and ``_driver`` performs its I/O.
+        self._core: WorkerCore | None = None
         self._driver: WorkerDriver | None = None
         self._done: FinishCallback | None = None  # Receives the outcome of each handler that runs in this process.
         self._completion_queues: list[CompletionQueue] = []
@@ -123,7 +127,10 @@ class Worker:
 
     @property
     def _fork_server(self) -> ForkServer | None:
-        """The app's fork server, which exists only after the app has been entered."""
+        """The process from which the app wants child processes to be forked, or None.
+
+        An app creates that process in its ``__enter__`` method, so the attribute is looked up on each use.
+        """
         return getattr(self._loaded.app, "fork_server", None)
 
     async def serve(self) -> int:
@@ -136,11 +143,15 @@ class Worker:
             ResourceFailed: A resource could not be created. No task was claimed.
             TqError: The brokers rejected this worker permanently.
         """
+        # Prepare for handlers that fork this process.
         forks.install_fork_hooks()
+        # The token lets other threads and signal handlers schedule calls on this event loop.
         self._call_soon.token = trio.lowlevel.current_trio_token()
         # The watchdog is a thread that detects when a handler blocks an event loop.
         self._watchdog.loops.append(WatchedLoop("trio", threading.get_ident(), self._call_soon))
         self._watchdog.start()
+        # While the worker runs, handle shutdown signals, keep handlers from exiting the process through ``os``, and
+        # make a step that is called outside any task raise an error.
         with self._signals, exits.guard_exit_calls(), running_as_worker():
             async with AsyncExitStack() as stack:
                 stack.callback(telemetry.flush)
@@ -274,6 +285,7 @@ class Worker:
             for attempt, outcome in completions.snapshot():
                 core.on_finished(attempt, outcome)
         try:
+            # The timeout is half of the time that stopping may take.
             send_final_messages(
                 self._access, self._client_name, core.final_messages(on_new_connection=True), STOP_TIMEOUT_S / 2
             )
@@ -281,6 +293,7 @@ class Worker:
             self._log.warning("could not close the session", reason=str(lost))
 
     def _quit(self) -> None:
+        """Stop the worker without waiting for running tasks. Does nothing before its I/O loop (``_driver``) exists."""
         if self._driver is not None:
             self._driver.quit()
 
@@ -334,16 +347,23 @@ class Worker:
             self._on_finished, self._call_soon, self._on_asyncio_crash, self._take_successor
         )
         stack.callback(asyncio_executor.close)
+        # A forced exit reads these queues to report the outcomes that the event loop has not processed.
         self._completion_queues.append(asyncio_executor.completions)
         resource_values |= asyncio_executor.open({name: self._loaded.resources[name] for name in names})
+        # The watchdog is a thread that detects when a handler blocks an event loop.
         self._watchdog.loops.append(WatchedLoop("asyncio", asyncio_executor.thread_id, asyncio_executor.post))
         return asyncio_executor
 
     def _on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        """Pass the outcome of an asyncio handler to ``_done``, the callback that reports outcomes.
+
+        The asyncio executor is created before that callback exists, so it calls this method instead.
+        """
         assert self._done is not None
         self._done(attempt, outcome)
 
     def _take_successor(self, attempt: RunningAttempt) -> RunningAttempt | None:
+        """Give a finishing attempt's slot to the next prefetched attempt, and return that attempt or None."""
         assert self._core is not None
         return self._core.attempts.take_successor(attempt)
 
@@ -352,6 +372,7 @@ class Worker:
         if self._core is not None and self._driver is not None:
             cause = f"{type(error).__name__}: {error}"
             self._core.fail(InternalError(f"the asyncio event loop crashed in code that a handler started: {cause}"))
+            # The worker's state machine (``_core``) has recorded the failure. Wake the I/O loop, which acts on it.
             self._driver.wake()
 
     # ---- executors and the session --------------------------------------------------------------------
@@ -359,9 +380,10 @@ class Worker:
     async def _run_executors(
         self, resource_values: dict[str, Any], asyncio_executor: AsyncioExecutor | None
     ) -> tuple[WorkerCore, TqError | None]:
-        """Create the core and the executors, and run until the worker stops.
+        """Create the executors that run the handlers, and run until the worker stops.
 
-        Return the core and its failure, if any.
+        This also creates the worker's state machine (``core``), which decides what to do, and the ``driver``, which
+        performs its I/O. Return the state machine and the error that stopped the worker, if any.
         """
         clock, random, call_soon = self._clock, self._random, self._call_soon
         handlers = prepare_handlers(self._loaded.handlers, self._loaded.middleware, resource_values, child=False)
@@ -370,22 +392,26 @@ class Worker:
         if self._metrics is not None:
             self._metrics.start(core, self._settings.concurrency)
         driver = self._driver = WorkerDriver(core, self._access, self._client_name, clock, random)
+        # The side channel carries requests from running handlers, such as checkpoints, and must wake the driver from
+        # any thread.
         core.side_channel.wake = driver.create_threadsafe_wake(call_soon)
         # A shutdown signal may have arrived before the driver existed.
         if self._is_signalled:
             driver.drain()
         # With recycling, attempts that finish in this process count toward the limit at which the worker restarts.
         budget = RecyclingBudget(self._recycling, random)
-        done = self._with_task_limit(core, budget) if self._recycling.is_enabled else driver.on_finished
-        self._done = done
+        on_finished = self._with_task_limit(core, budget) if self._recycling.is_enabled else driver.on_finished
+        self._done = on_finished
         async with trio.open_nursery() as nursery:
-            threads = ThreadExecutor(done, call_soon, core.attempts.take_successor)
+            # With ``take_successor``, a thread starts its next prefetched task without waiting for the event loop.
+            threads = ThreadExecutor(on_finished, call_soon, core.attempts.take_successor)
+            # A forced exit reads these queues to report the outcomes that the event loop has not processed.
             self._completion_queues.append(threads.completions)
             processes = ProcessExecutor(
                 driver.on_finished, nursery, self._module, self._recycling, random, fork_server=self._fork_server
             )
             executors: dict[str, Executor] = {
-                "thread": threads, "process": processes, "async": TrioExecutor(done, nursery),
+                "thread": threads, "process": processes, "async": TrioExecutor(on_finished, nursery),
             }  # fmt: skip
             if asyncio_executor is not None:
                 executors["asyncio"] = asyncio_executor
@@ -435,8 +461,10 @@ class Worker:
             self._random,
             lambda: _snapshot_session(core),
             lambda session_id, reply: call_soon(lambda: self._on_heartbeat_reply(session_id, reply)),
+            # Builds the statistics in each heartbeat, including the resource usage of child processes.
             UsageReporter(core, settings.concurrency, lambda: processes.pids, lambda: self._is_signalled, self._clock),
         )
+        # Wake the heartbeat thread whenever a new session has been opened.
         driver.on_session = heartbeats.wake
         self._log.info(
             "worker started",
@@ -464,22 +492,23 @@ class Worker:
     def _with_task_limit(self, core: WorkerCore, budget: RecyclingBudget) -> FinishCallback:
         """Return a ``FinishCallback`` that also counts tasks, and restarts the worker at its ``--max-tasks`` limit."""
         assert self._driver is not None
-        done = self._driver.on_finished
+        report_outcome = self._driver.on_finished
 
         def limit_prefetch() -> None:
             if budget.tasks_left is not None:
-                # Do not claim more tasks in advance than can run before the restart.
+                # Do not claim more tasks in advance than can run before the restart. The tasks in the worker's slots
+                # (``concurrency``) already account for some of those that are left.
                 core.prefetch.lower_limit(budget.tasks_left - self._settings.concurrency)
 
-        def count(attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
-            done(attempt, outcome)
+        def report_and_count(attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+            report_outcome(attempt, outcome)
             reason = budget.count_task()
             limit_prefetch()
             if reason is not None:
                 self._restart(reason)
 
         limit_prefetch()
-        return count
+        return report_and_count
 
     async def _watch_memory(self, budget: RecyclingBudget) -> None:
         """Check this process's memory periodically, and restart the worker when it exceeds ``--max-memory-mb``."""
@@ -498,6 +527,7 @@ class _CallSoon:
     token: trio.lowlevel.TrioToken | None = None
 
     def __call__(self, function: Callable[[], object]) -> None:
+        # ``token`` is trio's thread-safe handle to the event loop. It is None until the loop has started.
         if self.token is None:
             return
         try:
@@ -513,11 +543,17 @@ def _snapshot_session(core: WorkerCore) -> SessionSnapshot | None:
     session, registration = core.session, core.registration
     if session is None or registration is None:
         return None
-    tasks = [[attempt.id, attempt.fence] for attempt in list(core.attempts.leased.values())]
-    running = sorted({attempt.handler.type for attempt in list(core.attempts.running.values())})
-    steps = [
+    # The heartbeat renews these leases, each identified by a task ID and a fencing token.
+    leases = [[attempt.id, attempt.fence] for attempt in list(core.attempts.leased.values())]
+    running_types = sorted({attempt.handler.type for attempt in list(core.attempts.running.values())})
+    running_steps = [
         (attempt.fence, *step) for attempt in list(core.attempts.running.values()) for step in attempt.running_steps()
     ]
     return SessionSnapshot(
-        session, registration.lease_ms, registration.heartbeat_ms, tasks[: limits.SESSION_TASKS_MAX], running, steps
+        session,
+        registration.lease_ms,
+        registration.heartbeat_ms,
+        leases[: limits.SESSION_TASKS_MAX],
+        running_types,
+        running_steps,
     )

@@ -66,8 +66,11 @@ class StepIdentity:
         except ValueError:  # Many built-in functions have no signature.
             self.definition = Definition(name, _any_arguments, JSON_CODEC)
         self._function = function
+        # The hash of the fallback key. The constant prefix keeps it distinct from the hashes of other keys.
         self._fixed_second_key = digest(b"second\0", second_key) if second_key else b""
         self._key = key
+        # The hashes of a call's arguments or ``key`` start with the step's name, so that different steps get different
+        # keys.
         self._prefix = name.encode() + b"\0"
 
     @cached_property
@@ -83,6 +86,8 @@ class StepIdentity:
 
     @property
     def is_method(self) -> bool:
+        """Whether the step's function is a method that is bound to an instance, rather than to a class or module."""
+        # ``owner`` is that instance for such a method, and the module's name for any other function.
         return self.owner is not None and self.owner is getattr(self._function, "__self__", None)
 
     @cached_property
@@ -114,6 +119,8 @@ class StepIdentity:
             second_key = b"" if without_defaults == data else digest(self._prefix, b"key\0", without_defaults)
             return CallKeys(digest(self._prefix, b"key\0", data), self._fixed_second_key or second_key)
         arguments, without_defaults = self._encode_arguments(args, dict(kwargs)) if args or kwargs else (b"{}", b"{}")
+        # Calls without arguments all look alike. Hashing the previous step's key keeps such calls in concurrent
+        # branches from swapping their results in a replay.
         if arguments == b"{}":
             return CallKeys(digest(self._prefix, previous_key), self._fixed_second_key, is_bare=True)
         second_key = b"" if without_defaults == arguments else digest(self._prefix, without_defaults)
@@ -144,6 +151,7 @@ class StepIdentity:
             name: value for name, value in arguments.items() if name not in defaults or defaults[name] != value
         }
         data = dump_canonical_json(arguments)
+        # Strings, numbers, booleans and None have no fields to omit, so the two versions are the same.
         if _SCALARS.issuperset(map(type, arguments.values())):
             return data, data
         bound = self._bind(args, kwargs)
@@ -169,6 +177,7 @@ class StepIdentity:
         defaults = {}
         for name, value in self.definition.parameters.defaults.items():
             try:
+                # ``encode`` returns the content type and the data. Only the data is needed.
                 defaults[name] = json.loads(JSON_CODEC.encode(value, self.definition.hints.get(name, Any))[1])
             except (InvalidRequest, ValueError):  # The default is not serializable, or it is bytes.
                 continue
@@ -186,6 +195,7 @@ def _reduce(value: object, data: bytes) -> bytes:
 
 def _to_canonical_json(value: object, label: str) -> bytes:
     """Serialize a value as JSON with sorted keys. ``label`` names the value in the error if that fails."""
+    # A time zone is identified by its name.
     if isinstance(value, tzinfo):
         value = str(value)
     try:
@@ -195,4 +205,5 @@ def _to_canonical_json(value: object, label: str) -> bytes:
         raise InvalidRequest(
             f"{label}: {reason}. Alternatively, identify the call with a serializable `step(key=...)`."
         ) from error
+    # The codec returns a ``bytes`` value as it is instead of as JSON, so such a value becomes a hexadecimal string.
     return dump_canonical_json(json.loads(data) if content_type.startswith(JSON) else data.hex())

@@ -37,4 +37,5 @@ class SignatureProxy:
     def __init__(self, function: Callable[..., Any]) -> None:
         self.__signature__ = signature_of(function)
 
-    def __call__(self) -> None: ...
+    def __call__(self) -> None:
+        """Do nothing. This method exists only because ``inspect.signature`` rejects objects that are not callable."""

@@ -21,13 +21,14 @@ class AdminKeyFile:
     """The file of administrator API keys (``auth.admin_key_file``), which is read again on every use."""
 
     def __init__(self, config: Config) -> None:
-        """Validate the file, and warn if it or the cluster secret is world-readable.
+        """Validate the admin key file, and raise ConfigError if it is unusable.
 
-        Raise ConfigError if it is unusable.
+        Log a warning if every user can read that file or the file with the cluster secret.
         """
         self._file = config.auth.admin_key_file
         self._log = structlog.get_logger("tq.broker").bind(node=config.node.id)
         read_admin_keys(self._file)
+        # The cluster secret is checked only if there are other nodes that share it.
         secret_file = config.cluster.secret_file if len(config.cluster.peers) > 1 else ""
         # Reading a secret file normally fails if the file is world-readable. On a read-only mount the permissions
         # cannot be fixed, so the file is accepted and only causes this warning.

@@ -186,6 +186,8 @@ class Authenticator:
         only if the stored hash has changed.
         """
         stored_key = self._keyring.active.get(key.name)
+        # A password is stored as a bcrypt hash among the key's secrets. The hash is empty if the name is unknown or has
+        # no password.
         secret_hash = (
             b""
             if stored_key is None
@@ -203,6 +205,8 @@ class Authenticator:
                 principal = _principal_for(stored_key, secret_hash)
                 run_or_send_error(requester, rid, lambda: accept_client(principal))
             else:
+                # The password is wrong. With this hash marked as failed, the next call catches up or rejects the
+                # client.
                 self._authenticate_password(requester, rid, key, accept_client, secret_hash, is_caught_up=is_caught_up)
 
         def caught_up(error: TqError | None) -> None:
@@ -221,7 +225,7 @@ class Authenticator:
             requester.send_error(rid, rejection)
 
     def authenticate_http(self, text: str | None) -> Principal:
-        """Return the identity and permissions for an HTTP request with the API key ``text``, or None for no key.
+        """Return the identity and permissions of an HTTP request. ``text`` is its API key, or None if it sent no key.
 
         This node's copy of the API keys may lag behind the leader's, so a new key can be rejected briefly. That is
         acceptable here, because health probes and metrics scrapers repeat their requests anyway.
@@ -327,6 +331,8 @@ class Authenticator:
         here, so a client with an unknown, expired or revoked key gets no permissions.
         """
         stored_key = self._keyring.keys.get(relayed_id)
+        # The three constants stand for a client that used the admin key file, a client without a key in a cluster that
+        # requires none, and a client without a key on the forwarding node's own machine.
         if relayed_id == FILE_ADMIN_ID:
             requester.principal = ADMIN_KEY_FILE_CLIENT
         elif relayed_id == ANONYMOUS_ID and not self.is_required:
@@ -342,7 +348,9 @@ class Authenticator:
     # ---- expired and revoked keys -------------------------------------------------------------------------
 
     def on_state_replaced(self) -> None:
-        """Check all connections again, because a snapshot may have revoked any key."""
+        """Close the connections whose API key is no longer valid, after a snapshot has replaced this node's state."""
+        # The snapshot may have revoked any stored key. Clients without a key, or with a key from the admin key file,
+        # are unaffected.
         self.on_keys_changed([key_id for key_id in self._requesters if key_id not in {*KEYLESS_IDS, FILE_ADMIN_ID}])
 
     def recheck_admin_keys(self) -> None:
@@ -387,7 +395,11 @@ class Authenticator:
         requester.principal = principal
         key_id = principal_id(principal)
         if not requester.is_closed:
+            # Connections are listed by key, so that they can be closed when the key is revoked. The inner dict is an
+            # ordered set.
             self._requesters.setdefault(key_id, {})[requester] = None
+            # ``on_close`` holds the callbacks that run when the connection closes, each under a key that identifies its
+            # owner.
             requester.on_close[self] = lambda: self._unregister(requester, key_id)
 
     def _unregister(self, requester: Requester, key_id: PrincipalId) -> None:
@@ -417,12 +429,16 @@ class Authenticator:
         }
 
     def merge_last_used(self, peer_last_used: dict[str, int]) -> None:
-        """Merge the result of another node's ``last_used`` into this node's."""
-        for id, used_ms in peer_last_used.items():
-            self._last_used_ms[id] = max(used_ms, self._last_used_ms.get(id, 0))
+        """Update the time at which each API key was last used with another node's times, keeping the later one."""
+        for key_id, used_ms in peer_last_used.items():
+            self._last_used_ms[key_id] = max(used_ms, self._last_used_ms.get(key_id, 0))
 
 
 def _cannot_validate_error(key: str, error: TqError) -> BrokerUnavailable:
+    """Build the retryable error for a credential that this node does not recognize but that may still be valid.
+
+    ``key`` is the API key's ID or name. ``error`` is why this node could not fetch the latest keys from the leader.
+    """
     reason = (
         f"cannot validate API key {key}: this node has no matching key and cannot check with the leader now "
         f"({error.message})"
@@ -444,7 +460,10 @@ def principal_id(principal: Principal) -> PrincipalId:
 
 
 def is_exempt(config: Config, requester: Requester) -> bool:
-    """Return whether this client needs no key because it is local and ``auth.required`` is "elsewhere"."""
+    """Return whether this client may connect without an API key, because it runs on the broker's own machine.
+
+    The setting ``auth.required = "elsewhere"`` means that only clients on other machines need a key.
+    """
     return config.auth.required == "elsewhere" and requester.is_local
 
 

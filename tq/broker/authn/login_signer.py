@@ -33,6 +33,8 @@ class LoginSigner:
         # A single node has no cluster secret, so it generates one. Its tokens become invalid when the process exits.
         self._secrets = self._secrets or (self._random.bytes(RANDOM_SECRET_BYTES),)
         expires_ms = self._clock.wall_ms() + logins.LOGIN_MS
+        # The first cluster secret is the one for signing. Covering ``secret_hash`` makes the token invalid once the API
+        # key no longer has that secret.
         return logins.new(self._cluster_id, key_id, expires_ms, self._secrets[0], secret_hash)
 
     def is_valid(self, login: Login, secret_hash: bytes) -> bool:

@@ -23,7 +23,12 @@ RATE_LIMIT_TICK_MS = 5
 class Propose(Protocol):
     """The signature of ``Proposer.propose``."""
 
-    def __call__(self, command: Command, operations: int, size: int, done: Callable[[object, int], None]) -> None: ...
+    def __call__(self, command: Command, operations: int, size: int, done: Callable[[object, int], None]) -> None:
+        """Queue a command for the next Raft log entry.
+
+        ``operations`` is the maximum number of tasks that the command changes, and ``size`` is its approximate size in
+        bytes. ``done`` is called with the command's result and the entry's index.
+        """
 
 
 class Service(Protocol):

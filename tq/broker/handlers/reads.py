@@ -60,6 +60,7 @@ class ReadHandlers:
             inputs_bytes = self._add_inputs(requester, task) if message.parts & PART_INPUTS else 0
             return m.GetReply(message.rid, self._replica.applied_index, task), view_bytes(task) + inputs_bytes
 
+        # ``reply`` also returns the size of the task, because ``chunked_replies`` may postpone a large reply.
         self._when_readable(
             requester,
             message.rid,
@@ -80,6 +81,7 @@ class ReadHandlers:
             requester.send(m.StatesReply(message.rid, self._replica.applied_index, states))
 
         check_range("ids", len(message.ids), 1, limits.BATCH_TASKS_MAX)
+        # Respond once this node has applied the log entry ``min_index``, so that the client sees its own writes.
         self._when_readable(requester, message.rid, message.min_index, respond)
 
     def list_tasks(self, requester: Requester, message: m.ListTasks) -> None:
@@ -117,6 +119,7 @@ class ReadHandlers:
             return m.WaitReply(rid, self._replica.applied_index, ended, task), view_bytes(task)
 
         def on_wait_over(_in_time: bool) -> None:
+            # The wait has ended, so remove the callback that would cancel it when the client disconnects.
             requester.on_close.pop(rid, None)
             self._replica.chunked_replies.send(requester, rid, reply)
 
@@ -131,6 +134,7 @@ class ReadHandlers:
                 prepared = [(wait_reply, size)]
                 self._replica.chunked_replies.send(requester, rid, lambda: prepared.pop() if prepared else reply())
             else:
+                # ``wait_for_task`` returns a function that cancels the wait. It is called if the client disconnects.
                 requester.on_close[rid] = self._replica.waits.wait_for_task(id, message.wait_ms, on_wait_over)
 
         self._replica.when_applied(requester, rid, message.min_index, reply_or_wait)
@@ -161,6 +165,7 @@ class ReadHandlers:
             size = sum([len(row) for _time_ms, row in rows or ()])
             return m.StepsReply(rid, self._replica.applied_index, rows, cursor), size
 
+        # ``reply`` also returns the size of the rows, because ``chunked_replies`` may postpone a large reply.
         self._replica.when_applied(
             requester, rid, message.min_index, lambda: self._replica.chunked_replies.send(requester, rid, reply)
         )
@@ -176,6 +181,7 @@ class ReadHandlers:
             is_visible = (
                 None if requester.principal.queues.is_unrestricted else lambda id: is_task_visible(txn, requester, id)
             )
+            # ``worker_coverage`` holds the queues and task types that the connected workers serve.
             explanation, facts = queries.explain(
                 txn, message.id, self._replica.log_time.now_ms(), queries.worker_coverage(txn), is_visible
             )
@@ -207,11 +213,13 @@ class ReadHandlers:
         def build_reply() -> Iterator[None]:
             summary = yield from self._queue_summary.get(message.min_index)
             encoded_rows = summary.encoded_rows
+            # The cache holds each row both as a dict and as CBOR. The dict is used to filter by queue name.
             if not queues.is_unrestricted:
                 encoded_rows = [
                     data for row, data in zip(summary.rows, encoded_rows, strict=True) if row["name"] in queues
                 ]
             try:
+                # ``send_items`` inserts the encoded rows into the reply's empty list.
                 requester.send_items(m.QueuesReply(rid, summary.index, []), encoded_rows)
             except PayloadTooLarge as error:
                 hint = (
@@ -244,6 +252,7 @@ class ReadHandlers:
                     rows.append((schedule.name, cbor.dumps(row)))
                     if len(rows) % CRONS_PER_CHUNK == 0:
                         yield
+            # ``send_items`` inserts the encoded rows into the reply's empty list.
             requester.send_items(
                 m.CronsReply(rid, self._replica.applied_index, []), [row for _name, row in sorted(rows)]
             )
@@ -267,6 +276,8 @@ class ReadHandlers:
         size, last = 0, ""
         for scanned, last in enumerate(names, 1):
             schedule = crons.find(self._replica.txn, last)
+            # ``plan.task`` is the encoded task that the schedule submits. Its queue determines who may see the
+            # schedule.
             if schedule is not None and parse(schedule.plan.task).queue in queues:
                 rows.append(show_cron(self._replica.txn, schedule, now_ms))
                 size += len(schedule.plan.task)
@@ -319,9 +330,11 @@ class ReadHandlers:
         *,
         linearizable: bool = False,
     ) -> None:
-        """Call ``proceed`` once ``min_index`` is applied.
+        """Call ``proceed`` once this node has applied the log entry ``min_index``. ``rid`` is the ID of the read
+        request.
 
-        A linearizable read first confirms that this node is the leader.
+        A linearizable read first confirms that this node is the leader. The confirmation provides a log index that
+        covers all earlier writes, and the read waits for that index too.
         """
         if linearizable:
             self._confirm_leader(

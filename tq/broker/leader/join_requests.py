@@ -61,11 +61,12 @@ class JoinRequests:
     def __init__(self, context: NodeContext) -> None:
         # Called when the set of joining nodes changes, so that this node connects to them.
         self.on_change: Callable[[], None] = _noop
-        # Returns the state of each peer connection. Both callbacks are placeholders until the ``Member`` that runs this
-        # node's networking replaces them.
+        # Returns the state of each peer connection. Both callbacks start as placeholders (``dict`` returns no states),
+        # and are replaced when this node's networking is set up.
         self.peer_states: Callable[[], PeerStates] = dict
         self._context = context
         self._node = context.node
+        # The nodes that are waiting to be added, by node ID.
         self._pending: dict[str, PendingJoin] = {}
 
     @property
@@ -153,16 +154,17 @@ class JoinRequests:
 
     def _describe(self, request: JoinRequest) -> JoiningNode:
         """Return the status row of a node that is waiting to be added, with any reason why it is unreachable."""
-        entry, obstacle, reason = request.entry, self.find_unreachable_from(request.entry.id), None
-        if obstacle is not None:
-            member, member_reason = obstacle
+        # ``unreachable_from`` is a member that cannot reach the node, with its reason, or None if all members can.
+        addresses, unreachable_from, reason = request.entry, self.find_unreachable_from(request.entry.id), None
+        if unreachable_from is not None:
+            member, member_reason = unreachable_from
             reason = member_reason if member == self._context.id else f"{member_reason} (from {member})"
         return {
-            "id": entry.id,
-            "address": entry.client,
-            "peer": entry.peer,
+            "id": addresses.id,
+            "address": addresses.client,
+            "peer": addresses.peer,
             "version": request.version,
-            "reachable": obstacle is None,
+            "reachable": unreachable_from is None,
             "reason": reason,
         }
 

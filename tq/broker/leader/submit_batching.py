@@ -65,7 +65,10 @@ def merge_submissions(commands: Iterable[tuple[Command, Done]]) -> list[tuple[Co
 
 
 def _can_merge(command: Submit) -> bool:
-    """Return whether a submission may be merged with others: it is small, not atomic, and needs no newer log format."""
+    """Return whether a submission may be merged with others: it is small, not atomic, and uses the oldest log format.
+
+    A submission that needs a newer format can have dependencies between its tasks, which are validated per request.
+    """
     return not command.atomic and len(command.specs) <= SMALL_TASKS_MAX and command.format == 1
 
 
@@ -75,9 +78,11 @@ class _ResultSplitter:
     __slots__ = ("_parts",)
 
     def __init__(self, parts: list[tuple[int, Done]]) -> None:
+        """Create the callback. ``parts`` holds each merged submission's number of tasks and its callback, in order."""
         self._parts = parts
 
     def __call__(self, result: object, index: int) -> None:
+        """Pass each submission's callback its slice of ``result``, and the ``index`` of the command's log entry."""
         if isinstance(result, TqError):
             for _count, done in self._parts:
                 done(result, index)

@@ -70,7 +70,7 @@ class LogTime:
             self._last_monotonic_ms = self._clock.monotonic_ms()
 
     def offset_ms(self) -> int:
-        """Return this node's wall clock minus the median. A positive offset means that this node is ahead."""
+        """Return how far this node's wall clock is ahead of the median of all voters' clocks. Negative means behind."""
         return self._clock.wall_ms() - self._median_wall_ms()
 
     def ahead_ms(self) -> int:
@@ -78,10 +78,15 @@ class LogTime:
         return max(0, self.now_ms() - self._median_wall_ms())
 
     def _half_speed_ms(self) -> float:
-        """Return the lower limit for log time, which advances at half speed from the last entry."""
+        """Return the last entry's timestamp plus half of the real time that has passed since then.
+
+        This is the lower limit for log time. If the wall clocks are set back, log time keeps advancing at this speed,
+        which is slow enough for the wall clocks to catch up.
+        """
         return self._last_ms + (self._clock.monotonic_ms() - self._last_monotonic_ms) / 2
 
     def _median_wall_ms(self) -> int:
         """Return the median of all voters' wall clocks, so that one wrong clock has no effect."""
+        # Each offset is how far another voter's clock is ahead of this node's. The 0 stands for this node.
         offset_ms = statistics.median_low([0, *self._offsets_ms()])
         return self._clock.wall_ms() + offset_ms

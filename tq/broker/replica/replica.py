@@ -80,7 +80,11 @@ class Replica:
         self.backups.tick()
 
     def checkpoint(self) -> None:
-        """Make the store durable, and compact the log entries that it no longer needs."""
+        """Make the store durable, and then compact the Raft log up to the last entry that the durable store includes.
+
+        Nothing is compacted if the store was already durable. ``compactable_index`` may lower the limit, to keep the
+        entries that a follower needs after its snapshot.
+        """
         if self.applier.checkpoint():
             self._context.node.compact(self.snapshots.compactable_index(self._context.store.checkpointed_index))
 
@@ -97,6 +101,7 @@ class Replica:
             return
 
         def reached(in_time: bool) -> None:
+            # The wait has ended, so remove the callback that would cancel it when the client disconnects.
             requester.on_close.pop(rid, None)
             if in_time:
                 run_or_send_error(requester, rid, proceed)
@@ -108,6 +113,8 @@ class Replica:
                 )
                 requester.send_error(rid, timeout_error)
 
+        # The wait has the same time limit as a worker's long poll for tasks. ``wait_for_index`` returns a function that
+        # cancels the wait, which is stored under the request's ID (``rid``).
         requester.on_close[rid] = self.waits.wait_for_index(min_index, limits.CLAIM_WAIT_MS_MAX, reached)
 
     def on_state_replaced(self) -> None:

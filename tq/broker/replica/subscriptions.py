@@ -36,6 +36,7 @@ class SubscriptionHandlers:
         """Start a subscription. If its resume position is ahead of this node, first wait for the node to catch up."""
         if self._events.count(requester) >= CONNECTION_SUBSCRIPTIONS_MAX:
             raise Backpressure(f"this connection has reached its limit of {CONNECTION_SUBSCRIPTIONS_MAX} subscriptions")
+        # The resume position is the client's last event, as ``[log index, number of the event within that entry]``.
         resume_after = message.after
         if resume_after is not None and len(resume_after) != 2:
             raise InvalidRequest.of("after", resume_after, "must be a list of a log index and an ordinal")
@@ -49,7 +50,9 @@ class SubscriptionHandlers:
             If the cluster has a leader and the position is still not committed, the position probably comes from
             another cluster's log. The subscription then starts at the current position and reports a gap.
             """
+            # The wait has ended, so remove the callback that would cancel it when the client disconnects.
             requester.on_close.pop(message.rid, None)
+            # The leader is either this node (SERVING) or another one (REMOTE).
             has_leader = self._router.leader_state in (LeaderState.SERVING, LeaderState.REMOTE)
             if in_time or not has_leader or resume_after[0] <= self._committed_index:
                 self._subscribe(requester, message, resume_after)
@@ -73,11 +76,14 @@ class SubscriptionHandlers:
         The reply tells the client whether it has missed events that are no longer buffered. With ``has_gap``, the reply
         always reports missed events.
         """
-        after, applied_index, committed_index = resume_after, self._applier.applied_index, self._committed_index
-        if after is None and committed_index > applied_index:
-            after = [committed_index, ORDINAL_MAX]  # Entries that this node has yet to apply are not new events.
+        start_after, applied_index, committed_index = resume_after, self._applier.applied_index, self._committed_index
+        # New events start after the last event (``ORDINAL_MAX``) of the last committed entry.
+        if start_after is None and committed_index > applied_index:
+            start_after = [committed_index, ORDINAL_MAX]  # Entries that this node has yet to apply are not new events.
+        # ``message.only`` is the client's event filter. ``is_complete`` is False if requested events are no longer
+        # buffered.
         is_complete = self._events.subscribe(
-            requester, message.rid, message.id, after, EventFilter.from_row(message.only)
+            requester, message.rid, message.id, start_after, EventFilter.from_row(message.only)
         )
         requester.send(m.SubscribeReply(message.rid, applied_index, is_complete and not has_gap))
         if resume_after is not None:

@@ -70,7 +70,9 @@ def compute_budget(descriptors: int, clients_max: int, peer_count: int) -> Conne
     Raises:
         ConfigError: There are too few descriptors to run a broker.
     """
+    # A node with peers also needs descriptors for its connections to them, and for peers that are still authenticating.
     needed = FILES_MAX + (limits.PEER_UNAUTHENTICATED_MAX + PEER_CONNECTIONS * peer_count if peer_count else 0)
+    # If the limit is high, reserve more than is needed: a quarter of it, up to ``RESERVED_DESCRIPTORS``.
     available = descriptors - max(needed, min(RESERVED_DESCRIPTORS, descriptors // 4))
     health = max(HEALTH_CONNECTIONS_MIN, min(HEALTH_CONNECTIONS_MAX, available // 8))
     handshakes = max(HANDSHAKES_MIN, min(limits.HANDSHAKES_MAX, available // 4))
@@ -114,11 +116,13 @@ class ConnectionLimits:
         # Oldest first. Connections that have since sent a request are removed lazily.
         self._idle_since_s: dict[Connection, float] = {}
         self._counts_by_host: Counter[str] = Counter()  # Includes unfinished handshakes.
+        # Limits the CPU time that connections may use before they have authenticated.
         self.preauth_throttle = PreauthBudget()
 
     def is_flooded_by(self, peer: str) -> bool:
-        """Return whether this address has twice its allowed connections, so that new ones are closed without a
-        response.
+        """Return whether the IP address of ``peer`` (``host:port``) has at least twice its allowed connections.
+
+        The caller then closes new connections from that address without a response. A limit of 0 means no limit.
         """
         return 0 < self._address_max * 2 <= self._counts_by_host[_host_of(peer)]
 
@@ -132,11 +136,13 @@ class ConnectionLimits:
         self._counts_by_host[_host_of(connection.origin)] += 1
 
     def admit(self, connection: Connection, now_s: float) -> None:
-        """Admit a connection that has completed HELLO.
+        """Admit a connection that has completed HELLO, the handshake that opens every connection.
 
         Raises:
-            Backpressure: Its address is at the limit, or the broker is and no connection can be evicted.
+            Backpressure: The client's IP address has too many connections, or the broker is at its connection limit and
+                no connection can be evicted.
         """
+        # A limit of 0 means no limit. The count already includes this connection.
         if 0 < self._address_max < self._counts_by_host[_host_of(connection.origin)]:
             raise Backpressure(
                 f"this broker accepts at most {self._address_max} connections from one address "
@@ -147,6 +153,7 @@ class ConnectionLimits:
             raise Backpressure("this broker has reached its connection limit (limits.connections_max)", retry_after=1)
         del self._handshaking[connection]
         self._admitted.add(connection)
+        # The connection can be evicted later if it never sends a request.
         self._idle_since_s[connection] = now_s
 
     def remove(self, connection: Connection) -> None:
@@ -164,6 +171,8 @@ class ConnectionLimits:
     def _evict_idle(self, now_s: float) -> bool:
         """Evict the oldest connection that has never sent a request. Return False if none is old enough."""
         while self._idle_since_s:
+            # ``_idle_since_s`` lists connections by admission time. It can still include some that have since sent a
+            # request.
             connection, since_s = next(iter(self._idle_since_s.items()))
             if connection.has_sent_request:
                 del self._idle_since_s[connection]
@@ -183,6 +192,7 @@ def _host_of(peer: str) -> str:
 def _evict(connection: Connection) -> None:
     """Close a connection that has never sent a request, to make room for another one, after telling the client why."""
     reason = "the broker reached its connection limit and closed this connection because it had not sent a request"
+    # A client that has completed its handshake (OPEN) is told to go away. Any other client gets a retryable error.
     if connection.protocol.state is State.OPEN:
         connection.send(GoAway(reason, None))
     else:

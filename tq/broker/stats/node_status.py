@@ -74,11 +74,13 @@ class StatusReporter:
         time.
         """
         context = self._context
-        alone = [ALONE] if context.node.membership.is_only_voter else []
+        # The feature "alone" tells the client that this node is the cluster's only voter.
+        single_voter_feature = [ALONE] if context.node.membership.is_only_voter else []
         return m.HelloReply(
             rid,
             m.PROTOCOL_VERSION,
             [
+                # The optional parts of the protocol that this broker always supports.
                 "events",
                 "bulk",
                 "explain",
@@ -87,9 +89,10 @@ class StatusReporter:
                 "last_lines",
                 "running_steps",
                 *self._version_gated_features(),
-                *alone,
+                *single_voter_feature,
             ],
             HELLO_LIMITS,
+            # The deduplication window: how long a broker remembers the ID of a deleted task.
             context.config.retention.tombstone_keep_ms,
             context.cluster_id,
             context.id,
@@ -179,6 +182,7 @@ class StatusReporter:
             "version": VERSION,
             "revision": listeners.get("revision"),
             "tzdata": tzdata_version(),
+            # The URL of this node's web UI.
             "page": listeners.get("page"),
             "certificate_ends_ms": _earliest_expiry_ms(listeners.get("certificate_ends_s", {})),
             "warnings": [*listeners.get("warnings", []), *self._key_expiry.warnings()],
@@ -188,8 +192,11 @@ class StatusReporter:
             "snapshot": replica.snapshots.activity(),
             "snapshot_refused": node.incoming_snapshot.rejection,
             "raft": raft,
+            # The nodes in this node's ``cluster.peers`` setting. They are not reported if ``cluster.join`` is in use.
             "listed": sorted(peer.id for peer in cluster.peers) if cluster.join == "false" else [],
+            # The progress of each follower that is catching up with the leader.
             "copies": self._leadership.replication_progress.by_node(),
+            # The nodes that are waiting to be added to the cluster.
             "newcomers": self._leadership.membership.join_requests.status(),
         }
 

@@ -139,6 +139,7 @@ def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
     rows = [_build_finding(node, "configuration", "valid")]
     rows += [_build_finding(node, "configuration", text, is_problem=True) for text in warnings]
     for finding in broker_doctor.check_node(settings, RealClock(), is_deep=is_deep):
+        # Skip a finding that was already added above as a configuration warning.
         if finding.text in warnings:
             continue
         rows.append(_build_finding(node, finding.subject, finding.text, is_problem=finding.is_problem))

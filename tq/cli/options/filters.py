@@ -217,6 +217,7 @@ class FilterOptions:
     @property
     def is_empty(self) -> bool:
         """Whether no filter option has a value."""
+        # The filter's string form lists exactly the options that have a value.
         return not str(self)
 
     def __str__(self) -> str:
@@ -262,8 +263,9 @@ def warn_unknown_names(client: Any, queue: str | None, type: str | None = None) 
 
 def resolve_ids(client: Any, texts: list[str]) -> list[str]:
     """Resolve task IDs and prefixes. One argument may contain several, such as a pasted JSON list or column."""
-    parts = [(text, [part for part in re.split(r"[\s,;]+", text) if strip_id(part)]) for text in texts]
-    return [resolve_id(client, part) for text, items in parts for part in items or [text]]
+    ids_by_argument = [(text, [part for part in re.split(r"[\s,;]+", text) if strip_id(part)]) for text in texts]
+    # An argument that contains no ID is passed on whole, so that ``resolve_id`` reports it as invalid.
+    return [resolve_id(client, part) for text, ids in ids_by_argument for part in ids or [text]]
 
 
 def strip_id(text: str) -> str:

@@ -31,6 +31,7 @@ def apply_cutoff(wire_filter: WireFilter, action: str, as_of_ms: int) -> WireFil
     finished by then. An earlier cutoff in the filter is kept.
     """
     field = "created_before_ms" if action == "cancel" else "ended_before_ms"
+    # The filter's "before" fields are exclusive, so adding 1 includes the tasks at exactly ``as_of_ms``.
     return {**wire_filter, field: min(as_of_ms + 1, wire_filter.get(field, as_of_ms + 1))}
 
 
@@ -42,6 +43,7 @@ def job_request(
     ``action`` is "retry" or "purge". ``operation`` is the bulk operation's ID. The first request with that ID starts
     the operation, and later ones return its progress.
     """
+    # These requests take either a list of task IDs or a filter. The list is None here.
     if action == "retry":
         return lambda rid: m.RetryTasks(rid, operation, None, wire_filter, limit, delay_ms)
     return lambda rid: m.PurgeTasks(rid, operation, None, wire_filter, limit)
@@ -121,6 +123,7 @@ def count_matching(
         count += len(affected)
         sample += affected[: limits.DRY_RUN_SAMPLE_TASKS - len(sample)]
         if limit is not None and count >= limit:
+            # The third field tells whether the count is incomplete. Reaching ``limit`` makes it complete.
             return DryRun(action, limit, False, tuple(sample[:limit]))
         if cursor is None or operations.clock.monotonic_ms() >= deadline_ms:
             return DryRun(action, count, cursor is not None, tuple(sample))
@@ -130,6 +133,8 @@ def _fetch_page(
     operations: BaseOperations, wire_filter: WireFilter, cursor: bytes | None
 ) -> Operation[tuple[list[TaskInfo], bytes | None]]:
     """Return one page of matching tasks and the cursor of the next page."""
+    # ``read_index`` is the highest log index that this client has seen, which the page must reflect. None selects the
+    # client's default timeout.
     reply = yield from operations.request(
         lambda rid: m.ListTasks(rid, wire_filter, PAGE_SIZE, cursor, operations.read_index()), m.ListReply, None
     )  # fmt: skip

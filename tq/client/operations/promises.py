@@ -112,11 +112,14 @@ class PromiseOperations(BaseOperations):
         )
         try:
             return (yield from self._send_outcome(promise, outcome, timeout, reports_waiter=True))
-        except Unsupported:  # Older brokers reject the additional field.
+        # Older brokers cannot report whether a task was waiting, so retry without asking for that.
+        except Unsupported:
             return (yield from self._send_outcome(promise, outcome, timeout, reports_waiter=False))
 
     def _settle_once(self, promise: TaskId | TaskSpec, outcome: list[Any], timeout: float | None) -> Operation[bool]:
         """Send a promise's outcome, and return whether this call was the one that settled it."""
+        # The broker is not asked whether a task was waiting for the promise (``reports_waiter``), because the result
+        # omits that.
         return (yield from self._send_outcome(promise, outcome, timeout, reports_waiter=False)).is_new
 
     def _send_outcome(

@@ -77,19 +77,22 @@ class Scheduler(beat.Scheduler):
         if not isinstance(transport, Transport):
             raise InvalidRequest('beat_scheduler = "tq" requires tq as the broker. Set broker_url to tq://host:7379')
         self._ensure_connected()
-        by = f"celery beat of {self.app.main}, queue {self.app.conf.task_default_queue}"
+        # The cluster stores who registered each schedule (``by``). This text identifies the schedules of this app.
+        owner = f"celery beat of {self.app.main}, queue {self.app.conf.task_default_queue}"
         existing = {cron.name: cron for cron in self._call_with_retry(transport.tq.crons)}
         registered = set()
         for name, entry in list(self.schedule.items()):
             try:
+                # The spec is None if tq cannot express the entry. This beat process then keeps running it.
                 spec = self._build_cron_spec(entry, transport)
                 if spec is not None:
                     previous = existing.get(name)
-                    if previous is not None and previous.by != by and previous.type != spec.task.type:
+                    # Do not overwrite someone else's schedule for a different task.
+                    if previous is not None and previous.by != owner and previous.type != spec.task.type:
                         raise InvalidRequest(
                             f"the cluster already has a schedule with this name, for {previous.type}. Rename the entry"
                         )
-                    self._call_with_retry(partial(transport.tq.set_cron_spec, spec, by=by))
+                    self._call_with_retry(partial(transport.tq.set_cron_spec, spec, by=owner))
             # One invalid entry must not stop the others.
             except (TqError, beat.SchedulingError, *INVALID_ENTRY_ERRORS) as error:
                 log.warning(
@@ -98,10 +101,11 @@ class Scheduler(beat.Scheduler):
                 continue
             if spec is not None:
                 registered.add(name)
+                # The cluster runs the entry now, so this process must not run it too.
                 del self.schedule[name]
         for cron in existing.values():
-            if cron.by == by and cron.name not in registered:
-                self._call_with_retry(partial(transport.tq.remove_cron, cron.name, by=by))
+            if cron.by == owner and cron.name not in registered:
+                self._call_with_retry(partial(transport.tq.remove_cron, cron.name, by=owner))
         self._warn_about_unsupported()
         log.info(
             "beat: the tq cluster runs %d schedule entries, and this beat process runs %d",
@@ -139,8 +143,12 @@ class Scheduler(beat.Scheduler):
                 "beat: receivers of before_task_publish and after_task_publish are called only once, at startup, for "
                 "entries that the tq cluster runs. They are not called for each run"
             )
-        others = {scheduler for package, scheduler in EXTERNAL_SCHEDULERS.items() if package in sys.modules}
-        for scheduler in sorted({*others, self.app.conf.beat_scheduler} - STATIC_SCHEDULERS):
+        # External schedulers, such as django-celery-beat, store their own entries. Importing one suggests that the app
+        # uses it. Static schedulers read only ``beat_schedule``, so they need no warning.
+        imported_schedulers = {
+            scheduler for package, scheduler in EXTERNAL_SCHEDULERS.items() if package in sys.modules
+        }
+        for scheduler in sorted({*imported_schedulers, self.app.conf.beat_scheduler} - STATIC_SCHEDULERS):
             log.warning(
                 "beat: schedules managed by %s will not run, because tq's scheduler reads only beat_schedule. If you "
                 "use that scheduler, set beat_scheduler to it. It works with tq as the broker",
@@ -179,7 +187,10 @@ class Scheduler(beat.Scheduler):
             return None
         ((queue, message),) = channel.captured
         message["headers"].update(id=None, root_id=None, origin=ORIGIN, expires=None)
+        # Remove the tracing headers, which would put all runs into one trace. Headers that the entry sets itself are
+        # kept.
         scheduled_runs.prepare_headers(message["headers"], entry, own_headers)
+        # ``NO_TAG`` marks a message that takes its ID from the tq task of each run.
         message["properties"].update(delivery_tag=NO_TAG, correlation_id=None, reply_to=None)
         return attrs.evolve(build_task_spec(queue, message, transport.priorities), id=None)
 
@@ -191,6 +202,7 @@ def to_cron_expression(schedule: Any) -> str | None:
     while cron requires either. If tq cannot parse a crontab's fields, they are rewritten as lists of numbers.
     """
     if type(schedule) is schedules.crontab:
+        # A crontab's pickle arguments are its five fields as the user wrote them.
         minute, hour, weekday, day, month = map(str, schedule.__reduce__()[1])
         if weekday != "*" and day != "*":
             return None
@@ -209,6 +221,7 @@ def to_cron_expression(schedule: Any) -> str | None:
                 if not text.startswith("*"):
                     fields[index] = ",".join(map(str, sorted(values)))
         return " ".join(fields)
+    # This is a fixed interval. With ``relative``, Celery rounds the run times, which tq cannot do.
     if type(schedule) is schedules.schedule and not schedule.relative:
         return f"@every {int(schedule.run_every.total_seconds() * 1000)}ms"
     return None

@@ -153,6 +153,7 @@ class TaskConsumer:
         with self._changed:
             self._queues = list(queues)
             self._changed.notify_all()
+        # Wake the heartbeat thread, which interrupts a claim that is still waiting on the old queues.
         self._recheck.set()
         if queues and not self._has_claim_thread:
             self._has_claim_thread = True
@@ -208,6 +209,7 @@ class TaskConsumer:
         if delivery.error is None:
             self._enqueue_report(delivery, completed(delivery.grant, b"", "text/plain"))
         else:
+            # The failure is permanent because Celery sends its own retries as new messages.
             self._enqueue_failure(delivery, delivery.error, permanent=True)
 
     def requeue(self, delivery: Delivery) -> None:
@@ -240,12 +242,14 @@ class TaskConsumer:
             self._close_deadline_s = self._clock.monotonic_s() + CLOSE_TIMEOUT_S
             self._closed.set()
             self._changed.notify_all()
+        # Wake the heartbeat thread, so that it notices the closing.
         self._recheck.set()
         if self._threads:
             self._flush()
         for session in self._list_sessions():
             remaining_s = max(self._close_deadline_s - self._clock.monotonic_s(), IDLE_CLOSE_TIMEOUT_S)
             try:
+                # Closing a session releases the tasks that it holds. A session without tasks gets only a short timeout.
                 session.close(timeout=remaining_s if session.held else IDLE_CLOSE_TIMEOUT_S)
             except TqError as error:
                 if session.held:
@@ -271,19 +275,30 @@ class TaskConsumer:
             thread.start()
 
     def _list_sessions(self) -> list[Session]:
+        """Return all of this consumer's worker sessions at the broker.
+
+        These are the replaced (retired) sessions that still hold tasks, the sessions that ``get`` polls with, and the
+        session that currently claims tasks.
+        """
         session = self._session
         return [*self._retired_sessions, *self._polling_sessions.values(), *([] if session is None else [session])]
 
     def _flush(self) -> None:
-        """Wait until all earlier reports have been sent."""
+        """Wait until all earlier reports have been sent, but at most ``CLOSE_TIMEOUT_S``."""
         reported = threading.Event()
+        # The report thread sets an event in its queue once it has sent everything ahead of that event.
         self._reports.put(reported)
         reported.wait(CLOSE_TIMEOUT_S)
 
     def _enqueue_report(self, delivery: Delivery, item: OutcomeItem) -> None:
+        """Queue a task's outcome (``item``) for the report thread, which sends it to the broker."""
         self._reports.put((delivery.session, item, delivery))
 
     def _enqueue_failure(self, delivery: Delivery, error: tuple[str, str, str], *, permanent: bool) -> None:
+        """Queue a report that the task failed with ``error``, which is ``(type, message, traceback)``.
+
+        Unless the failure is ``permanent``, the report asks for a retry without a delay.
+        """
         failure = outcomes.build_failure(*error, permanent=permanent, retry_after_ms=None if permanent else 0)
         self._enqueue_report(delivery, [*id_and_fence(delivery.grant), *failure])
 
@@ -328,6 +343,7 @@ class TaskConsumer:
                 self._closed.wait(RETRY_S)
             else:
                 retry_log.record_success()
+                # The claim's sequence number changes only after a response, so that the broker can recognize a retry.
                 self._claim_seq += 1
                 accepted = [
                     delivery for grant in grants if self._accept_or_give_back(delivery := Delivery(session, grant))
@@ -356,6 +372,7 @@ class TaskConsumer:
             session = self._client.register_worker(scope[1], queues, on_cancel=self._cancel)
             if self._session is not None:
                 self._retired_sessions.append(self._session)
+            # A session's claims are numbered from 1, so that the broker can recognize a repeated claim.
             self._session, self._session_scope, self._claim_seq = session, scope, 1
         return self._session
 
@@ -413,13 +430,13 @@ class TaskConsumer:
                 batch.append(self._reports.get())
             # For each session: the deliveries whose checkpoint must be stored (by task ID), and the outcomes.
             by_session: dict[Session, tuple[dict[bytes, Delivery], list[OutcomeItem]]] = {}
-            for session, item, delivery in [entry for entry in batch if not isinstance(entry, threading.Event)]:
+            for session, outcome, delivery in [entry for entry in batch if not isinstance(entry, threading.Event)]:
                 to_checkpoint, outcome_items = by_session.setdefault(session, ({}, []))
                 if delivery.marker is not None:
                     to_checkpoint[delivery.grant.raw_id] = delivery
-                if item is not None:
-                    outcome_items.append(item)
-                    if item[ITEM_OUTCOME] == COMPLETE:  # A completed task needs no marker.
+                if outcome is not None:
+                    outcome_items.append(outcome)
+                    if outcome[ITEM_OUTCOME] == COMPLETE:  # A completed task needs no marker.
                         to_checkpoint.pop(delivery.grant.raw_id, None)
             for session, (to_checkpoint, outcome_items) in by_session.items():
                 self._send_reports(
@@ -437,6 +454,7 @@ class TaskConsumer:
         A marker tells the next worker that a task was already started or requeued. Both requests are idempotent, so
         transient errors are retried until the consumer has closed and its deadline has passed.
         """
+        # ``pause`` is never set. Waiting on it serves as a sleep.
         retry_log, pause = RetryLog(log, "reporting task outcomes"), threading.Event()
         while True:
             try:
@@ -452,6 +470,7 @@ class TaskConsumer:
             else:
                 retry_log.record_success()
                 for result in results:
+                    # A stale fencing token means that this worker had already lost the task's lease.
                     if isinstance(result, StaleFence):
                         log.warning("tq: the broker discarded a task's outcome: %s", result)
                 return
@@ -461,11 +480,13 @@ class TaskConsumer:
         retry_log = RetryLog(log, "renewing leases")
         self._last_heartbeat_s = self._clock.monotonic_s()
         while not self._closed.is_set():
+            # Wake every ``RETRY_S``, or earlier if the queues have changed or the consumer is closing.
             self._recheck.wait(RETRY_S)
             self._recheck.clear()
             if self._is_claiming and self._is_session_outdated():
                 self._interrupt_claim()
             now_s, sessions = self._clock.monotonic_s(), self._list_sessions()
+            # Renew now if a heartbeat would be overdue by the next iteration.
             if any(now_s - self._last_heartbeat_s + RETRY_S > session.heartbeat_every for session in sessions):
                 self._last_heartbeat_s = now_s
                 for session in sessions:
@@ -476,6 +497,7 @@ class TaskConsumer:
 
         The responses are ignored. ``_run_heartbeats`` learns about cancellations and lost leases when it runs again.
         """
+        # ``pause`` is never set. Waiting on it serves as a sleep.
         pause, client = threading.Event(), self._create_client()
         while not self._closed.is_set():
             pause.wait(RETRY_S)

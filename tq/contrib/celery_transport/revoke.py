@@ -52,9 +52,11 @@ def _revoke(client: Client, id: str) -> None:
     when it arrives, so it can never start.
     """
     first_run_id = derive_task_id(id)
+    # No tq task ID can be derived from a Celery ID that is not a UUID.
     if first_run_id is None:
         return
     cancellations = client.cancel_many([first_run_id, *_list_retry_ids(client, first_run_id)], grace=REVOKE_GRACE_S)
+    # A purged task is not found either, but it did reach the brokers and needs no placeholder.
     if all(
         isinstance(cancellation.error, NotFound) and not cancellation.error.detail.get("purged")
         for cancellation in cancellations
@@ -87,6 +89,8 @@ def _submit_placeholder(client: Client, id: uuid.UUID) -> None:
     """
     from celery import current_app
 
+    # Try the lasting queues that this process has declared, then Celery's default queue, and finally a queue that is
+    # named after the placeholder's task type.
     declared = [name for name, queue in list(DECLARED_QUEUES.items()) if not queue.is_transient]
     for queue in dict.fromkeys([*declared, current_app.conf.task_default_queue, REVOKED_TYPE]):
         try:

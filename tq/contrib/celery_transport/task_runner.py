@@ -96,10 +96,12 @@ class CeleryWorkerApp:
         """
         app, name = self._celery, get_node_name()
         self.fork_server = MainProcess(lambda: WorkerLifecycle(app, hostname=name, loglevel=logging.getLogger().level))
+        # ``brokers`` is None if the app's broker URL is not a tq URL.
         if self.brokers is not None and app.conf.worker_enable_remote_control:
             self.fork_server.respond_to_pings(app, name)
 
-    def __exit__(self, *error: object) -> None: ...
+    def __exit__(self, *error: object) -> None:
+        """Do nothing. The worker itself closes the process that ``__enter__`` started."""
 
 
 class LostTaskReporter(Observer):
@@ -109,6 +111,7 @@ class LostTaskReporter(Observer):
     """
 
     def __init__(self, tasks: CeleryWorkerApp) -> None:
+        """Create the reporter. ``tasks`` is the adapted Celery app, through which it reaches Celery's main process."""
         self._tasks = tasks
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
@@ -158,6 +161,7 @@ def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
             )
     except Reject as rejected:  # Raised by Celery's tracer itself.
         error: BaseException | None = rejected
+    # tq interrupted the task, for example to cancel it. That is not a failure for Celery to store.
     except Stopped:
         raise
     except BaseException:
@@ -206,6 +210,7 @@ def enforce_hard_limit(message: Any, task: Any, seconds: float, context: Any, li
 
 
 def _always_give_up(_error: BaseException) -> str:
+    """Return the reason why tq must not retry after an error. For a Celery task, this applies to every error."""
     return "Celery manages the retries of this task"
 
 

@@ -43,12 +43,14 @@ class DjangoApp(App):
     """
 
     def __init__(self, alias: str, queues: Iterable[str], task_options: Mapping[str, Any], **options: Any) -> None:
+        # The ``Connections`` middleware closes broken and expired database connections around each attempt.
         super().__init__(worker_middleware=[Connections()], **options)
         self._alias = alias
         self._queues = sorted(queues)
         self._task_options = task_options
 
     def get_task_options(self, task: Any) -> dict[str, Any]:
+        """Return a Django task's tq options: the backend's defaults, overridden by the function's ``@options(...)``."""
         return {**self._task_options, **getattr(task.func, "tq_options", {})}
 
     @property
@@ -132,6 +134,7 @@ class TaskRunner:
 
         An error from serializing the return value is always permanent, because a retry would only repeat it.
         """
+        # ``_record_success`` sets this attribute on such an error. Other errors follow ``retry_on`` and ``give_up_on``.
         return hasattr(error, "is_result_serialization_error") or self._is_permanent(error)
 
     def _get_signal_sender(self) -> type:
@@ -146,6 +149,7 @@ class TaskRunner:
             args, kwargs = decode_arguments(payload)
         except InvalidRequest as error:
             raise BadArguments(error) from error
+        # ``context.attempt`` starts at 1 and does not count the attempts whose worker crashed.
         earlier_attempts = context.attempt + context.crashes - 1
         now = timezone.now()
         return base.TaskResult(
@@ -160,10 +164,16 @@ class TaskRunner:
             kwargs=kwargs,
             backend=self._alias,
             errors=[],
+            # Django counts attempts by the length of this list. The earlier workers' names are unknown here, so they
+            # are empty.
             worker_ids=[""] * earlier_attempts + [os.environ.get(WORKER_NAME_VARIABLE, "")],
         )
 
     def _build_args(self, result: Any) -> list[Any]:
+        """Return the task function's positional arguments, which Django's ``TaskResult`` (``result``) holds.
+
+        A task that is declared with ``takes_context`` receives a ``TaskContext`` first.
+        """
         return [base.TaskContext(task_result=result), *result.args] if self._task.takes_context else result.args
 
     def _record_success(self, result: Any, value: Any) -> bytes:

@@ -55,6 +55,11 @@ class TransactionOutbox:
     locate: Callable[[], ConnectionHandle]
 
     def write(self, submissions: list[OutboxEntry]) -> Awaitable[None] | None:
+        """Insert the submissions into the outbox table, through the caller's database connection.
+
+        If an async caller's connection belongs to another thread, return an awaitable for the insert. Otherwise, insert
+        immediately and return None.
+        """
         handle = self.locate()
         return handle.run(partial(_insert, handle.connection, build_rows(submissions)))
 
@@ -65,6 +70,7 @@ class TransactionOutbox:
         thread. The action is wrapped in a lambda, because Django logs a hook's errors with the hook's name, and a
         ``partial`` has no name.
         """
+        # Find the connection that holds the caller's transaction.
         handle = self.locate()
         handle.run_blocking(lambda: handle.connection.on_commit(lambda: action(), robust=True))
 
@@ -106,6 +112,10 @@ def install_outbox() -> None:
 
 
 def _find_transaction(alias: str) -> ConnectionHandle | None:
+    """Return the connection of the caller's open transaction in the database ``alias``, or None.
+
+    For a coroutine, that connection can belong to another thread, so all enclosing connections are searched.
+    """
     return next((handle for handle in find_enclosing_connections(alias) if _is_in_transaction(handle.connection)), None)
 
 

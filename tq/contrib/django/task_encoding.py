@@ -36,6 +36,7 @@ def decode_arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
         args, kwargs = call.pop("args", []), call.pop("kwargs", {})
     except (ValueError, AttributeError, TypeError):
         call = args = kwargs = None
+    # Both known keys were popped, so anything left in ``call`` is an unexpected key.
     if call or not isinstance(args, list) or not isinstance(kwargs, dict):
         raise InvalidRequest('the payload of a Django task must be JSON of the form {"args": [...], "kwargs": {...}}')
     return args, kwargs
@@ -85,6 +86,7 @@ def find_task(path: str) -> Any:
         imported = import_string(path)
     except ImportError:
         return None
+    # The path can refer to the plain function if the task has another name, so search the imported tasks then.
     return imported if isinstance(imported, base.Task) else find_imported_tasks().get(path)
 
 

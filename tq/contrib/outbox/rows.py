@@ -42,6 +42,8 @@ class Row:
         seq, task, kind, queue, created_ms, data, sent_ms = values
         data = bytes(data)
         check_data(data)
+        # ``sent_ms`` is when a relay first tried to send the row to the brokers. If it is NULL, that attempt starts
+        # now.
         is_first_attempt = sent_ms is None
         return cls(seq, task, kind, queue, created_ms, data, now_ms if is_first_attempt else sent_ms, is_first_attempt)
 
@@ -58,4 +60,4 @@ class Row:
 
 def escape_unprintable(value: object) -> str:
     """Return a column's value with control characters escaped, which makes it safe to print and to store as text."""
-    return "".join(mark if mark.isprintable() else ascii(mark)[1:-1] for mark in str(value))
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in str(value))

@@ -86,6 +86,7 @@ def create_tables(url: str) -> None:
     database = open_database(url)
     with use_database(database):
         if isinstance(database, Sqlite):
+            # Connecting creates the file if it is missing.
             sqlite3.connect(database.path).close()
             kind, exists = "sqlite", "SELECT 1 FROM sqlite_master WHERE name = ?"
         else:

@@ -30,6 +30,7 @@ def install(level: str, admit: log_setup.LineFilter, keep: Keep = lambda _values
             also receives the lines that ``admit`` dropped.
     """
     root = logging.getLogger()
+    # No handlers and the default level, WARNING, mean that nothing has configured logging yet.
     if not root.handlers and root.level == logging.WARNING:
         root.setLevel(log_setup.LEVELS[level])
     WorkerCallbacks.passes_rate_limit, WorkerCallbacks.keep_for_error = admit, keep

@@ -70,11 +70,13 @@ def describe_removed_node(node_id: str) -> str:
 
 
 def describe_cluster_mismatch(node_id: str, peer: str) -> str:
+    # ``_OTHER_CLUSTER`` is "belongs to another cluster than". The receiving node recognizes this case by that phrase.
     return f"{node_id} {_OTHER_CLUSTER} {peer}. Check cluster.peers on both nodes, and keep both data directories"
 
 
 def describe_foreign_data(node_id: str) -> str:
     """Return the error message for a node whose data directory belongs to a different cluster."""
+    # ``_OTHER_DATA`` is "has data of another cluster". The receiving node recognizes this case by that phrase.
     return (
         f"{node_id} {_OTHER_DATA}. Do not delete its data directory: it may hold the only copy of that cluster's tasks. "
         "Run `tq cluster-status` and `tq stats` against each cluster to find out which one you need, and stop the other"
@@ -87,7 +89,8 @@ def is_other_cluster(node_id: str, peer: str, reason: str) -> bool:
     Other rejections are recognized by an error code, but released versions send none for this case. A code cannot be
     added, because a single node of version 0.3.0 exits when it receives any code.
     """
-    # The reason may end right after the peer's name. The added ". " keeps "n1" from matching "n10".
+    # The two constants are the fixed phrases with which such rejections start. The reason may end right after the
+    # peer's name, and the added ". " keeps "n1" from matching "n10".
     return f"{reason}. ".startswith((f"{node_id} {_OTHER_CLUSTER} {peer}. ", f"{node_id} {_OTHER_DATA}"))
 
 

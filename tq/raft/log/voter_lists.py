@@ -75,6 +75,7 @@ class MemberRecord:
         its own index, so None stands for it. A voter without addresses uses the short form that older versions can
         read.
         """
+        # ``incarnation`` is the ID of the member's data directory, and ``index`` is the log entry that admitted it.
         row: list[Any] = [self.incarnation, None if is_new else self.index]
         if self.state is MemberState.VOTER and not self.addresses:
             return row
@@ -102,6 +103,7 @@ class MembershipList:
     @property
     def rejoining(self) -> list[str]:
         """The members whose data directory was replaced, and that regain their vote in the next list."""
+        # A record's ``state`` is the role that the member should reach, so these members do not vote yet but should.
         return [id for id in self.non_voters if self.records[id].state is MemberState.VOTER]
 
     @property
@@ -123,6 +125,7 @@ def encode(
     log index.
     """
     body: list[Any] = sorted(ids)
+    # The payload is ``[voter ids, records]``, or only the voter ids if there are no records.
     if records:
         rows = {id: record.to_row(is_new=id == new_member) for id, record in sorted(records.items())}
         body = [body, rows]
@@ -147,6 +150,7 @@ def unpack(data: bytes) -> MembershipList:
     """
     match cbor.loads(data):
         case [int(index), list(ids), *rest] if index >= 0:
+            # ``_parse_list`` takes the form of a log entry: ``[voter ids, records]``, or only the voter ids.
             return _parse_list([ids, *rest] if rest else ids, index)
     raise ValueError("the value is not a list of voters")
 
@@ -179,15 +183,15 @@ def _parse_record(id: object, row: object, index: int) -> MemberRecord:
     addresses. An index of None means that this entry admitted the member.
     """
     match row:
-        case [bytes(incarnation), (int() | None) as stored_index, *optional_fields] if (
-            isinstance(id, str) and id and len(incarnation) == limits.ID_BYTES and 0 <= (stored_index or 0) <= index
+        case [bytes(directory_id), (int() | None) as stored_index, *optional_fields] if (
+            isinstance(id, str) and id and len(directory_id) == limits.ID_BYTES and 0 <= (stored_index or 0) <= index
         ):
             admitted_index = index if stored_index is None else stored_index
             match optional_fields:
                 case []:
-                    return MemberRecord(incarnation, admitted_index)
+                    return MemberRecord(directory_id, admitted_index)
                 case [int(state), list(addresses)] if all(isinstance(address, str) for address in addresses):
-                    return MemberRecord(incarnation, admitted_index, MemberState(state), tuple(addresses))
+                    return MemberRecord(directory_id, admitted_index, MemberState(state), tuple(addresses))
     raise ValueError(f"the member record of {id!r} is malformed")
 
 
@@ -213,6 +217,7 @@ class MembershipHistory:
 
     @property
     def current(self) -> MembershipList | None:
+        """The newest membership list, whether or not it is committed, or None if there is no list."""
         return self.at(None)
 
     def at(self, index: int | None) -> MembershipList | None:
@@ -235,6 +240,7 @@ class MembershipHistory:
             self._entries.append(decode(payload, index))
         except ValueError as error:
             raise InternalError(f"entry {index} has an invalid membership list: {error}") from error
+        # ``known_ids`` collects every node that any list has named, including nodes that were removed later.
         self.known_ids |= self._entries[-1].member_ids
 
     def truncate_from(self, index: int) -> None:
@@ -273,6 +279,7 @@ class MembershipHistory:
         self._disk.rename(temporary, PATH)
         self._disk.sync_directory(DIRECTORY)
         self._stored = membership
+        # ``known_ids`` collects every node that any list has named, including nodes that were removed later.
         self.known_ids |= membership.member_ids
 
 

@@ -50,21 +50,34 @@ class Ident:
     rollback_tokens: RollbackTokens | None = attrs.field(default=None, eq=False)
 
     def encode(self) -> bytes:
+        """Return the body of an IDENT frame.
+
+        ``incarnation`` is the ID of the node's data directory, and ``to_id`` is the node that it expects to reach.
+        ``admitted_index``, the log entry that added the node, is omitted for an initial member.
+        """
         fields: list[object] = [self.cluster_id, self.node_id, self.incarnation, self.to_id]
         return cbor.dumps([*fields, self.admitted_index] if self.admitted_index else fields)
 
     @staticmethod
     def decode(data: bytes) -> Ident:
-        """Parse the body of an IDENT frame. Raises ProtocolError."""
+        """Parse the body of an IDENT frame, in which a peer presents its identity. Raises ProtocolError.
+
+        ``to_id`` is the node that the peer expects to reach. The optional index is that of the log entry that admitted
+        the peer's data directory to the cluster.
+        """
         try:
             fields: Any = cbor.loads(data)
         except ValueError as error:
             raise ProtocolError(f"a peer sent an IDENT frame that is not valid CBOR: {error}") from error
         match fields:
-            case [cluster_id, str(node_id), incarnation, str(to_id), *rest] if (
-                _is_id(cluster_id) and _is_id(incarnation) and _is_name(node_id) and _is_name(to_id) and _is_index(rest)
+            case [cluster_id, str(node_id), directory_id, str(to_id), *optional_index] if (
+                _is_id(cluster_id)
+                and _is_id(directory_id)
+                and _is_name(node_id)
+                and _is_name(to_id)
+                and _is_index(optional_index)
             ):
-                return Ident(cluster_id, node_id, incarnation, to_id, *rest)
+                return Ident(cluster_id, node_id, directory_id, to_id, *optional_index)
         raise ProtocolError(
             "a peer sent a malformed IDENT frame: expected [cluster_id, node_id, incarnation, to_id] and an optional "
             "index"
@@ -154,8 +167,10 @@ class PeerConnection:
         if self.is_closed:
             return []
         self._last_received_ms = self._clock.monotonic_ms()
+        # Any data shows that the peer is alive, so it counts as the response to an outstanding ping.
         self._ping_sent_ms = None
         try:
+            # ``_handshake`` becomes None once authentication has finished. Only the bytes after it are frames.
             if self._handshake is not None:
                 data = self._feed_handshake(self._handshake, data)
                 if self._handshake is not None:
@@ -187,6 +202,7 @@ class PeerConnection:
 
         Only an outbound connection may send them.
         """
+        # A WHOLE frame holds one complete message, preceded by a byte with its channel number.
         self.send_queue.push_frame(frames.WHOLE, bytes((frames.CHANNEL_STATUS,)) + tokens.encode())
 
     @property
@@ -199,10 +215,13 @@ class PeerConnection:
         self.is_closed = True
         if self._handshake is not None:
             return b""
+        # Discard the queued frames. The BYE frame holds the reason, followed by a zero byte and a code if the peer must
+        # act on a rejection, for example because it was removed from the cluster.
         self.send_queue = SendQueue()
         self.send_queue.push_frame(
             frames.BYE, reason.encode()[: limits.KIB] + (b"\0" + self._rejection_code if self._rejection_code else b"")
         )
+        # Any unsent bytes of the finished handshake must precede the frame.
         return self._handshake_output + self.send_queue.take()
 
     # ---- time -------------------------------------------------------------------------------------
@@ -210,6 +229,7 @@ class PeerConnection:
     def tick(self) -> None:
         """Ping a silent peer, and close the connection if the handshake or the keepalive has timed out."""
         now_ms = self._clock.monotonic_ms()
+        # A peer that has not identified itself yet has a fixed time to do so.
         if self.peer is None:
             self.is_closed = self.is_closed or now_ms - self._opened_ms >= limits.PEER_HANDSHAKE_MS
             return
@@ -223,8 +243,10 @@ class PeerConnection:
     @property
     def next_deadline_ms(self) -> int:
         """The monotonic time at which ``tick`` must next run, to send a ping or to time out the connection."""
+        # A peer that has not identified itself yet has a fixed time to do so.
         if self.peer is None:
             return self._opened_ms + limits.PEER_HANDSHAKE_MS
+        # A silent peer is pinged first. If a ping was already sent, the next deadline closes the connection.
         wait_ms = limits.PEER_PING_MS if self._ping_sent_ms is None else limits.PEER_SILENCE_MS
         return self._last_received_ms + wait_ms
 
@@ -239,6 +261,7 @@ class PeerConnection:
         handshake.receive(data)
         if not handshake.is_done:
             return b""
+        # Keep the handshake's last bytes, which must be sent before any frame.
         self._handshake_output = handshake.data_to_send()
         self._handshake = None
         if self._side is Side.INITIATOR:
@@ -288,8 +311,10 @@ class PeerConnection:
         self.is_closed = True
 
     def _handle_tokens(self, peer: Ident, tokens: RollbackTokens) -> None:
-        """Validate the peer again with the tokens that it sent, which reveal whether its data directory is an older
-        copy.
+        """Check whether the peer runs on an older copy of its data directory. Raises ProtocolError if it is rejected.
+
+        A node regularly writes a random token to its data directory, and its peers remember the tokens. An older copy
+        lacks the newest one, so the peer's identity is validated again with the ``tokens`` that it has sent.
         """
         self._validate(attrs.evolve(peer, rollback_tokens=tokens))
 
@@ -305,6 +330,7 @@ class PeerConnection:
         if type_ != frames.IDENT:
             raise ProtocolError("a peer did not start with an IDENT frame")
         ident = Ident.decode(body)
+        # ``to_id`` is the node that the sender of an identity expects to reach.
         if ident.to_id != self._ident.node_id:
             raise ProtocolError(
                 f"{ident.node_id} tried to connect to {ident.to_id}, but reached {self._ident.node_id}. Check the "
@@ -317,6 +343,7 @@ class PeerConnection:
             )
         self._validate(ident)
         self.peer = ident
+        # Only small frames were accepted while the peer was unidentified.
         self._reader.allow_large_frames()
         if self._side is Side.ACCEPTOR:
             own_ident = attrs.evolve(self._ident, to_id=ident.node_id)

@@ -123,6 +123,7 @@ class PeerTable:
 
     @property
     def peers(self) -> list[str]:
+        """The IDs of the nodes to which this node connects, except removed ones whose connection is still closing."""
         return [peer for peer, outbound in self._outbound.items() if not outbound.is_leaving]
 
     def set_peers(self, peers: Iterable[str]) -> None:
@@ -189,7 +190,11 @@ class PeerTable:
         return [peer for peer in self._outbound if self._get_usable(peer) is not None]
 
     def get_bye_reasons(self, code: bytes) -> list[str]:
-        """Return the reasons from the peers whose last connection ended with ``code``, which is REMOVED or OUTDATED."""
+        """Return the reasons that peers gave when they closed this node's connection with the rejection ``code``.
+
+        The code is REMOVED if this node was removed from the cluster, or OUTDATED if its data directory is an older
+        copy.
+        """
         return [outbound.reason for outbound in self._outbound.values() if outbound.bye_code == code]
 
     def statistics(self) -> dict[str, PeerState]:
@@ -230,6 +235,8 @@ class PeerTable:
     def on_connecting(self, peer: str) -> None:
         """Record the start of a connection attempt. ``on_connected`` or ``on_outbound_closed`` must follow."""
         outbound = self._outbound[peer]
+        # Forget whether the previous attempt was refused. ``is_active`` stays set until this attempt or its connection
+        # ends.
         outbound.is_refused, outbound.is_active = False, True
         outbound.backoff.on_attempt()
 
@@ -299,8 +306,10 @@ class PeerTable:
         """Record that an inbound connection has closed."""
         self._unidentified.pop(connection, None)
         peer = connection.protocol.peer
+        # Skip this if a newer connection from the same node has already replaced this one.
         if peer is not None and self._inbound.get(peer.node_id) is connection:
             del self._inbound[peer.node_id]
+            # If the peer's address also refuses connections, report that its process has exited.
             self._notify_if_exited(peer.node_id)
 
     def receive(self, connection: ConnectionHandle, data: bytes) -> None:
@@ -322,6 +331,7 @@ class PeerTable:
             if connection.target is None:
                 self._register_inbound(protocol.peer.node_id, connection)
             else:
+                # Record the success for the reconnection backoff, and report that the peer is now reachable.
                 self._outbound[connection.target].backoff.on_established()
                 self._on_change(connection.target, True)
             connection.on_identified()
@@ -341,6 +351,7 @@ class PeerTable:
         if rejection is None:
             self.rejections.on_accepted(ident)
         else:
+            # The last argument is when another connected broker with the same node ID last sent data, or None.
             self.rejections.on_rejected(ident, rejection.message, self._get_duplicate_activity_ms(ident))
         return rejection
 
@@ -356,7 +367,7 @@ class PeerTable:
         return rival.protocol.last_received_ms
 
     def _get_usable(self, peer: str) -> ConnectionHandle | None:
-        """Return the outbound connection to a peer if it is open and identified, or else None."""
+        """Return the outbound connection to a peer if it is open and the peer has identified itself, or else None."""
         outbound = self._outbound.get(peer)
         if outbound is None or outbound.connection is None or not outbound.connection.is_identified:
             return None
@@ -377,8 +388,8 @@ class PeerTable:
         if len(unlisted) > UNLISTED_PEERS_MAX:
             self._inbound[unlisted[0]].close()
         outbound = self._outbound.get(peer)
-        # The node is evidently running. End any backoff or stalled connection attempt, so that this node connects to it
-        # now.
+        # The node is evidently running, so end the reconnection backoff. ``on_inbound_connection`` returns True if this
+        # node is waiting to reconnect or its attempt has stalled. Interrupting either starts a new attempt now.
         if outbound is not None and outbound.backoff.on_inbound_connection():
             self._interrupt_outbound(peer)
 
@@ -389,7 +400,10 @@ class PeerTable:
             outbound.connection.close()
 
     def _notify_if_exited(self, peer: str) -> None:
-        """Call ``on_peer_exit`` if the peer's address refuses connections and it has no inbound connection."""
+        """Call ``on_peer_exit`` if the peer's process has evidently exited.
+
+        That is the case if its address refused the last connection attempt and no connection from it is still open.
+        """
         outbound = self._outbound.get(peer)
         if outbound is not None and outbound.is_refused and peer not in self._inbound:
             self._on_peer_exit(peer)

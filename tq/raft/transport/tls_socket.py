@@ -49,7 +49,9 @@ class TlsSocket:
     """
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, host: str | None = None) -> None:
+        """Wrap a connected socket. ``host`` is the server's name on the client side, and None on the server side."""
         self._socket = sock
+        # OpenSSL reads and writes ciphertext in these memory buffers instead of using the socket.
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self.has_received = False
@@ -74,8 +76,10 @@ class TlsSocket:
                 is_done = await trio.to_thread.run_sync(self._handshake_step, limiter=HANDSHAKE_LIMITER)
             finally:
                 spend(self._handshake_step_cpu_s)
+            # Another task may have closed the socket while the step was running.
             if self._socket.fileno() < 0:
                 raise trio.ClosedResourceError("the socket was closed during the TLS handshake")
+            # Send the bytes that OpenSSL has written to its output buffer during this step.
             self._unsent += self._outgoing.read()
             while self._unsent:
                 try:
@@ -134,13 +138,16 @@ class TlsSocket:
         parts: list[bytes] = []
         is_eof = False
         try:
+            # Continue while there is ciphertext to decrypt, or plaintext that OpenSSL has not returned yet.
             while self._incoming.pending or self._tls.pending():
                 parts.append(self._tls.read(RECORD_BYTES))
                 if not parts[-1]:
                     is_eof = True
                     break
             else:
+                # All input was consumed, so the stream has ended only if the socket has.
                 is_eof = self._incoming.eof
+        # The last record is incomplete. A later call decrypts it.
         except ssl.SSLWantReadError:
             pass
         except (ssl.SSLZeroReturnError, ssl.SSLEOFError):

@@ -30,11 +30,11 @@ CLOCK_SLACK_MS = 20  # Allowed skew between the writers' clock and log time
 
 def check_counts(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
     """Check attempt counts, delays, dependencies and deduplication."""
-    for key, task in tasks.items():
-        yield from _check_attempt_counts(key, task)
-        yield from _check_delay(key, task)
-        yield from _check_dependencies(key, task, tasks)
-        yield from _check_duplicates(key, task)
+    for task_id, task in tasks.items():
+        yield from _check_attempt_counts(task_id, task)
+        yield from _check_delay(task_id, task)
+        yield from _check_dependencies(task_id, task, tasks)
+        yield from _check_duplicates(task_id, task)
     yield from _check_idempotency_keys(history)
     yield from _check_unique_keys(history, tasks)
 
@@ -49,6 +49,7 @@ def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
     number and the crash count. Both counters restart when an attempt stores a step that is marked as progress
     (``step.further``), so only the outcomes from that attempt onwards are counted.
     """
+    # ``final`` is the task as it was read from the broker at the end of the run.
     final = task.final
     if final is None:
         return
@@ -87,17 +88,20 @@ def _check_history_row(id: str, report: Report, rows: dict[int, str]) -> Iterato
 
     ``rows`` maps each attempt's fencing token to its stored outcome.
     """
-    row = rows.get(report.fence)
-    if row not in HISTORY_OUTCOMES.get(report.outcome, ()):
+    stored_outcome = rows.get(report.fence)
+    # A reported outcome can be stored in several ways. For example, a failure is stored as "cancelled" if a
+    # cancellation was pending.
+    if stored_outcome not in HISTORY_OUTCOMES.get(report.outcome, ()):
         yield Violation(
             "count",
             id,
-            f"outcome {report.outcome} with fence {report.fence} was applied, but the attempt history shows {row}",
+            f"outcome {report.outcome} with fence {report.fence} was applied, but the attempt history shows {stored_outcome}",
         )
 
 
 def _check_grant_counts(id: str, grant: Grant, earlier: list[str]) -> Iterator[Violation]:
     """Check the attempt number and crash count that a worker received with a task against the ``earlier`` outcomes."""
+    # Only some outcomes use up an attempt. A crash, a release or a snooze does not.
     attempt = 1 + sum(outcome in COUNTED_OUTCOMES for outcome in earlier)
     if grant.attempt != attempt:
         yield Violation(
@@ -115,12 +119,21 @@ def _check_dependencies(id: str, task: TaskHistory, tasks: dict[str, TaskHistory
 
     A completed task never changes state, so the parents' final states are sufficient to decide this.
     """
+    # ``submit.after`` lists each parent task with the outcome that it must have. ``task.grants`` are the leases that
+    # workers received, so a task with grants has run.
     dependencies = [edge for submit in task.submits if submit.answer == "created" for edge in submit.after]
     parent_finals = {
-        parent: final for parent, _on in dependencies if parent in tasks and (final := tasks[parent].final) is not None
+        parent: final
+        for parent, _condition in dependencies
+        if parent in tasks and (final := tasks[parent].final) is not None
     }
-    for parent, on in dependencies:
-        if on == ON_SUCCESS and task.grants and parent in parent_finals and parent_finals[parent].state != "completed":
+    for parent, condition in dependencies:
+        if (
+            condition == ON_SUCCESS
+            and task.grants
+            and parent in parent_finals
+            and parent_finals[parent].state != "completed"
+        ):
             yield Violation(
                 "early",
                 id,
@@ -132,8 +145,8 @@ def _check_dependencies(id: str, task: TaskHistory, tasks: dict[str, TaskHistory
         and task.final is not None
         and task.final.state == "skipped"
         and all(
-            on == ON_SUCCESS and parent in parent_finals and parent_finals[parent].state == "completed"
-            for parent, on in dependencies
+            condition == ON_SUCCESS and parent in parent_finals and parent_finals[parent].state == "completed"
+            for parent, condition in dependencies
         )
     ):
         yield Violation("skipped", id, "the task was skipped although all its dependencies completed")
@@ -170,7 +183,8 @@ def _check_duplicates(id: str, task: TaskHistory) -> Iterator[Violation]:
         return
     first = created[0]
     for submit in task.submits:
-        # Skip submissions that got no response, or that were sent before the task was known to exist.
+        # Skip a submission that got no response, or that was sent (``start``) before the response to the first one
+        # arrived (``end``).
         if submit.answer is None or first.end is None or submit.start < first.end:
             continue
         expected = "duplicate" if submit.content == first.content else "conflict"
@@ -190,11 +204,13 @@ def _check_idempotency_keys(history: History) -> Iterator[Violation]:
             by_key[submit.key].append(submit)
     for key, submits in by_key.items():
         accepted = [submit for submit in submits if submit.answer in ACCEPTED]
+        # For a duplicate, ``holder`` is the ID of the existing task that the broker returned.
         task_ids = {submit.holder or submit.id for submit in accepted}
         if len(task_ids) > 1:
             yield Violation("duplicate", "", f"idempotency key {key!r} refers to several tasks: {sorted(task_ids)}")
         if not accepted:
             continue
+        # ``start`` is when a submission was sent, and ``end`` is when its response arrived.
         first = min(accepted, key=lambda submit: submit.end or 0)
         for submit in submits:
             # A submission that was sent before the first response arrived may itself have created the task.
@@ -211,7 +227,11 @@ def _check_idempotency_keys(history: History) -> Iterator[Violation]:
 
 
 def _check_unique_keys(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Check that no task is created while another task with the same unique key is known to be unfinished."""
+    """Check that no task is created while another task with the same unique key is known to be unfinished.
+
+    A submission's ``start`` is when it was sent, ``end`` is when its response arrived (None if none did), and ``index``
+    is the log index in that response.
+    """
     by_key: defaultdict[str, list[Submit]] = defaultdict(list)
     for submit in history.submits:
         if submit.unique is not None and submit.answer == "created":
@@ -235,7 +255,8 @@ def _is_unfinished_at(task: TaskHistory, index: int | None) -> bool:
     A finished task is not leased to a worker, so a lease after ``index`` shows that the task was unfinished. Dividing a
     lease's fencing token by ``FENCE_ORDINALS`` gives the index of the log entry that created the lease.
     """
-    # A manual retry of the task or of a dependency can revive a finished task, so a later lease would prove nothing.
+    # A manual retry of the task, or of one of its dependencies (``submit.after``), can revive a finished task. A later
+    # lease would then prove nothing.
     if index is None or task.may_have_had("retry") or any(submit.after for submit in task.submits):
         return False
     return any(fence // FENCE_ORDINALS > index for fence in task.fences())

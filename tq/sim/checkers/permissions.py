@@ -27,6 +27,7 @@ def check_permissions(entries: Iterable[Entry]) -> Iterator[Violation]:
     for entry in entries:
         for command, requester in _iter_commands(entry):
             if isinstance(command, c.KeyRevoke):
+                # In the simulation, a key is revoked by its name, which is also the name of its client.
                 forbidden.add(command.key)
             elif isinstance(command, c.QueueSet) and requester in RESTRICTED_CLIENTS:
                 yield Violation(
@@ -44,7 +45,10 @@ def check_permissions(entries: Iterable[Entry]) -> Iterator[Violation]:
 
 
 def _iter_commands(entry: Entry) -> Iterator[tuple[c.Command | TqError, str]]:
-    """Yield each command in an entry with its requester, which is empty unless the command is audited."""
+    """Yield each command in a log entry, or the error from decoding it, with the name of the client that sent it.
+
+    Only a command that is wrapped in an audit record (``Audited``) has that name. For other commands, it is empty.
+    """
     if entry.data:
         format_, _time_ms, arrays = cbor.loads_entry(entry.data)
         for array in arrays:

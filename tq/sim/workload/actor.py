@@ -73,6 +73,7 @@ class Actor:
         After an error that another node might not return, such as NOT_LEADER, the client sometimes reconnects.
         """
         assert self.client is not None
+        # ``client.answers`` holds the received replies by request ID (``rid``).
         for rid in [rid for rid in self._reply_handlers if rid in self.client.answers]:
             reply = self.client.answers[rid]
             self._deadlines_ms.pop(rid, None)
@@ -80,6 +81,7 @@ class Actor:
             self.reply_count += 1
             if isinstance(reply, m.ErrorReply):
                 self.errors[reply.error[ERROR_CODE]] += 1
+                # Reconnect after 30% of such errors.
                 self._should_disconnect = self._should_disconnect or (
                     reply.error[ERROR_CODE] in RECONNECT_CODES and self.chance(30)
                 )
@@ -96,6 +98,7 @@ class Actor:
         rid = self.client.ask(kind, *fields)
         self._reply_handlers[rid] = on_reply
         if self.workload.has_timeouts:
+            # A request may ask the broker to wait for up to ``WAIT_MS_MAX``, so the timeout starts after that.
             self._deadlines_ms[rid] = self.workload.now_ms + TIMEOUT_MS + WAIT_MS_MAX
 
     def disrupt_connection(self) -> None:

@@ -46,7 +46,9 @@ def collect_names(ctx: ApplyContext, command: NamesForget) -> bool:
     """
     txn = ctx.txn
     raw = txn.get(Table.META, keys.SWEEP)
+    # The sweep is the stored progress of the collection. A new one is numbered with the index of this log entry.
     sweep = _Sweep(ctx.index) if raw is None else _Sweep(*cbor.loads(raw))
+    # Tell the name tables about a new sweep, so that they also mark the names that new tasks use while it runs.
     for names in (ctx.queues, ctx.types):
         if names.sweep != sweep.number:
             names.sweep = sweep.number
@@ -56,6 +58,7 @@ def collect_names(ctx: ApplyContext, command: NamesForget) -> bool:
         sweep.phase, sweep.last_key = sweep.phase + 1, b""
     is_over = sweep.phase == _END
     if is_over:
+        # Delete the stored progress. The sweep number 0 tells the name tables that no collection is running.
         txn.delete(Table.META, keys.SWEEP)
         for names in (ctx.queues, ctx.types):
             names.sweep = 0
@@ -66,7 +69,11 @@ def collect_names(ctx: ApplyContext, command: NamesForget) -> bool:
 
 
 def current_sweep(txn: ReadTxn) -> int:
-    """Return the number of the garbage collection in progress, or 0."""
+    """Return the number of the garbage collection of unused names that is in progress, or 0 if there is none.
+
+    That number is the index of the log entry that started the collection, and is the first field of its stored
+    progress.
+    """
     raw = txn.get(Table.META, keys.SWEEP)
     return 0 if raw is None else int(cbor.loads(raw)[0])
 
@@ -76,6 +83,7 @@ def _mark_task_names(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
 
     Tasks store these names as numbers from a shared table. A later phase deletes the names that are not marked.
     """
+    # Appending a zero byte makes the scan start just after the last key of the previous call.
     rows = ctx.txn.scan(Table.TASKS, sweep.last_key + b"\0", None, limit)
     # The 4-byte queue and type numbers are adjacent in a header, so they are sliced out and deduplicated together.
     assert TYPE_OFFSET == QUEUE_OFFSET + 4
@@ -98,11 +106,13 @@ def _delete_unmarked(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
     """
     kind = keys.KIND_QUEUE if sweep.phase == _QUEUES else keys.KIND_TYPE
     names: NameTable = ctx.queues if sweep.phase == _QUEUES else ctx.types
+    # Appending a zero byte makes the scan start just after the last key of the previous call.
     rows = ctx.txn.scan(Table.NAMES, (sweep.last_key or kind) + b"\0", keys.prefix_end(kind), limit)
     for key, _ in rows:
         number = keys.unpack_name_number(key)
         if number in names.marked:
             continue
+        # ``delete_queue`` deletes the round-robin rows, and returns whether all of them are gone.
         if names is ctx.types or (
             not ctx.queue_settings.has_settings(number) and fairness.delete_queue(ctx, number, limit)
         ):

@@ -54,13 +54,13 @@ class ScheduleSpec:
         for name in ("expression", "task"):
             if name not in fields:
                 raise InvalidRequest.of(name, None, "every schedule needs this field")
-        plan = cls(**fields)
+        schedule = cls(**fields)
         # Check that the largest possible run is still a valid task. Some overlap policies make a run depend on an
         # earlier one, so the sample run's ID must differ from that of its placeholder dependency.
         sample_id = b"\1".rjust(limits.ID_BYTES, b"\0")
-        earlier_runs = [NO_ID] if plan.overlap in ("queue", "cancel") else []
-        parse(plan.build_task("n" * limits.NAME_CHARS_MAX, sample_id, limits.TIME_MS_MAX, earlier_runs))
-        return plan
+        earlier_runs = [NO_ID] if schedule.overlap in ("queue", "cancel") else []
+        parse(schedule.build_task("n" * limits.NAME_CHARS_MAX, sample_id, limits.TIME_MS_MAX, earlier_runs))
+        return schedule
 
     def to_map(self) -> dict[str, Any]:
         """Return the fields that differ from their defaults."""
@@ -69,7 +69,10 @@ class ScheduleSpec:
     def build_task(self, name: str, id: bytes, time_ms: int, earlier_runs: Sequence[bytes] = ()) -> bytes:
         """Encode the task for the run at ``time_ms``. It waits until the ``earlier_runs`` have finished."""
         spec = parse(self.task)
+        # The headers tell the task which schedule submitted it, and for which time.
         headers = {**dict(spec.headers), CRON_HEADER: name, CRON_TIME_HEADER: str(time_ms)}
+        # The jitter, a random extra delay, is derived from the second half of the task's ID, so that all nodes compute
+        # the same value.
         random_bits = int.from_bytes(id[8:], "big")
         return encode(
             spec._replace(
@@ -136,7 +139,7 @@ def _check_task(name: str, value: object) -> None:
 
 
 def _check_for(form: Form | None) -> Callable[[str, object], None]:
-    """Return the validator for a schedule option of this form."""
+    """Return the function that validates a schedule option. ``form`` is the kind of value that the option takes."""
     match form:
         case Choice():
             return _choice_check(form.choices)

@@ -88,11 +88,15 @@ def explain(
         sentence = _explain_finished(
             txn, task, facts, is_visible, _explain_compensation(txn, task, now_ms, facts, is_visible)
         )
+    # Each of the following clauses is added only if it applies. This one tells that retries only replay a stored error.
     if state in (State.DEAD, State.SCHEDULED):
         sentence += _explain_replayed_error(facts)
+    # Name any steps that may have run twice.
     sentence += _explain_repeats(txn, task, facts)
+    # A divergence is a mismatch between the task's code and its step history, which had paused the task.
     if state is not State.WAITING and "divergence" in facts:
         sentence += f"; it is being tried again after a pause: {facts['divergence']['message']}"
+    # A task that is waiting, scheduled or pending is also affected by its queue's pause and limits.
     if state in queue_settings.LENGTH_STATES:
         sentence = _add_queue_conditions(txn, task, now_ms, sentence, facts)
     if unread := mailbox.read_summary(txn, id).unread:
@@ -107,7 +111,11 @@ def explain(
 
 
 def _explain_compensation(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:
-    """Return a clause about the compensation or rerun of a finished task's steps, or an empty string."""
+    """Return a clause about the compensation or rerun of a finished task's steps, or an empty string.
+
+    A compensation undoes a step's effect. In the header of the step history, ``is_undone`` means that the compensations
+    have started, and ``undo_ms`` is the time at which they will start, or 0.
+    """
     header = step_log.read_header(txn, task)
     if header.has_successor:
         # The rerun is now responsible for the steps' compensations, so this task will never run them.
@@ -123,24 +131,30 @@ def _explain_compensation(txn: ReadTxn, task: Task, now_ms: int, facts: WireFact
 
 
 def _explain_waiting(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:
-    """Describe why a task is waiting: it is paused, is an open promise, awaits a signal or other tasks, or sleeps."""
+    """Describe why a task is waiting: it is paused, is an open promise, awaits a signal or other tasks, or sleeps.
+
+    The supporting details are added to ``facts``.
+    """
+    # A durable task is paused if its code no longer matches its step history.
     if task.reason == Reason.DIVERGED:
         next_try = format_duration(max(0, task.due_ms - now_ms))
         return f"paused: {facts['divergence']['message']}; it is tried again in {next_try}"
+    # The task is a promise, such as an approval, that nobody has completed yet.
     if task.reason == Reason.UNANSWERED:
         return f"waiting: this promise was created {format_duration(max(0, now_ms - task.created_ms))} ago and is not completed yet"
-    until_ms = suspension_record.wake_time_ms(txn, task)
+    # The time at which a timer resumes the task, or None if it has no timer.
+    wake_time_ms = suspension_record.wake_time_ms(txn, task)
     if signals := suspension_record.awaited_signals(txn, task):
         facts["signals"] = list(signals[:LISTED_TASKS_MAX])
         sentence = f"waiting for signal {' or '.join(map(repr, facts['signals']))}"
         if dependency_edges.unresolved_edges(txn, task):
             sentence += f", and {_explain_dependencies(txn, task, now_ms, facts, is_visible)}"
-        if until_ms is not None:
-            sentence += f"; it resumes in {format_duration(max(0, until_ms - now_ms))} at the latest"
+        if wake_time_ms is not None:
+            sentence += f"; it resumes in {format_duration(max(0, wake_time_ms - now_ms))} at the latest"
         return sentence
-    if until_ms is None:
+    if wake_time_ms is None:
         return _explain_dependencies(txn, task, now_ms, facts, is_visible)
-    remaining = format_duration(max(0, until_ms - now_ms))
+    remaining = format_duration(max(0, wake_time_ms - now_ms))
     if not dependency_edges.unresolved_edges(txn, task):
         return f"waiting: sleeping for another {remaining}"
     return f"{_explain_dependencies(txn, task, now_ms, facts, is_visible)}; it resumes in {remaining} at the latest"
@@ -151,6 +165,7 @@ def _explain_dependencies(txn: ReadTxn, task: Task, now_ms: int, facts: WireFact
 
     Dependencies that the caller may not see are not named.
     """
+    # Each edge holds the ID of a dependency (the parent) and the outcome that it must have (the condition).
     unresolved = dependency_edges.unresolved_edges(txn, task)
     states = [(parent, condition, dependency_edges.read_state(txn, parent)[0]) for parent, condition in unresolved]
     unfinished = [
@@ -176,6 +191,7 @@ def _explain_dependencies(txn: ReadTxn, task: Task, now_ms: int, facts: WireFact
         promise = t.unpack(parent, parent_header)
         queue, type_ = queue_and_type(txn, promise)
         since = format_duration(max(0, now_ms - promise.created_ms))
+        # "question" is the field for the promise that the task is waiting for.
         facts["question"] = parent
         return f"waiting for promise {parent.hex()} ({type_!r} in queue {queue!r}, created {since} ago){others}"
     return f"waiting for {_describe_item(txn, parent)} to {_CONDITION_VERBS[condition]} (it is {state.name.lower()}){others}"
@@ -186,14 +202,17 @@ def _describe_item(txn: ReadTxn, id: bytes) -> str:
 
 
 def _explain_skipped(txn: ReadTxn, task: Task, facts: WireFacts, is_visible: VisibilityCheck) -> str:
+    """Describe which dependency caused a task to be skipped, unless the caller may not see that dependency."""
     cause = dependency_edges.read_skip_cause(txn, task.id)
     if cause is None:
         return "skipped"
+    # These are the dependency's ID, the outcome that the task required of it, and the state in which it ended.
     parent, condition, state = cause
     if is_visible is not None and not is_visible(parent):
         return f"skipped: it depends on {HIDDEN_TASK}"
     facts["skipped_by"] = [parent, ON_NAMES[condition], state.name.lower()]
     needs = f"it needed {_describe_item(txn, parent)} to {_CONDITION_VERBS[condition]}, but that dependency is {state.name.lower()}"
+    # The task was meant to handle a failure that did not happen.
     if task.reason == Reason.UNNEEDED:
         return f"skipped as unnecessary: {needs}"
     return f"skipped: {needs}; retrying the dependency also restores this task"
@@ -220,15 +239,22 @@ def _explain_scheduled(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) 
 def _explain_pending(
     txn: ReadTxn, task: Task, now_ms: int, workers: Container[tuple[str, ...]] | None, facts: WireFacts
 ) -> str:
-    """Describe why a pending task has not started: no suitable worker, a per-key limit, or tasks ahead of it."""
+    """Describe why a pending task has not started: no suitable worker, a per-key limit, or tasks ahead of it.
+
+    ``workers`` holds the ``(queue, type)`` pairs that connected workers serve, also extended by the features that those
+    workers support. With None, workers are not checked.
+    """
     queue_name, type_name = queue_and_type(txn, task)
     if workers is not None:
+        # A lane is a number that combines the task's type with the worker features that the task requires.
         _queue, lane = inputs.queue_and_lane(txn, task)
-        needed = required_features(lane)  # The worker features that the task needs, such as replaying steps.
-        is_served = (queue_name, type_name) in workers
-        has_worker = facts["has_worker"] = ((queue_name, type_name, *needed) in workers) if needed else is_served
-        if not has_worker and is_served:
-            missing = " and ".join([_FEATURE_DESCRIPTIONS[feature] for feature in needed])
+        needed_features = required_features(lane)  # The worker features that the task needs, such as replaying steps.
+        has_worker_for_type = (queue_name, type_name) in workers
+        has_worker = facts["has_worker"] = (
+            ((queue_name, type_name, *needed_features) in workers) if needed_features else has_worker_for_type
+        )
+        if not has_worker and has_worker_for_type:
+            missing = " and ".join([_FEATURE_DESCRIPTIONS[feature] for feature in needed_features])
             return f"pending: no connected worker for type {type_name!r} supports {missing}; upgrade tq on a worker"
         if not has_worker:
             return f"pending: no connected worker runs type {type_name!r} from queue {queue_name!r}"
@@ -239,12 +265,12 @@ def _explain_pending(
     # invert the priority, so that high priorities sort first.
     position = keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
     prefixes = [keys.READY_PAIR.pack(task.queue, number) for number in lanes_of(task.type)]
-    ahead = sum([len(txn.scan(Table.READY, prefix, prefix + position, AHEAD_MAX + 1)) for prefix in prefixes])
-    facts["ahead"] = min(ahead, AHEAD_MAX)
-    facts["ahead_is_more"] = ahead > AHEAD_MAX
-    if not ahead:
+    ahead_count = sum([len(txn.scan(Table.READY, prefix, prefix + position, AHEAD_MAX + 1)) for prefix in prefixes])
+    facts["ahead"] = min(ahead_count, AHEAD_MAX)
+    facts["ahead_is_more"] = ahead_count > AHEAD_MAX
+    if not ahead_count:
         return f"pending: the next task of type {type_name!r} in queue {queue_name!r}"
-    count_text = f"more than {AHEAD_MAX:,} tasks" if ahead > AHEAD_MAX else pluralize(ahead, "task")
+    count_text = f"more than {AHEAD_MAX:,} tasks" if ahead_count > AHEAD_MAX else pluralize(ahead_count, "task")
     return f"pending: queued behind {count_text} of type {type_name!r} in queue {queue_name!r}"
 
 
@@ -261,6 +287,7 @@ def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, sentence: str, 
     elif task.state is State.PENDING and (limit_text := _explain_queue_limit(txn, task, settings, now_ms, facts)):
         sentence = f"pending: {limit_text}"
     if settings.max_length is not None:
+        # The queue's length is the sum of its stored counters of waiting, scheduled and pending tasks.
         length = sum(keys.unpack_u64(txn.get(Table.COUNTS, key)) for key in queue_settings.length_keys(task.queue))
         facts["queue_length"], facts["queue_max_length"] = length, settings.max_length
         if length >= settings.max_length:
@@ -285,6 +312,7 @@ def _explain_key_limit(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) 
     settings = queue_settings.read(txn, task.queue)
     for id in limit_ids.counted_ids:  # The task's concurrency limit and rate limit.
         limit = key_limits.read_limit(txn, id, settings)
+        # Skip a limit that would allow another task to start.
         if limit.is_open(now_ms):
             continue
         if id == limit_ids.slots:  # This is the concurrency limit.
@@ -302,6 +330,7 @@ def _explain_key_limit(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) 
             return f"concurrency limit reached for key {key!r}: {limit.running:,} of {pluralize(max_count, 'slot')} in use{example}"
         rate = limit.effective_rate
         assert rate is not None, "a rate key blocks tasks but has no rate"
+        # ``moment_ns`` is the rate limiter's stored state, from which the next allowed start follows.
         opens_in_ms = max(0, rate.next_start_ms(limit.moment_ns) - now_ms)
         key, _ = spec.rate_key or ("", "")
         facts["limit"] = {"name": "rate_key", "value": key, "rate": str(rate), "opens_in_ms": opens_in_ms}
@@ -331,15 +360,18 @@ def _explain_queue_limit(
 
 
 def _explain_running(task: Task, now_ms: int) -> str:
-    since = format_duration(max(0, now_ms - task.started_ms))
-    where = f"running on {task.worker} for {since} (attempt {task.attempt} of {task.attempts_max})"
+    """Describe where and for how long a task has been running, and any pending cancellation."""
+    elapsed = format_duration(max(0, now_ms - task.started_ms))
+    sentence = f"running on {task.worker} for {elapsed} (attempt {task.attempt} of {task.attempts_max})"
     if task.is_cancelling:
-        return f"{where}; cancellation was requested, and the grace period ends in {format_duration(max(0, task.state_value - now_ms))}"
-    return where
+        # For a task that is being cancelled, ``state_value`` is the time at which its grace period ends.
+        return f"{sentence}; cancellation was requested, and the grace period ends in {format_duration(max(0, task.state_value - now_ms))}"
+    return sentence
 
 
 def _no_retry_reason(error: list[str] | None) -> str:
     """Return the reason for not retrying that the worker appended to the traceback, if any."""
+    # The worker gives the reason in the traceback's last line, after the prefix ``NOT_AGAIN`` ("Not tried again: ").
     last = error[ERROR_TRACEBACK].rstrip().rpartition("\n")[2] if error else ""
     return f": {last.removeprefix(NOT_AGAIN)}" if last.startswith(NOT_AGAIN) else ""
 
@@ -375,6 +407,7 @@ def _explain_finished(
             Reason.DEADLINE: f"its deadline passed {_describe_progress(task, facts, history.DEADLINE)}",
         }
         return f"dead: {causes[Reason(task.reason)]}{suffix}"
+    # A promise that an app created is recognized by its headers.
     if task.state is State.EXPIRED and not PROMISE_HEADERS.isdisjoint(dict(facts["headers"])):
         return "expired: this promise was not completed within its `expires_in` time"
     if task.state is State.EXPIRED:

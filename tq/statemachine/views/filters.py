@@ -152,17 +152,18 @@ class Filter:
         so that older nodes can apply the command whenever possible.
         """
         states = None if self.states is None else [int(state) for state in self.states]
-        state = states[0] if states is not None and len(states) == 1 else None
-        more: list[object] = [
-            states if state is None else None, self.id_prefix, self.worker, self.error,
+        # The oldest format has room for only one state. Several states go into a list among the added fields.
+        single_state = states[0] if states is not None and len(states) == 1 else None
+        added_fields: list[object] = [
+            states if single_state is None else None, self.id_prefix, self.worker, self.error,
             self.created_since_ms, self.created_before_ms, self.ended_since_ms,
         ]  # fmt: skip
-        first: list[object] = [state, self.queue, self.type, self.tag, self.ended_before_ms]
+        original_fields: list[object] = [single_state, self.queue, self.type, self.tag, self.ended_before_ms]
         if self.payload is not None:
-            return [*first, *more, self.place, self.payload]
+            return [*original_fields, *added_fields, self.place, self.payload]
         if self.place is not None:
-            return [*first, *more, self.place]
-        return first if more == [None] * len(more) else first + more
+            return [*original_fields, *added_fields, self.place]
+        return original_fields if added_fields == [None] * len(added_fields) else original_fields + added_fields
 
 
 class Matcher:
@@ -251,6 +252,7 @@ class Matcher:
         """Return whether the caller may see the task with this header."""
         if self._visible_queues is None:
             return True
+        # The header holds the queue as a 4-byte number. Finding its name needs a read, so the result is cached.
         number = raw[t.QUEUE_OFFSET : t.QUEUE_OFFSET + 4]
         cached = self._visibility_cache.get(number)
         if cached is None:
@@ -268,6 +270,8 @@ class Matcher:
           a worker.
         """
         has_history = raw[t.HISTORY_OFFSET : t.HISTORY_OFFSET + 4] != _NO_HISTORY
+        # ``_derives_errors_from_state`` means that a failed task without a history has an implied error, such as
+        # WorkerLost.
         has_error = has_history or (self._derives_errors_from_state and raw[t.STATE_OFFSET] in STATE_GROUPS["failed"])
         if (self._error is not None or self._location is not None) and not has_error:
             return False
@@ -293,6 +297,8 @@ class Matcher:
         The header identifies the worker of a running or completed task. For any other task, the latest attempt in the
         history is used. History rows for rejected stale reports are not attempts.
         """
+        # ``task.session`` is set if the header identifies a worker. The filter gives either a session ID or a worker
+        # name.
         if task.session:
             return task.session == self._session if self._session is not None else task.worker == self._worker
         if self._worker is None:
@@ -322,6 +328,7 @@ class Matcher:
         kind, _message, traceback = error
         if self._location is not None and error_location(traceback) != self._location:
             return False
+        # The filter may omit the class's module. ``_error_suffix`` is the filter's class name with a leading dot.
         return self._error is None or bool(kind == self._error or kind.endswith(self._error_suffix))
 
     def _read_history(self, task: t.Task) -> Iterator[list[Any]]:
@@ -360,6 +367,7 @@ def _encoded_variants(text: str) -> set[bytes]:
 
 
 def _contains_any(data: bytes, parts: set[bytes]) -> bool:
+    """Return whether ``data`` contains any of ``parts``, ignoring ASCII case. The parts must be in lower case."""
     lowered = data.lower()
     return any(part in lowered for part in parts)
 
@@ -402,7 +410,10 @@ def _check_time(field: str, value: Any) -> int | None:
 
 
 def _pack_range(since_ms: int | None, before_ms: int | None) -> tuple[bytes, bytes] | None:
-    """Pack a time range for comparison with header fields. It excludes 0, which means unset."""
+    """Pack a time range as two big-endian integers, which can be compared with the bytes of a stored task's times.
+
+    Return None if the range has no limits. The range starts at 1 or later, because a stored time of 0 means "not set".
+    """
     if since_ms is None and before_ms is None:
         return None
     return keys.pack_u64(max(1, since_ms or 0)), keys.pack_u64((1 << 63) if before_ms is None else before_ms)

@@ -35,12 +35,14 @@ async def read_body(request: Request) -> bytes:
         InvalidRequest: The body is incomplete or cannot be decompressed.
         Backpressure: The upload stalled while other uploads were waiting for memory.
     """
+    # All uploads share this memory budget. It cancels the scope below if this upload stalls while others wait.
     uploads: ReceiveBudget = request.app.state.uploads
     with anyio.CancelScope() as cancel_scope:
         try:
             return await _read_chunks(request, uploads, cancel_scope.cancel)
         finally:
             uploads.release(request)
+    # This line is reached only if the scope was cancelled.
     raise Backpressure(
         "the upload was aborted because it stalled while other uploads were waiting. Send the request again",
         retry_after=1,
@@ -103,6 +105,8 @@ class _Decompressor:
             except zlib.error as error:
                 raise self._build_error(str(error)) from None
             yield chunk
+            # Continue with the input that the output limit left unread, or with the input after the end of a gzip
+            # member.
             data = self._zlib.unconsumed_tail or self._zlib.unused_data
 
     def finish(self) -> None:

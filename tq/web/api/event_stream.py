@@ -46,20 +46,23 @@ class Feed:
         self, clients: ClientPool, feed_key: FeedKey, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
     ) -> None:
         """Subscribe, and buffer events until the feed is cancelled or fails. A failure is stored in ``error``."""
-        key, subscription = feed_key
+        api_key, subscription = feed_key
         is_started = False
         try:
             with self.scope:
                 async with (
-                    clients.borrow(key, long_poll=True) as pooled,
+                    clients.borrow(api_key, long_poll=True) as pooled,
                     pooled.client.events(subscription.id, after=after, **subscription.filters) as events,
                 ):
                     is_started = True
                     task_status.started()
                     async for event in events:
+                        # ``events.complete`` becomes False once the broker reports that the subscription has missed
+                        # events.
                         self.add(event, is_complete=events.complete)
         except TqError as error:
             self.error = error
+        # Let the caller continue even if subscribing failed. It then finds the failure in ``error``.
         if not is_started:
             task_status.started()
         self._notify_readers()
@@ -135,6 +138,7 @@ class FeedRegistry:
                 # The feed can advance during every yield, so each iteration checks the buffer's position again.
                 oldest_index = feed.total_count - len(feed.buffer)
                 if next_index < feed.total_count:
+                    # ``gap_index`` is the first event after the broker itself reported lost events.
                     has_lost_events = next_index < oldest_index or next_index == feed.gap_index
                     next_index = max(next_index, oldest_index)
                     event = feed.buffer[next_index - oldest_index]
@@ -165,4 +169,5 @@ def encode_event(event: TaskEvent) -> bytes:
 
 def encode_error_event(error: TqError) -> bytes:
     """Encode the ``error`` event that ends a failed stream."""
+    # ``build_problem`` returns the HTTP status and the JSON error document. Only the document is sent.
     return b"event: error\ndata: %s\n\n" % dumps(build_problem(error)[1])

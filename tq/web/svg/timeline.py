@@ -110,21 +110,22 @@ class Timeline:
 
 
 def build_timeline(rows: Sequence[Row]) -> Timeline | None:
-    """Lay out the rows in starting order, or return None if no row has a span.
+    """Lay out the rows on one time axis, or return None if no row has a span.
 
-    At most ``ROWS_MAX`` rows are kept: first the pinned rows, and then the longest.
+    At most ``ROWS_MAX`` rows are kept. Rows that the caller has marked as important (``is_pinned``) are chosen first,
+    and then the longest. The kept rows are ordered by the start of their last span.
     """
     drawable = [row for row in rows if row.spans]
     by_priority = sorted(range(len(drawable)), key=lambda n: (not drawable[n].is_pinned, -drawable[n].duration_s))
     shown_rows = [drawable[n] for n in sorted(by_priority[:ROWS_MAX])]
     if not shown_rows:
         return None
-    since = min(row.spans[0].start for row in shown_rows)
-    duration_s = max(max(row.spans[-1].end for row in shown_rows) - since, 0.001)
+    first_start = min(row.spans[0].start for row in shown_rows)
+    duration_s = max(max(row.spans[-1].end for row in shown_rows) - first_start, 0.001)
 
     def place_bar(span: Span) -> Bar:
         width = max(BAR_WIDTH_MIN, WIDTH * (span.end - span.start) / duration_s)
-        return Bar(span, min(WIDTH * (span.start - since) / duration_s, WIDTH - width), width)
+        return Bar(span, min(WIDTH * (span.start - first_start) / duration_s, WIDTH - width), width)
 
     shown_rows.sort(key=lambda row: (row.spans[-1].start, row.spans[-1].end))
     return Timeline([(row, [place_bar(span) for span in row.spans]) for row in shown_rows], duration_s, len(rows))
@@ -145,13 +146,14 @@ def _build_row(task: TaskInfo, by_id: Mapping[str, TaskInfo], now: float) -> Row
     created = task.created_at or now
     end = max(created, task.ended_at or now)
     parents = [by_id[id] for id, _on in task.depends_on if id in by_id]
+    # The task became ready when the last of its dependencies finished.
     ready = min(end, max([created, *[parent.ended_at or now for parent in parents]]))
     is_group = task.members is not None
     started = None if task.state in NOT_STARTED_STATES else task.started_at
     if is_group:
         started = ready
-    has_waited = ready > created or any(parent.ended_at is None for parent in parents)
-    spans = [Span("after", created, ready, _list_dependency_names(parents))] if has_waited else []
+    has_dependency_span = ready > created or any(parent.ended_at is None for parent in parents)
+    spans = [Span("after", created, ready, _list_dependency_names(parents))] if has_dependency_span else []
     if started is None:
         # An empty queued span is added only if the row would otherwise have no span at all.
         spans += [Span("waited", ready, end)] if end > ready or not spans else []

@@ -50,6 +50,7 @@ async def load_page(
         group, explanation, page = await gather(
             lambda: client.group(id),
             lambda: client.explain(id),
+            # ``NO_PARTS`` omits each member's payload, result and attempts.
             lambda: client.group_members(id, parts=NO_PARTS, limit=GRAPH_MEMBERS_MAX + 1, cursor=decode_cursor(cursor)),
         )
     fits_on_one_page = cursor is None and page.cursor is None
@@ -74,6 +75,7 @@ async def load_page(
 
 
 async def _fetch_member(client: AsyncClient, id: str) -> TaskInfo | None:
+    """Return a task with its result but without its payload, or None if it cannot be fetched."""
     return await fetch_or_none(client.get(id, parts=PART_RESULT))
 
 
@@ -84,19 +86,25 @@ async def _find_dependents(client: AsyncClient, id: str, facts: ExplainFacts) ->
     because of it. The other dependents are found by ID. IDs start with a timestamp, so the tasks that were submitted
     together with the group share its ID prefix.
     """
-    indexed = await gather(*[partial(_fetch_member, client, task_id) for task_id, _ in facts.get("dependents", ())])
+    listed_dependents = await gather(
+        *[partial(_fetch_member, client, task_id) for task_id, _ in facts.get("dependents", ())]
+    )
     page = await client.list(id_prefix=id[:ID_TIME_CHARS], limit=GRAPH_MEMBERS_MAX)
     by_id = {task.id: task for task in page.tasks if id in dict(task.depends_on)}
-    by_id |= {task.id: task for task in indexed if task is not None}
+    by_id |= {task.id: task for task in listed_dependents if task is not None}
     return [by_id[task_id] for task_id in sorted(by_id)[:DEPENDENTS_MAX]]
 
 
 async def _count_types(client: AsyncClient, id: str) -> tuple[list[tuple[str, int]], int]:
-    """Return the member counts of the most common task types, and how many members were counted within the limits."""
+    """Return the member counts of the most common task types, and the total number of members that were counted.
+
+    Counting stops after ``COUNT_TIMEOUT_S`` or about ``COUNTED_MAX`` members, so a large group is only partly counted.
+    """
     counts: Counter[str] = Counter()
     cursor = None
     with anyio.move_on_after(COUNT_TIMEOUT_S):
         while True:
+            # ``NO_PARTS`` omits each member's payload, result and attempts.
             page = await client.group_members(id, parts=NO_PARTS, limit=GRAPH_MEMBERS_MAX, cursor=cursor)
             counts.update(member.type for member in page.tasks)
             cursor = page.cursor

@@ -115,8 +115,9 @@ class PrefetchQueue:
         return None
 
     def remove(self, fence: int) -> RunningAttempt | None:
-        """Remove and return an attempt, or return None if it has already started or been removed."""
+        """Remove and return the attempt with the fencing token ``fence``, or None if it has started or been removed."""
         entry = self._by_fence.pop(fence, None)
+        # An entry is ``(time of arrival, attempt)``.
         return None if entry is None else entry[1]
 
     def remove_older(self, before_ms: int) -> list[RunningAttempt]:
@@ -126,6 +127,7 @@ class PrefetchQueue:
 
     @property
     def wake_ms(self) -> int | None:
-        """The time at which the oldest attempt must be released, or None if the queue is empty."""
+        """The time at which the oldest attempt has waited too long and must be returned to the broker, or None."""
         entries = list(self._by_fence.values())  # Copy atomically, because other threads remove entries.
+        # The entries are ``(time of arrival, attempt)``, oldest first.
         return entries[0][0] + HOLD_MS_MAX if entries else None

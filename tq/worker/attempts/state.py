@@ -71,7 +71,11 @@ class Channel(Protocol):
         """Send the context's latest progress report soon."""
         ...
 
-    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None: ...
+    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
+        """Send a task's checkpoint to the broker. ``number`` is the request's sequence number, which a resend keeps.
+
+        ``done`` is called with None once the checkpoint is stored, or with the error.
+        """
 
     def fetch_page(
         self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
@@ -84,7 +88,10 @@ class Channel(Protocol):
         ...
 
     def suspend(self, context: Context) -> None:
-        """Note that the task is suspended, so that its function is stopped if it keeps running."""
+        """Tell the worker that a durable task has been suspended.
+
+        The task's function should now end by itself. If it keeps running, the worker stops it.
+        """
         ...
 
     def now_ms(self) -> int:
@@ -97,7 +104,11 @@ class Channel(Protocol):
         ...
 
     def has_backlog(self) -> bool:
-        """Return whether tasks are known to be queued for this worker. Not called if ``suspend_after_ms`` is 0."""
+        """Return whether other tasks are known to be queued for this worker.
+
+        A durable task that is only waiting may then be suspended early, to free its slot. This method is not called if
+        ``suspend_after_ms`` is 0.
+        """
         ...
 
     @property
@@ -152,10 +163,18 @@ class AttemptState(OldContextNames):
 
     @property
     def latest_progress(self) -> ProgressReport | None:
+        """The task's latest progress report, or None if it has made none.
+
+        The report is in ``_side_state``, an object for rarely needed state that is created on first use.
+        """
         return None if self._side_state is None else self._side_state.progress
 
     @property
     def log_capture(self) -> LogCapture | None:
+        """The attempt's latest log lines, or None if it has logged nothing.
+
+        They are in ``_side_state``, an object for rarely needed state that is created on first use.
+        """
         return None if self._side_state is None else self._side_state.log_capture
 
     def has_submitted(self, noted: EarlySubmission) -> None:
@@ -173,7 +192,11 @@ class AttemptState(OldContextNames):
                 self.early_submissions.append(noted)
 
     def take_early_submissions(self) -> list[EarlySubmission]:
-        """Return and forget the submissions that the task made before its first step."""
+        """Return and forget the submissions that the task made before its first step.
+
+        The caller adds them to the task's new step history, so that a replay does not repeat them.
+        """
+        # The lock keeps another thread of the task from adding a submission in between.
         with LAZY_INIT_LOCK:
             submissions, self.early_submissions = self.early_submissions, None
             return submissions or []

@@ -26,6 +26,10 @@ def recommend_durable_task(context: Context) -> None:
 
 
 def warn_shared_method(context: Context, name: str) -> None:
+    """Warn that a task calls the step method ``name`` without arguments on more than one object.
+
+    Only their order tells such calls apart, so a replay could give one object the stored result of another.
+    """
     _get_log().warning(
         "step method is called on several objects without a key",
         id=context.id,

@@ -22,6 +22,7 @@ class ForkedProcess:
         self._exit_socket = exit_socket
 
     def poll(self) -> int | None:
+        """Return the exit code without waiting, or None if the process is still running."""
         return self._read_exit_code(0)
 
     def wait(self, timeout: float | None = None) -> int:

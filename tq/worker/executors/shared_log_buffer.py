@@ -34,12 +34,14 @@ class RingWriter:
             self._memory = mmap.mmap(descriptor, RING_BYTES)
         finally:
             os.close(descriptor)
+        # Numbers the lines. A line's number selects its slot in the ring, and lets the reader restore the order.
         self._sequence = count()
 
     def write(self, fence: int, line: str, dropped: int) -> None:
-        """Write an attempt's log line over the oldest slot of the ring, with a checksum that reveals a partial write.
+        """Write a log line over the oldest slot of the ring, with a checksum that reveals a partial write.
 
-        ``dropped`` counts the lines that the rate limit has dropped. A process that a handler forked writes nothing.
+        The fencing token ``fence`` identifies the attempt, and ``dropped`` counts its lines that the log rate limit has
+        dropped. A process that a handler forked writes nothing, because it would overwrite the slots of its parent.
         """
         if forks.is_forked():
             return

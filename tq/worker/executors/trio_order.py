@@ -23,12 +23,17 @@ _timer_numbers = count()
 
 
 class _AlwaysReverse:
-    """Stands in for trio's generator. Trio runs a batch from its end, and reverses it first if the number is low."""
+    """A replacement for trio's random number generator that makes trio reverse every batch of ready tasks.
+
+    Trio runs a batch from its end, so a reversed batch runs in the order in which its tasks became ready.
+    """
 
     def random(self) -> float:
+        """Return 0, because trio reverses a batch only if this number is below 0.5."""
         return 0.0
 
     def __getattr__(self, name: str) -> object:
+        """Forward every other attribute to trio's original random number generator."""
         return getattr(_TRIO_RANDOM, name)
 
 
@@ -69,6 +74,7 @@ def fifo_scheduling() -> Iterator[None]:
     if not (hasattr(_run, "_r") and hasattr(_run, "_ALLOW_DETERMINISTIC_SCHEDULING")):
         yield
         return
+    # If the second setting were True, trio would shuffle each batch instead of reversing it, so it is turned off.
     before = _run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING
     _run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING = _AlwaysReverse(), False  # type: ignore[misc,assignment]
     try:

@@ -56,6 +56,7 @@ class WorkerProcessState:
 
     def __init__(self) -> None:
         self._limits = SavedLimits()
+        # The device and inode of stdin, stdout and stderr, which later show whether they are still the same files.
         self._identities = [_file_identity(number) for number in range(len(STREAMS))]
 
     def restore(self) -> list[str]:
@@ -67,6 +68,7 @@ class WorkerProcessState:
         restored = self._limits.restore()
         for fd, name in enumerate(STREAMS):
             if getattr(getattr(sys, name), "closed", False):
+                # A file's identity is its device and inode. Descriptor 0 is stdin, the only input.
                 is_original = self._identities[fd] is not None and _file_identity(fd) == self._identities[fd]
                 setattr(sys, name, _open_stream(fd if is_original else os.open(os.devnull, os.O_RDWR), is_input=not fd))
                 restored.append(f"sys.{name}")
@@ -77,14 +79,18 @@ class ChildProcessState(ProcessState):
     """The state of a child process. Call ``restore`` on its main thread, between tasks."""
 
     def __init__(self) -> None:
+        """Save the state of this process, so that ``restore`` can undo each task's changes to it."""
         super().__init__()
         self.limits = SavedLimits()
+        # ``SETTINGS`` has a getter and a setter for simple settings such as the locale.
         self._settings = [get() for get, _set in SETTINGS]
         self._warning_filters = list(warnings.filters)
         self._path = list(sys.path)
         self._signals = {number: signal.getsignal(number) for number in RESTORED_SIGNALS}
-        self._raw_environ = dict(os.environb)  # Comparing bytes is three times as fast.
+        # The environment as bytes, which can be checked for changes three times as fast as strings.
+        self._raw_environ = dict(os.environb)
         self._streams = {name: getattr(sys, name) for name in STREAMS}
+        # Duplicates of descriptors 0, 1 and 2, in case a task closes or redirects them.
         self._fd_backups = [_back_up_fd(number) for number in range(len(STREAMS))]
 
     def restore(self) -> None:
@@ -121,8 +127,10 @@ class ChildProcessState(ProcessState):
                 os.environ[name] = value
 
     def _restore_signals(self) -> None:
+        """Cancel any alarm, and put back the saved signal handlers that a task has replaced."""
         signal.alarm(0)  # A pending alarm would interrupt the next task.
         for number, handler in self._signals.items():
+            # None stands for a handler that was not installed from Python, which Python cannot put back.
             if handler is not None and signal.getsignal(number) is not handler:
                 signal.signal(number, handler)
 
@@ -130,6 +138,8 @@ class ChildProcessState(ProcessState):
         """Point stdin, stdout and stderr back at their original files, reopen closed ones, and flush the outputs."""
         for fd, (name, stream) in enumerate(self._streams.items()):
             backup = self._fd_backups[fd]
+            # A file's identity is its device and inode. If that has changed, the task closed or redirected the
+            # descriptor.
             if backup is not None and _file_identity(fd) != backup.identity:
                 backup.restore(fd)
             if stream is None:
@@ -138,6 +148,7 @@ class ChildProcessState(ProcessState):
                 stream = self._streams[name] = _open_stream(fd, is_input=not fd)
             if getattr(sys, name) is not stream:
                 setattr(sys, name, stream)
+            # Descriptor 0 is stdin, which needs no flush.
             if fd:
                 _flush(stream)
 

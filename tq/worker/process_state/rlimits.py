@@ -35,6 +35,7 @@ class SavedLimits:
         for name, kind in RLIMITS.items():
             soft, hard = resource.getrlimit(kind)
             if _is_less(soft, self._soft_limits[name]):
+                # A process cannot raise its hard limit again, so the soft limit can be restored only up to that value.
                 if _is_less(hard, self._soft_limits[name]):
                     self.is_unrestorable = True
                     self._soft_limits[name] = hard
