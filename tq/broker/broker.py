@@ -108,10 +108,13 @@ class Broker:
         self.clock = clock
         self.request_tick: Callable[[], None] = _noop  # The driver sets this to interrupt an idle wait.
         self.connections: dict[Connection, None] = {}
-        self.unflushed: dict[Connection, None] = {}  # Both are ordered so that simulations are reproducible.
+        # The connections that have responses waiting to be written. Both dicts serve as ordered sets, so that
+        # simulations are reproducible.
+        self.unflushed: dict[Connection, None] = {}
         self._relayed_with_requests: dict[Connection, None] = {}  # Relayed connections with unhandled requests.
         self._was_removed = False
-        self._relay_deadline_s: float | None = None  # When this turn's time for relayed requests ends.
+        # The end of the time that relayed requests may use in this iteration of the event loop.
+        self._relay_deadline_s: float | None = None
         self.deadlines = Deadlines(clock, lambda: self.request_tick())
         self.router = Router(config, node, clock)
         log = structlog.get_logger("tq.broker").bind(node=config.node.id)
@@ -224,6 +227,8 @@ class Broker:
             if connection is not None:
                 self._relayed_with_requests[connection] = None
                 self._serve_relayed()
+        # A notice is a one-way message. It announces a node's address, asks to join the cluster, or reports whether a
+        # member can reach a joining node.
         elif notices.is_notice(Notice.ADDRESS, message):
             self.remote_nodes.address_announcer.on_notice(peer, message)
         elif notices.is_notice(Notice.JOIN_REQUEST, message):
@@ -255,6 +260,7 @@ class Broker:
             # This node may be partitioned, so let its clients try another one.
             self.remote_nodes.relay.on_leader_changed(None)
         self.leadership.disk_watch.run_once()
+        # While the disk is nearly full, keep less of the log for lagging peers.
         self.node.limit_log_size(self.leadership.disk_watch.log_bytes_max)
         self.remote_nodes.clock_skew.run_once()
         self._key_expiry.run_once()
@@ -266,7 +272,11 @@ class Broker:
         self.flush()
 
     def rate_limit_delay_ms(self) -> float:
-        """Return the expected time until ``advance_rate_limits`` has work to do."""
+        """Return how long it will take until a rate limit may let a blocked task start.
+
+        The result is at least ``RATE_LIMIT_TICK_MS``, which limits how often the caller checks. It is infinite unless
+        this node is serving as the leader.
+        """
         return max(RATE_LIMIT_TICK_MS, self.leadership.timers.rate_limit_delay_ms()) if self.is_serving else math.inf
 
     def advance_rate_limits(self) -> None:
@@ -285,6 +295,8 @@ class Broker:
         A busy node ticks every ``TICK_MS``. Wakeups are the main cost of an idle node, so it waits until its next
         deadline or timer, for at most ``IDLE_TICK_MS``.
         """
+        # ``leases`` are the running tasks, ``relay`` forwards requests to the leader, and ``held`` are the requests
+        # that are waiting for a leader.
         is_idle = (
             self.replica.is_idle
             and not len(self.leadership.leases)
@@ -306,9 +318,12 @@ class Broker:
 
     def receive_data(self, connection: Connection, data: bytes) -> bool:
         """Handle bytes from an authenticated client. Return False at the end of the stream."""
+        # ``fast_path`` handles the requests. If this is the only active client, it also proposes their commands
+        # immediately instead of waiting for a batch.
         return self.leadership.fast_path.receive_data(self, connection, data)
 
     def handle_request(self, requester: Requester, message: m.Message) -> None:
+        """Count a client's request, and pass it to the dispatcher, which handles it or forwards it to the leader."""
         self.statistics.counters.requests += 1
         self.dispatcher.dispatch(requester, message)
 
@@ -360,6 +375,7 @@ class Broker:
     def is_idle(self) -> bool:
         """Whether nothing is in flight or unsent, so that a stopping broker can exit."""
         is_written = all(connection.unsent_bytes == 0 for connection in self.connections)
+        # ``chunked_replies`` is false when no large response is being computed.
         return (
             is_written
             and self.leadership.proposer.is_idle
@@ -385,14 +401,17 @@ class Broker:
 
     @property
     def txn(self) -> ReadTxn:
+        """The transaction for reading this node's current state from the store."""
         return self.replica.applier.txn
 
     @property
     def applied_index(self) -> int:
+        """The index of the last log entry that this node has applied."""
         return self.replica.applier.applied_index
 
     @property
     def is_serving(self) -> bool:
+        """Whether this node is the leader and is ready for requests, having applied all entries of earlier terms."""
         return self.router.is_serving
 
     # ---- internals ---------------------------------------------------------------------------------
@@ -430,6 +449,8 @@ class Broker:
     def _on_status_received(self, peer: str, status: dict[str, Any]) -> None:
         """Pass another node's status report to the components that use it."""
         self.status.peer_reports[peer] = cast("NodeStatus", status)
+        # Two fields are meant for other components, so they are removed from the stored report: the log formats that
+        # the node can read, and when each API key was last used.
         self.remote_nodes.format_gate.on_report(peer, status.pop(FORMATS_FIELD, None))
         self.authenticator.merge_last_used(status.pop(KEYS_USED_FIELD, {}))
         self.remote_nodes.clock_skew.on_report(peer, status["wall_ms"])
@@ -452,12 +473,14 @@ class Broker:
             self.leadership.proposer.on_applied(entry.term, entry.index, [])
             self.replica.waits.on_index_applied(entry.index)
             return
+        # Log time is the clock for the timestamps of log entries. It must not fall behind an applied entry.
         self.replica.log_time.observe(applied.time_ms)
         self.replica.warn_if_settings_differ()
         if self.is_serving:
             self.leadership.update_leases(applied)
         self.leadership.proposer.on_applied(entry.term, entry.index, applied.responses)
         self.flush()  # Send the responses first, so that callers do not wait for the work below.
+        # Wake the requests that are waiting for this log index or for a task, and send the events to subscribers.
         self.replica.waits.on_applied(entry.index, applied.events)
         self.replica.events.on_applied(applied)
         self.statistics.on_applied(applied)
@@ -496,6 +519,7 @@ class Broker:
             if self._relay_deadline_s is None:
                 self._relay_deadline_s = now_s + TURN_S
             elif now_s >= self._relay_deadline_s:
+                # The time is used up. Request another turn for the remaining requests.
                 self._context.wake()
                 return
             connection = next(iter(self._relayed_with_requests))

@@ -72,6 +72,8 @@ def main(config: Config) -> int:
     raise_open_file_limit()
     failures: list[TqError] = []
     try:
+        # ``serve`` returns True if the node was removed from its cluster. The node then starts again as a new, empty
+        # one.
         while trio.run(serve, config):
             reset_removed_node(config)
     except* TqError as group:
@@ -86,6 +88,7 @@ def main(config: Config) -> int:
 
 def reset_removed_node(config: Config) -> None:
     """Move a removed node's files aside, so that it can be added again. Raise StorageFailed if the disk fails."""
+    # The node has already run on this directory, so skip the check for a network file system.
     disk = open_disk(config.node.data_dir, may_be_remote=True)
     try:
         record = bootstrap.read_identity(disk)
@@ -125,8 +128,10 @@ async def serve(config: Config) -> bool:
         # ``is_tight`` prevents this call from allocating a new one.
         DiskReserve(disk).adjust(disk.free_bytes(), disk.reserved_bytes, is_tight=True)
         node_ids = [entry.id for entry in config.cluster.peers]
+        # Divide the process's open file limit among the kinds of connections.
         budget = process_budget(config.limits.connections_max, max(0, len(node_ids) - 1))
         connection_limits = ConnectionLimits(budget.clients, budget.handshakes, config.limits.connections_address_max)
+        # If a reset of the data directory was interrupted, finish moving the old files aside.
         rebuild.resume(disk, random)
         identity = Identity(
             disk, random, node_id=config.node.id, peers=node_ids, has_journal=has_journal(disk),
@@ -233,6 +238,7 @@ class BrokerProcess:
         if self.identity.is_formed:
             return
         async with trio.open_nursery() as nursery:
+            # A new node first waits for a while to hear from its peers, and only then agrees to form a new cluster.
             nursery.start_soon(self._allow_new_cluster_after_delay)
             await self._reject_clients_until(peers, peers.wait_until_formed, lambda: self.identity.bootstrap_obstacle)
             nursery.cancel_scope.cancel()
@@ -308,6 +314,7 @@ class BrokerProcess:
         with ExitStack() as stack:
             store = LmdbStore.open(self.disk, STORE_DIRECTORY, self.clock, needs_copy_support=self.peers is not None)
             stack.callback(store.close)
+            # A crash may have interrupted the installation of a snapshot from the leader.
             await _finish_installation(self.disk, store)
             sync = new_sync(config.storage.sync, self.clock)
             try:
@@ -344,6 +351,7 @@ class BrokerProcess:
             stack.callback(broker.replica.snapshots.close)
             stack.callback(broker.authenticator.password_checker.close)
             stack.callback(broker.replica.backups.close)
+            # Exclude the objects created so far from garbage collection, which shortens its pauses.
             _freeze_garbage()
             self._log_start(broker)
             stack.callback(self._detach_broker)
@@ -418,6 +426,7 @@ class BrokerProcess:
         self.systemd.unwatch()
         self.endpoints.routes.clear()
         self.endpoints.routes.update(_bootstrap_routes(self.identity))
+        # API keys can no longer be validated, so use the rule that denies access whenever they are required.
         self.endpoints.visible_queues = self._visible_queues_without_broker
 
     def _visible_queues_without_broker(self, _key: object) -> QueueScope | None:
@@ -428,6 +437,9 @@ class BrokerProcess:
         return None if self.config.requires_api_keys else ALL_QUEUES
 
     def _new_broker(self, store: LmdbStore, node: Node) -> Broker:
+        """Create the broker for this store and Raft node. ``peers`` is None on a single node, which has no cluster
+        secret and sends no messages to other nodes.
+        """
         cluster_id = self.identity.cluster_id
         assert cluster_id is not None
         send = send_nowhere if self.peers is None else self.peers.table.send
@@ -453,7 +465,10 @@ async def _finish_installation(disk: RealDisk, store: LmdbStore) -> None:
 
 
 def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:
-    """Open and lock the data directory. Raise ConfigError if another broker is using it."""
+    """Open and lock the data directory. Raise ConfigError if another broker is using it.
+
+    A new data directory on a network file system is rejected unless ``may_be_remote`` is true.
+    """
     try:
         disk = RealDisk(data_dir, may_be_remote=may_be_remote)
         disk.lock()
@@ -512,7 +527,7 @@ async def _accept(
 
 
 async def _handle_stop_signals(signals: AsyncIterator[int], process: BrokerProcess) -> None:
-    """Request a graceful shutdown on the first signal, and stop waiting on the second."""
+    """Request a graceful shutdown on the first signal. On a later one, force it to end without waiting for requests."""
     async for _signal in signals:
         process.is_stop_forced = process.stopping.is_set()
         process.stopping.set()
@@ -618,6 +633,8 @@ def _broker_routes(broker: Broker) -> health.Routes:
 
     def metrics(request: health.HttpRequest) -> Generator[None, None, health.HttpResponse]:
         encoder = Encoder(request.accept)
+        # Rendering yields between chunks, so that other clients are served. ``request.visible`` has the queues that the
+        # caller may see.
         body = yield from render_metrics(encoder, broker.statistics, broker.status, broker.leadership, request.visible)
         return 200, encoder.content_type, body
 

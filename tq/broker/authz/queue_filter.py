@@ -100,6 +100,7 @@ def redact_task(txn: ReadTxn, requester: Requester, task: ViewT) -> ViewT:
     if task["group"] is not None and not is_task_visible(txn, requester, task["group"]):
         task["group"] = None
     if "depends_on" in task:
+        # Each edge starts with the ID of the task that this one depends on.
         task["depends_on"] = [edge for edge in task["depends_on"] if is_task_visible(txn, requester, edge[0])]
     return task
 
@@ -114,6 +115,7 @@ def redact_errors(txn: ReadTxn, requester: Requester, items: Items) -> Items:
         for reference, id in _TASK_REFERENCE.findall(error[ERROR_MESSAGE]):
             if not is_task_visible(txn, requester, bytes.fromhex(id)):
                 error[ERROR_MESSAGE] = error[ERROR_MESSAGE].replace(reference, HIDDEN_TASK)
+                # The error's details may also contain the hidden task's ID.
                 error[ERROR_DETAIL] = {}
     return items
 
@@ -156,6 +158,7 @@ def find_hidden_leases(
 
 
 def _not_found(id: bytes) -> NotFound:
+    """Build the error for a hidden task. It is the same as for an ID that never existed, so it reveals nothing."""
     return NotFound(f"there is no task {id.hex()}", detail={"purged": False})
 
 
@@ -260,6 +263,7 @@ def find_hidden_specs(
         submitted_ids.add(task.id)
         if task.depends_on:
             parents[position] = [parent for parent, _on in task.depends_on]
+    # Check the dependencies (parents). Those in this same submission are not stored yet, and need no check.
     for position, parent_ids in parents.items():
         errors = find_hidden_tasks(txn, requester, [parent for parent in parent_ids if parent not in submitted_ids])
         if errors:

@@ -49,6 +49,7 @@ def check_message(message: m.Message) -> None:
 
 def check_specs(specs: Sequence[bytes]) -> dict[int, TqError]:
     """Return an error, by position, for each encoded task that contains a secret outside its payload."""
+    # Every tq secret starts with one of two prefixes, so a quick search for them avoids parsing most tasks.
     return {
         position: error
         for position, raw in enumerate(specs)

@@ -56,6 +56,7 @@ class RemoteNodes:
         self.clock_skew = ClockSkewMonitor(
             context.clock, peer_ids, context.peer_voter_ids, self.status_fanout.request_status, self._log_clock_change
         )  # fmt: skip
+        # The gate allows a newer log format only once all voters support it. ``load`` reads the format that is in use.
         self.format_gate = FormatGate(
             context.id, lambda: node.membership.members, lambda: load(context.store.txn), self.status_fanout.request_status
         )  # fmt: skip

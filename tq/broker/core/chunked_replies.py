@@ -132,14 +132,19 @@ class ChunkedReplies:
 
     @property
     def has_runnable_work(self) -> bool:
-        """Whether any job can make progress now."""
+        """Whether any unfinished response (job) can make progress now.
+
+        ``_poll_deadline`` is set only while all jobs are waiting for clients to read their output.
+        """
         return bool(self._jobs) and self._poll_deadline is None
 
     def _on_poll_deadline(self) -> None:
+        """Wake the event loop, so that it checks again whether a response that waits for its client can continue."""
         self._poll_deadline = None
         self._wake()
 
     def __len__(self) -> int:
+        """Return the number of unfinished responses."""
         return len(self._jobs)
 
     def _send_when_possible(
@@ -180,6 +185,7 @@ class ChunkedReplies:
                     return False
                 self._immediate_work += SHORT_REPLIES_PER_TURN
         self._jobs.append((requester, chunks))
+        # Wake the event loop, which runs the queued jobs.
         self._wake()
         return True
 
@@ -208,6 +214,8 @@ class UnreadReplies:
         total, now_ms = 0, self._clock.monotonic_ms()
         for requester, (unread_bytes, _since_ms) in list(self._readers.items()):
             total += requester.unsent_bytes
+            # A client with little unread output no longer needs to be tracked. For any other client, a changed amount
+            # counts as progress.
             if requester.unsent_bytes <= LARGE_BYTES:
                 del self._readers[requester]
             elif requester.unsent_bytes != unread_bytes:

@@ -107,6 +107,7 @@ class ApiKeyHandlers:
                 "filter", fields, "by and what must be strings, and since_ms must be a time in milliseconds"
             )
         replica, now_ms = self._replica, self._replica.log_time.now_ms()
+        # ``before`` is the cursor for paging: only rows with a lower number are read.
         rows, before = audit.read_page(replica.txn, now_ms, message.before, audit.AuditFilter(by, action, since_ms))
         for row in rows:  # An older version may have recorded a pasted secret.
             row["facts"] = mask_values(row["facts"])
@@ -118,7 +119,9 @@ def _build_command(change: str, arguments: dict[str, Any], actor: str) -> comman
     cls, defaults = _COMMANDS[change]
     if not arguments.keys() <= defaults.keys():
         raise InvalidRequest.of("arguments", sorted(arguments), f"{change} accepts only {', '.join(defaults)}")
+    # ``defaults`` lists the command's fields in order, and the merge keeps that order.
     values = list((defaults | arguments).values())
+    # A new key also records who created it.
     if change == "create":
         values.append(actor[: limits.KEY_CHARS_MAX])
     command: commands.Command = cls(*values)

@@ -71,6 +71,7 @@ class WorkerHandlers:
         self._leadership.propose(
             commands.SessionOpen(*fields) if key_id is None else commands.KeySessionOpen(*fields, key_id),
             operations=1,
+            # This estimates the command's size in bytes, with 64 for its other fields.
             size=64 + text_bytes(types) + text_bytes(queues),
             done=make_responder(requester, message.rid, reply),
         )
@@ -153,11 +154,13 @@ class WorkerHandlers:
         """
         session = message.session
         worker = self._touch_session(session)
+        # Remember the worker's connection, on which the broker pushes cancellations to it.
         self._leadership.lease_holders.set_connection(session, requester)
         queues = tuple(message.queues) or worker.queues
         fields, slots = (session, message.seq, list(queues), message.max_n), message.slots
         # A worker that prefetches also reports how many tasks it can start now (``slots``), which needs ``ClaimAhead``.
         claim = commands.Claim(*fields) if slots is None else commands.ClaimAhead(*fields, slots)
+        # ``with_waits`` asks for the time that each granted task spent in its queue.
         self._leadership.claims.claim(
             requester, message.rid, claim, queues, worker.types, message.wait_ms, with_waits=message.with_waits
         )
@@ -168,6 +171,7 @@ class WorkerHandlers:
         A request that is waiting, for example for a result, ends with an error. If the request was a worker's claim,
         any tasks that it was granted are released.
         """
+        # A waiting request has a callback in ``on_close``, under its request ID, that ends its wait.
         cancel_wait = requester.on_close.pop(message.request, None)
         if cancel_wait is not None:
             cancel_wait()
@@ -185,6 +189,7 @@ class WorkerHandlers:
         """
         rid = message.rid
         check_range("items", len(message.items), 1, limits.BATCH_TASKS_MAX)
+        # Any request shows that the worker is alive, so extend its session.
         self._leadership.leases.touch(message.session)
         items, hidden = self._split_hidden(requester, message.items)
         if not items:
@@ -193,6 +198,7 @@ class WorkerHandlers:
         items = redact_outcomes(self._replica.txn, requester, items)
         size = awaited_count = 0
         for _id, _fence, outcome, body in items:
+            # WAIT suspends a durable task until the ``awaited`` tasks finish or one of its signals arrives.
             if outcome == WAIT:
                 awaited, _wake_ms, _made_progress, *optional_fields = body
                 other_children, signals = [*optional_fields, (), ()][:2]  # A missing field counts as empty.
@@ -210,8 +216,11 @@ class WorkerHandlers:
                 error, *_ = body
                 error[:] = [mask_secrets(text) for text in error]
                 size += sum([len(text.encode()) for text in error])
+        # Each awaited item is charged more than its real size, to reflect the work that it causes.
         size += awaited_count * AWAITED_BYTES
         check_batch_bytes("items", size, "results")
+        # The random number seeds the jitter of retry delays. It is part of the command, so all nodes compute the same
+        # delays.
         self._leadership.propose(
             commands.Report(message.session, items, self._random.below(JITTER_SEED_MAX)),
             len(items) + awaited_count,
@@ -227,6 +236,7 @@ class WorkerHandlers:
         Secrets in the text are masked first.
         """
         self._touch_session(message.session)
+        # The last field of each item is an optional text that describes the progress.
         items = [[*rest, note and mask_secrets(note)] for *rest, note in message.items]
         self._leadership.leases.record_progress(message.session, items)
         if message.last_lines:
@@ -258,6 +268,7 @@ class WorkerHandlers:
         """
         rid = message.rid
         check_range("items", len(message.items), 1, limits.SESSION_TASKS_MAX)
+        # Any request shows that the worker is alive, so extend its session.
         self._leadership.leases.touch(message.session)
         items, hidden = self._split_hidden(requester, message.items)
         if not items:
@@ -265,6 +276,7 @@ class WorkerHandlers:
             return
         size = sum([len(data or b"") for _id, _fence, _number, data in items])
         check_batch_bytes("items", size, "checkpoints")
+        # The size estimate adds ``ITEM_BYTES`` for the fixed fields of each item.
         self._leadership.propose(
             commands.Checkpoint(items),
             len(items),
@@ -287,6 +299,7 @@ class WorkerHandlers:
         self._leadership.leases.touch(message.session)
         undos = [undo for _id, _fence, _number, _record, undo, _progress in items if undo is not None]
         if undos:
+            # Each check returns an error for every task that it rejects. Raise the first error, if there is one.
             for rejected in (
                 *secret_scan.check_specs(undos).values(),
                 *find_hidden_specs(self._replica.txn, requester, undos).values(),

@@ -139,6 +139,8 @@ class ClaimManager:
             wait_ms, cannot_take_tasks = 0, not self._can_prefetch
         queues = tuple(dict.fromkeys(queues))
         now_ms = self._clock.monotonic_ms()
+        # A worker lists the optional features that it supports (``FEATURES``) among its task types, so separate the
+        # two.
         types_and_features = frozenset(types)
         request = ParkedClaim(
             requester, rid, claim, queues, types_and_features - FEATURES, types_and_features & FEATURES, now_ms + wait_ms, now_ms, with_waits
@@ -218,8 +220,9 @@ class ClaimManager:
                 self._wake(queue_and_type, available - self._tasks_being_claimed.get(queue_and_type, 0))
 
     def stop(self) -> None:
-        """Send an empty reply to all parked claims, and park no more."""
+        """Give every waiting claim an empty reply, and let no further claim wait, because the broker is stopping."""
         self._is_stopped = True
+        # None means an empty reply instead of an error.
         self.clear(None)
 
     def clear(self, error: TqError | None) -> None:
@@ -272,6 +275,7 @@ class ClaimManager:
             )
 
     def __len__(self) -> int:
+        """Return the number of claims that are waiting for a task."""
         return len(self._parked)
 
     # ---- session state in the store ----------------------------------------------------------------
@@ -294,6 +298,7 @@ class ClaimManager:
         """
         while count > 0 and (request := self._parked_index.first(queue_and_type)) is not None:
             self._unpark(request)
+            # If other claims are waiting too, this one must not prefetch tasks that their workers could start.
             has_other_claims = self._parked_index.first(queue_and_type) is not None
             max_tasks_taken = self._propose_claim(request, queue_and_type, has_other_claims=has_other_claims)
             count -= max_tasks_taken
@@ -316,6 +321,7 @@ class ClaimManager:
         claim = request.claim
         if isinstance(claim, ClaimAhead) and claim.slots and (has_other_claims or not self._can_prefetch):
             claim = Claim(claim.session, claim.seq, claim.queues, claim.slots)
+        # Track the claim until it is applied, so that the tasks that it may take are not offered to other claims too.
         request.proposed_count = claim.max_n
         self._proposed.setdefault(claim.session, {})[request] = queue_and_type
         if queue_and_type is not None:
@@ -405,6 +411,7 @@ class ClaimManager:
             request.deadline.cancel()
 
     def _on_timeout(self, request: ParkedClaim) -> None:
+        """End the wait of a claim for which no task became ready in time, and give it an empty reply."""
         self._unpark(request)
         self._confirm_and_reply_empty(request)
 

@@ -62,7 +62,9 @@ class DiskUsage:
 
     @property
     def compactable_log_bytes(self) -> int:
-        """The space that compacting the log would free."""
+        """The space that compacting the log would free. One segment file of ``LOW_DISK_SEGMENT_BYTES`` is assumed to
+        remain.
+        """
         return max(0, self._journal.statistics().bytes - LOW_DISK_SEGMENT_BYTES)
 
     @property
@@ -119,6 +121,7 @@ class DiskWatch:
         self._is_low = False
         self.free_bytes = 0
         self.is_tight = False
+        # How much Raft log may be kept for lagging peers while the disk is tight. None means no limit.
         self.log_bytes_max: int | None = None
         # Preallocated space that is released if other programs fill the disk.
         self._reserve: DiskReserve | None = None
@@ -135,6 +138,7 @@ class DiskWatch:
         self._measure()
 
     def run_once(self) -> None:
+        """Measure the free disk space if the next periodic check is due."""
         if self._clock.monotonic_ms() >= self._next_check_ms:
             self._measure()
 
@@ -174,6 +178,7 @@ class DiskWatch:
         is_scarce = self.free_bytes < 2 * watermark + TIGHT_BYTES
         if self._reserve is not None and self._reserve.adjust(self.free_bytes, self._reserve_bytes, is_tight=is_scarce):
             self.free_bytes = self._disk.free_bytes()
+        # The samples are used to forecast when the disk will be full.
         self._trend.add_sample(self._clock.monotonic_ms(), self.free_bytes - watermark)
 
         # Accepted commands will be written twice: to the log, and then to the store with its other unsaved changes.
@@ -181,6 +186,7 @@ class DiskWatch:
         free_after_log_bytes, store_bytes = self.free_bytes - pending_bytes, self._usage.dirty_bytes + pending_bytes
         headroom_bytes = free_after_log_bytes - store_bytes - watermark
         self.is_tight = headroom_bytes < TIGHT_BYTES
+        # This limits the Raft log that is kept for lagging peers.
         self.log_bytes_max = max(0, headroom_bytes) if self.is_tight else None
         self._is_low = False
         self._physically_free_bytes = self._bytes_above_reserve = inf
@@ -242,7 +248,9 @@ class DiskWatch:
         """
 
         def guarded(command: Command, operations: int, size: int, done: Callable[[object, int], None]) -> None:
+            # After enough accepted data, reading ``is_low`` measures the disk again.
             self._accepted_bytes += size
+            # ``operations`` is the number of items in the command, so this tests whether the average item is large.
             if size > operations * SMALL_ITEM_BYTES and isinstance(command, DATA_COMMANDS):
                 is_low = self.is_low
                 available_bytes = self._physically_free_bytes  # Every command must at least fit on this node's disk.
@@ -258,6 +266,7 @@ class DiskWatch:
 
 
 def _disk_full_error(size: int, bound: int) -> DiskFull:
+    """Build the error for a request of ``size`` bytes, when the disks have space for at most ``bound`` bytes."""
     return DiskFull(
         f"a disk in the cluster is nearly full: this request has {size:,} bytes, but only requests of up to {bound:,} "
         "bytes are accepted now. Free some disk space. You can still cancel and purge tasks",
@@ -270,6 +279,7 @@ class DiskTrend:
     """Forecasts when the disk will reach its watermark, by linear regression over the last day."""
 
     def __init__(self) -> None:
+        # Each sample is (monotonic time in ms, free bytes above the configured minimum).
         self._samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES_MAX)
 
     def add_sample(self, now_ms: int, headroom_bytes: int) -> None:
@@ -303,6 +313,7 @@ class DiskReserve:
 
     def __init__(self, disk: RealDisk) -> None:
         self._disk = disk
+        # This becomes False if preallocating fails, so that it is not tried again.
         self._is_supported = True
 
     def adjust(self, free_bytes: int, size: int, *, is_tight: bool) -> bool:

@@ -88,12 +88,17 @@ class Leadership:
         )
         self._crons = CronService(context, replica, propose)
         self.session_revoker = SessionRevoker(replica, leases, propose)
+        # An ``IncrementalService`` performs a long operation as a series of log entries. Its first argument returns the
+        # next command, or None if no work remains.
         self._format_upgrade = IncrementalService(
             lambda: incremental.next_format_upgrade(replica.machine, replica.txn, format_gate.format_error),
             operations=1,
             propose=propose,
             is_single_step=True,
         )
+        # ``run_once`` runs these in turn. They expire leases, fire timers and schedules, continue bulk operations and
+        # workflows, expire key-value entries, delete unused names, close the sessions of revoked API keys, and upgrade
+        # the log format.
         self.services: Sequence[Service] = (
             LeaseExpiryService(leases, propose),
             self.timers,
@@ -154,6 +159,7 @@ class Leadership:
 
     @property
     def is_serving(self) -> bool:
+        """Whether this node is the leader and is ready for requests, having applied all entries of earlier terms."""
         return self._context.router.is_serving
 
     def run_once(self) -> None:
@@ -191,6 +197,7 @@ class Leadership:
             record = queries.session_record(self._replica.applier.txn, session)
             if record is not None:
                 leases.open_session(session, *record)
+        # Each batch of new leases is (session, first fencing token, task IDs).
         for leased_batch in applied.grant_runs:
             leases.add_leases(*leased_batch)
         leases.remove_leases(applied.released)
@@ -211,7 +218,10 @@ class Leadership:
         task_output_cleanup.remove_purged_lines(self._replica.applier.txn, purged, self.proposer.propose)
 
     def _on_first_entry_applied(self, result: object, index: int) -> None:
-        """Load the sessions and leases from the store and start serving, unless the term's first entry failed."""
+        """Load the sessions and leases from the store and start serving, unless the term's first entry failed.
+
+        A lease's ``grace_ms`` is the time that its cancelled task has left to stop, or None if it is not cancelled.
+        """
         if isinstance(result, Exception):
             self._context.log.warning("leader failed to commit its first entry", error=str(result))
             return

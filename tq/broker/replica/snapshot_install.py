@@ -41,7 +41,7 @@ class SnapshotLoader:
         """Copy the snapshot and verify its digest.
 
         Raises:
-            ReaderEnded: The load was cancelled.
+            CopyAborted: The load was cancelled.
             DataDamaged: The snapshot is corrupt.
             StorageFailed: The disk failed.
             Unsupported: This version cannot read the snapshot's format.
@@ -125,6 +125,7 @@ class SnapshotInstaller:
         self._on_installed = on_installed
         self._wake = context.wake
         self._log = context.log
+        # While a snapshot is being loaded in the background, these are its loader and its description.
         self._loader: SnapshotLoader | None = None
         self._installation: PendingSnapshot | None = None
         self.installed_count = 0
@@ -187,4 +188,5 @@ class SnapshotInstaller:
         self._node.commit_queue.on_snapshot_installed()
         self.installed_count += 1
         self._log.info("snapshot installed", index=loader.source.id.index)
+        # Wake the Raft node's loop, so that it delivers those entries now.
         self._wake()

@@ -48,9 +48,14 @@ class ConnectionOwner(framing.RequestHandler, Protocol):
     connections: dict[Connection, None]
     unflushed: dict[Connection, None]
 
-    def receive_data(self, connection: Connection, data: bytes) -> bool: ...
-    def release_undelivered(self, session: bytes, grants: list[Any]) -> None: ...
-    def on_connection_rejected(self) -> None: ...
+    def receive_data(self, connection: Connection, data: bytes) -> bool:
+        """Handle bytes from an authenticated client. Return False at the end of the stream."""
+
+    def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
+        """Release the tasks (``grants``) that were leased to a worker in a reply that was never sent."""
+
+    def on_connection_rejected(self) -> None:
+        """Count a connection that was rejected before its HELLO succeeded."""
 
 
 async def accept_clients(
@@ -105,6 +110,7 @@ class _Listener:
         self._suppressed_warnings = 0  # The number of warnings skipped since the last one.
 
     def log(self, connection: Connection, event: str, error: str) -> None:
+        """Log a warning about a connection. Warnings about clients that have not completed HELLO are rate-limited."""
         self._log_warning(connection.peer, event, error, is_authenticated=connection.protocol.state is State.OPEN)
 
     def _log_warning(self, peer: str, event: str, error: str, *, is_authenticated: bool = False) -> None:
@@ -136,6 +142,7 @@ class _Listener:
         self.throttle.on_authenticated()
 
     def reject(self, connection: Connection, rejection: TqError) -> None:
+        """Count a rejected connection in the statistics, and log the reason. No error is sent to the client here."""
         self.owner.on_connection_rejected()
         self.log(connection, "client rejected", rejection.message)
 
@@ -159,6 +166,8 @@ class _Listener:
                 peer, "connection rejected", "too many connections from this address (limits.connections_address_max)"
             )
             return False
+        # The ticket tracks the CPU time that the connection uses before it authenticates. There is none if too many
+        # such connections are arriving.
         preauth_ticket = self.throttle.admit(peer.rpartition(":")[0], trio.current_time())
         if preauth_ticket is None:
             sock.close()
@@ -171,6 +180,7 @@ class _Listener:
         connection.now_s = trio.current_time
         writer = _Writer(self._nursery, connection, sock)
         connection.on_write_blocked = writer.start
+        # Before the socket is closed, wake the trio tasks that are waiting on it.
         connection.before_close = partial(trio.lowlevel.notify_closing, sock)
         self.connection_limits.add(connection)
         self.owner.connections[connection] = None
@@ -266,6 +276,7 @@ async def _read_requests(
         is_stalled = True
         deadline.cancel()
 
+    # The connection calls ``admit`` once its client has authenticated.
     connection.admit = admit
     try:
         with trio.move_on_after(limits.HELLO_TIMEOUT_MS / 1000) as deadline:
@@ -317,6 +328,7 @@ async def _read_requests(
         connection.send_error(None, error)
     except ProtocolError as error:
         server.log(connection, "connection closed after a protocol error", error.message)
+        # An HTTP client has connected to the wrong port, so explain that in an HTTP response.
         if error.detail.get("speaks") == "HTTP":
             transport.send(HTTP_WRONG_PORT_RESPONSE)
         else:
@@ -355,6 +367,7 @@ async def _close_gracefully(connection: Connection, transport: SocketTransport, 
     connection.protocol.drop_unread()
     if connection.is_closed or connection.is_handshaking:
         return
+    # No further request will get a response, so end the connection's pending waits and subscriptions.
     connection.run_close_callbacks()
     connection.flush()
     with trio.move_on_after(LINGER_S):
@@ -389,6 +402,7 @@ class _Writer:
             self._nursery.start_soon(self._write)
 
     async def _write(self) -> None:
+        """Write the connection's unsent output as the socket accepts it, and then set ``idle`` to wake any waiters."""
         connection = self._connection
         try:
             while not connection.is_closed and connection.unsent_bytes:

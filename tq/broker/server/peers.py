@@ -51,8 +51,10 @@ class PeerNetwork:
         """Create the transport. Raise ConfigError if the files in the ``[tls]`` section are unusable."""
         self._log = structlog.get_logger("tq.peers").bind(node=config.node.id)
         self._identity = identity
+        # Routes peer messages to the Raft node and the broker. It is None while those are not running.
         self._member: Member | None = None
         self._configured = [entry for entry in config.cluster.peers if entry.id != config.node.id]
+        # This event is set and replaced whenever this node's cluster identity changes.
         self._identity_event = trio.Event()
         server_tls, client_tls = tls.peer_contexts(config.tls) if config.tls.is_enabled else (None, None)
         self.secrets = split_secrets(secret)
@@ -70,6 +72,7 @@ class PeerNetwork:
             server_tls=server_tls,
             client_tls=client_tls,
         )
+        # The table holds the state of the connection to each peer.
         self.table = self._transport.table
         self.table.on_rejected = identity.on_rejected_by
         self._join_client = JoinClient(config, identity, self.table, self._connect)
@@ -162,7 +165,9 @@ class PeerNetwork:
         self._member = Member(self._identity, node, broker, self.table, partial(self._connect_member, node))
 
     def detach(self) -> None:
+        """Stop delivering peer messages to the Raft node and the broker, because they have stopped."""
         self._member = None
+        # These callbacks validate a connecting peer against the Raft node's log, so they must be removed too.
         self._identity.check_incarnation = self._identity.is_member = self._identity.is_peer_removed = None
 
     def statistics(self) -> PeerStates:
@@ -172,6 +177,7 @@ class PeerNetwork:
     # ---- internals --------------------------------------------------------------------------------
 
     def _connect(self, entries: list[PeerEntry]) -> None:
+        """Set the nodes to which this node keeps connections."""
         self._transport.set_peers(_addresses(entries))
 
     def _connect_member(self, node: Node, entries: list[PeerEntry]) -> None:
@@ -249,6 +255,7 @@ class PeerNetwork:
             self._join_client.send_join_request()
 
     def _on_gone(self, peer: str) -> None:
+        """Tell the Raft node that a peer's process has exited. ``_member`` is None while no Raft node is running."""
         if self._member is not None:
             self._member.on_peer_gone(peer)
 

@@ -26,10 +26,15 @@ class SystemdNotifier:
     """The sender of readiness and watchdog notifications to systemd."""
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
+        """Read the settings that systemd passes in environment variables. Without them, no notification is sent."""
         self._address = environ.get("NOTIFY_SOCKET", "")
-        is_ours = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
-        usec = environ.get("WATCHDOG_USEC", "") if self._address and is_ours else ""
-        self._check_interval_s = int(usec) / 1_000_000 / CHECKS_PER_PERIOD if usec.isdecimal() else 0.0
+        is_this_process_watched = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
+        watchdog_period_usec = environ.get("WATCHDOG_USEC", "") if self._address and is_this_process_watched else ""
+        # Check several times per watchdog period, so that one slow disk sync does not cause a restart. 0 disables the
+        # checks.
+        self._check_interval_s = (
+            int(watchdog_period_usec) / 1_000_000 / CHECKS_PER_PERIOD if watchdog_period_usec.isdecimal() else 0.0
+        )
         self._node: Node | None = None  # None until the cluster is formed.
         # The number of iterations of the Raft node's loop, now and at the last check.
         self._iterations = self._iterations_at_last_check = 0

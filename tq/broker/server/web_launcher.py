@@ -101,7 +101,11 @@ class WebLauncher:
                 await trio.sleep(RESTART_DELAY_S)
 
     async def _run_child(self, pipe: int) -> str | None:
-        """Run one child until it exits. Return the reason if it failed. Raise OSError if it cannot be started."""
+        """Run one child until it exits. Return the reason if it failed. Raise OSError if it cannot be started.
+
+        ``pipe`` is the read end of the pipe by which the child notices that the broker has exited. The child inherits
+        this descriptor, and the broker's own copy is closed.
+        """
         try:
             process = await trio.lowlevel.open_process(
                 self._build_command(pipe), stdin=subprocess.DEVNULL, pass_fds=[pipe, *self._listener_fds()]
@@ -136,6 +140,8 @@ class WebLauncher:
         exits.
         """
         config = self._config
+        # The empty ``--listen`` keeps the child from opening its own socket, because it inherits the broker's
+        # listeners.
         command = [
             sys.executable, "-P", "-m", "tq", "web", "--brokers", self._broker_address, "--parent", str(pipe), "--listen", "",
             "--log-level", config.log.level, "--log-format", config.log.format,
@@ -151,10 +157,12 @@ class WebLauncher:
                 command += [option, text]
         if id := self._cluster_id():
             command += ["--cluster", id.hex()[:CLUSTER_DIGITS]]
+        # Without a separate certificate for clients, the broker presents one that the cluster's own CA has signed.
         if self._broker_address.startswith("tqs://") and not config.tls.client_cert_file:
             command += ["--ca-file", config.tls.ca_file]
         if self.listeners and (pair := self._certificate_for("http.listen", config.http.address)):
             command += ["--cert-file", pair[0], "--key-file", pair[1]]
+        # Without gRPC, the child exits when it is idle. With gRPC, it must keep running.
         if not config.grpc.listen:
             return [*command, "--idle", str(IDLE_TIMEOUT_S)]
         if pair := self._certificate_for("grpc.listen", config.grpc.listen):
@@ -176,6 +184,7 @@ def _check_grpc(address: str) -> None:
             "grpc.listen is set, but gRPC is not installed. Leave grpc.listen empty, or run "
             "`pip install grpcio grpcio-health-checking grpcio-reflection`."
         )
+    # Open the address only as a test. The child process opens it again.
     for listener in addresses.open_listeners("grpc.listen", address):
         listener.close()
 

@@ -10,7 +10,10 @@ from tq.errors import Conflict
 
 
 class Batch:
-    """Collects the messages that become tasks. Transient messages are sent immediately instead."""
+    """A batch of Celery messages that are submitted together as tq tasks.
+
+    A message that does not become a task, because it is sent by publish/subscribe, is sent immediately instead.
+    """
 
     def __init__(self, channel: Any, put: Callable[[str, dict[str, Any]], None], size_max: int) -> None:
         """Create an empty batch, which is submitted automatically when it has ``size_max`` messages.
@@ -23,6 +26,7 @@ class Batch:
         self._tasks: list[tuple[TaskSpec, str, dict[str, Any]]] = []  # Each task with its queue and message.
 
     def publish(self, message: dict[str, Any], **kwargs: Any) -> None:
+        """Publish a message through the channel, which calls ``add`` on this batch if the message becomes a task."""
         self.channel.basic_publish(message, batch=self, **kwargs)
 
     def add(self, queue: str, message: dict[str, Any]) -> None:

@@ -14,7 +14,11 @@ from celery.result import AsyncResult, ResultSet
 
 
 def batch_parent_checks(app: Any) -> None:
-    """Install the batched check on the app's own subclass of ``AsyncResult``. Other apps are not affected."""
+    """Make a Celery app read the states of a result's parent tasks in batches, instead of one request per parent.
+
+    ``AsyncResult.get()`` reads those states in order to raise the error of a failed parent. The method that does so is
+    replaced on the app's own subclass of ``AsyncResult``, so other apps are not affected.
+    """
     app.AsyncResult._maybe_reraise_parent_error = _raise_parent_error
 
 

@@ -56,8 +56,11 @@ class OutboxStatus:
     relay: str | None
 
     def format(self) -> str:
-        by = f". Active relay: {self.relay}" if self.relay else ""
-        lines = [f"{Backlog(self.waiting, self.oldest)}, {self.refused:,} rejected{by}"]
+        """Return the status as text: a summary line, and then one line for each listed row that was rejected."""
+        relay_note = f". Active relay: {self.relay}" if self.relay else ""
+        # ``waiting`` counts the unsent rows, ``oldest`` is the age of the oldest in seconds, and ``refused`` counts the
+        # rejected rows.
+        lines = [f"{Backlog(self.waiting, self.oldest)}, {self.refused:,} rejected{relay_note}"]
         lines += [f"row {row.row}: {row.type} {row.task}: {row.error}" for row in self.rows]
         if self.rows:
             lines.append("Use `--retry ROW` to send a rejected row again, or `--drop ROW` to delete it.")
@@ -65,11 +68,15 @@ class OutboxStatus:
 
 
 def parse_row_option(option: str, text: str | None) -> int | None:
-    """Parse the value of ``--retry`` or ``--drop``, if it was given. Raises ConfigError if it is invalid."""
+    """Parse the value of ``--retry`` or ``--drop``: a row number, or "all", which gives the constant ``ALL``.
+
+    Return None if the option was not given. Raises ConfigError if the value is invalid.
+    """
     if text is None:
         return None
     if text == "all":
         return ALL
+    # A row number is positive and has at most 18 digits, so that it fits in a 64-bit column.
     if not re.fullmatch(r"0*[1-9][0-9]{0,17}", text.strip()):
         raise ConfigError(f"invalid {option} {quote_safely(text)}: use a row number from `--status`, or `all`")
     return int(text)
@@ -118,12 +125,18 @@ def _to_seconds(created_ms: object) -> float:
 
 
 def retry(database: Database, row: int) -> int:
-    """Queue one rejected row, or ``ALL``, for sending and return the count. Raises NotFound or ConfigError."""
+    """Send rejected outbox rows again by clearing their errors, and return the number of rows that were changed.
+
+    ``row`` is a row number, or ``ALL`` for all rejected rows. Raises NotFound or ConfigError.
+    """
     return _change_rejected_rows(database, "UPDATE tq_outbox SET error = NULL, sent_ms = NULL", row)
 
 
 def drop(database: Database, row: int) -> int:
-    """Delete one rejected row, or ``ALL``, and return the count. Raises NotFound or ConfigError."""
+    """Delete rejected outbox rows, and return how many were deleted.
+
+    ``row`` is a row number, or ``ALL`` for all rejected rows. Raises NotFound or ConfigError.
+    """
     return _change_rejected_rows(database, "DELETE FROM tq_outbox", row)
 
 

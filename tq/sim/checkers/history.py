@@ -101,6 +101,7 @@ def _check_lost_or_invented(id: str, task: TaskHistory, drained: bool) -> Iterat
     accepted = [submit for submit in task.submits if submit.is_accepted]
     if not task.submits and (task.final is not None or task.grants):
         yield Violation("invented", id, "the task exists, but no client submitted it")
+    # A purge request has a recorded state only if the broker confirmed it.
     purged = [change for change in task.changes if change.verb == "purge" and change.state is not None]
     if purged and task.final is not None:
         yield Violation(
@@ -148,6 +149,7 @@ def _check_outcome(id: str, task: TaskHistory) -> Iterator[Violation]:
         yield Violation("outcome", id, "the task is skipped, but it has no dependencies")
     elif final.state == "dead":
         yield from _check_dead_reason(id, task, final)
+    # The broker acknowledges a completion with "applied", or with "already" if the worker has sent it before.
     for report in task.reports:
         if report.outcome != "complete" or report.answer not in ("applied", "already"):
             continue
@@ -261,11 +263,13 @@ def _check_fences(history: History, tasks: dict[str, TaskHistory], floor: int) -
                 f"fence {grant.fence} refers to an entry after index {grant.index}, where it was granted",
             )
     yield from _check_fences_increase(history)
+    # ``task.final`` is the task as the broker stored it at the end of the run. Its attempts must have increasing
+    # tokens, and it must have finished under its highest token.
     for key, task in tasks.items():
         if task.final is not None:
-            rows = [fence for fence in task.final.fences if fence]
-            if any(late <= early for early, late in itertools.pairwise(rows)):
-                yield Violation("fence", key, f"the fences in the attempt history do not increase: {rows}")
+            attempt_fences = [fence for fence in task.final.fences if fence]
+            if any(late <= early for early, late in itertools.pairwise(attempt_fences)):
+                yield Violation("fence", key, f"the fences in the attempt history do not increase: {attempt_fences}")
             if task.final.fence and task.final.fence < max(task.fences()):
                 yield Violation(
                     "fence",
@@ -307,6 +311,7 @@ def _check_stale(id: str, task: TaskHistory) -> Iterator[Violation]:
         if report.answer != "applied":
             continue
         later = [grant for grant in task.grants if grant.fence > report.fence]
+        # A worker had received the later lease before this outcome was even sent.
         if any(grant.end < report.start for grant in later):
             yield Violation(
                 "stale",
@@ -314,6 +319,7 @@ def _check_stale(id: str, task: TaskHistory) -> Iterator[Violation]:
                 f"outcome {report.outcome} with fence {report.fence} was applied after fence {later[0].fence} was "
                 "granted",
             )
+        # A completed task is never leased again, so no later lease may exist at all.
         elif report.outcome == "complete" and later:
             yield Violation(
                 "stale",
@@ -351,6 +357,8 @@ def _was_queued_once(task: TaskHistory) -> bool:
 
     This requires a single submission, a single lease (one fencing token), and no retry or crash.
     """
+    # ``final`` is the task as the broker stored it at the end of the run. Its ``fences`` are the tokens in its attempt
+    # history.
     final = task.final
     return (
         len(task.submits) == 1

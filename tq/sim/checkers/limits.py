@@ -64,6 +64,7 @@ class KeyLimitChecker:
 
     def check_entry(self, applied: ApplyResult, get_spec: Callable[[bytes], Spec]) -> None:
         """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``."""
+        # Every node applies the same entry, but the entry must be counted only once.
         if applied.index <= self._last_checked_index:
             return
         self._last_checked_index = applied.index
@@ -71,6 +72,7 @@ class KeyLimitChecker:
             if kind == EventKind.STARTED:
                 spec = get_spec(id)
                 if spec.concurrency_key or spec.rate_key or spec.order_key:
+                    # Keep the spec, which is needed again when the attempt ends.
                     self._limited[id] = spec
                     self._start(spec, applied.time_ms)
             elif kind in LEASE_END_EVENTS and id in self._limited:
@@ -122,6 +124,7 @@ class KeyLimitChecker:
         Its concurrency slot is always freed, but its order key only when the task has finished. An attempt that the
         worker gave back (released) does not count against the rate limit.
         """
+        # ``concurrency_key`` and ``rate_key`` are (key, limit) pairs.
         if spec.concurrency_key is not None:
             self._running[spec.queue, spec.concurrency_key[0]].discard(spec.id)
         if (
@@ -131,6 +134,7 @@ class KeyLimitChecker:
         ):
             del self._order_key_holders[spec.queue, spec.order_key]
         if kind is EventKind.RELEASED and spec.rate_key is not None:
+            # Each start is a (time, task ID) pair. Remove the latest start of this task.
             starts = self._starts[spec.queue, spec.rate_key[0]]
             last = next((position for position in reversed(range(len(starts))) if starts[position][1] == spec.id), None)
             if last is not None:

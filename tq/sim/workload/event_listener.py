@@ -32,6 +32,7 @@ class EventListener(Actor):
         """
         if not self._is_subscribed:
             self._is_subscribed = True
+            # The fields are the task to watch (None for all tasks), and the ID of the event to resume after.
             self.request(
                 self._on_subscribed,
                 m.Subscribe,
@@ -65,8 +66,10 @@ class EventListener(Actor):
             assert self._last_event_id is None or key > self._last_event_id, (
                 f"event {key} arrived out of order, after {self._last_event_id}"
             )
+            # Passing the previous event's ID makes the checker also verify that no event is missing in between.
             self.workload.event_log.check(row, self._last_event_id if self._expects_no_gap else None)
             self._last_event_id = key
+            # Only the first event after a new subscription may follow a gap.
             self._expects_no_gap = True
             self.events += 1
         if push.last:

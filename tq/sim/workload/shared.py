@@ -71,6 +71,7 @@ class AnyNode:
         return self._cluster.now_ms
 
     def open(self, random: SeededRandom) -> SimClient | None:
+        """Connect to a random node, or return None if that node does not accept client connections at the moment."""
         hosts = list(self._cluster.hosts.values())
         host = hosts[random.below(len(hosts))]
         return host.connect() if host.accepts else None

@@ -71,6 +71,9 @@ class StepGenerator:
         """Add a page of a task's stored steps (``rows``) to those ``fetched`` so far, and request the next page.
 
         After the last page, record in the history which steps the attempt received, and let the attempt add its own.
+
+        ``fence`` is the attempt's fencing token. ``index`` is the log index of its claim, and no page may be older than
+        that. ``cursor`` identifies the next page, and is None after the last one.
         """
         fetched = fetched + rows
         if cursor is None:
@@ -131,6 +134,7 @@ class StepGenerator:
         undo = Spec(random.bytes(16), TYPES[random.below(3)], b"undo", QUEUES[random.below(2)], retry=Retry(1))
         row = submission_row(undo, "", is_order_exempt=True, takes=[id.hex()])  # ``takes`` lists the task's inputs.
         workload.recorder.call(self._worker.name, "submit", tasks=[row])
+        # The final state of every task in this list is checked at the end of the run.
         workload.ids.append(undo.id)
         return undo
 
@@ -156,6 +160,7 @@ class StepGenerator:
             if not isinstance(reply, m.RememberReply):
                 recorder.answered(history_key, error=reply.error[ERROR_CODE])
                 return
+            # Remember the latest log time, from which the simulated worker computes the deadlines of its waits.
             self._worker.waits.log_ms = max(self._worker.waits.log_ms, reply.time_ms)
             (item,) = reply.items
             recorder.answered(

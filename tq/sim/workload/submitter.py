@@ -102,6 +102,8 @@ class Submitter(Actor):
         """Create a random task. ``after`` gives its dependencies, which are chosen at random if it is None."""
         self._task_count += 1
         random = self.random
+        # The first five fields are the ID, the task type, a unique payload of random length, the queue and the
+        # priority.
         spec = Spec(
             random.bytes(16),
             TYPES[random.below(3)],
@@ -118,6 +120,7 @@ class Submitter(Actor):
         if self.workload.uses_advanced_features and self.chance(30):
             spec = self._add_limits(spec)
         self._tasks.append(spec)
+        # The final state of every task in this list is checked at the end of the run.
         self.workload.ids.append(spec.id)
         return spec
 
@@ -154,6 +157,8 @@ class Submitter(Actor):
         group = self._group_by_first_task.get(specs[0].id) if len(specs) > 1 else None
         optional_fields = []  # The request's list of groups is omitted if it would be empty.
         if group is not None:
+            # The fields are the group's ID, its name, how long it stays open (None closes it), its members and its
+            # intermediate tasks.
             group_spec = [group, "fan-out", None, self._group_members[group], []]
             optional_fields.append([group_spec])
 
@@ -182,6 +187,7 @@ class Submitter(Actor):
         def expand(id: bytes) -> list[str]:
             return [task_id.hex() for task_id in self._group_members.get(id, [id])]
 
+        # The spec is a tuple whose last fields are the task's keys for limits and ordering.
         has_limits = spec[FIRST_LIMIT_FIELD:] != _NO_LIMITS
         return submission_row(
             spec,
@@ -202,6 +208,7 @@ class Submitter(Actor):
             self._submit([spec], atomic=False)
 
     def _pick_recent(self) -> Spec:
+        """Return a random one of the last 30 tasks that this actor has created."""
         recent = self._tasks[-30:]
         return recent[self.random.below(len(recent))]
 
@@ -209,12 +216,16 @@ class Submitter(Actor):
         """Read a recent task, one time in four with a linearizable read."""
         if self._tasks:
             id, is_linearizable = self._pick_recent().id, self.chance(25)
+            # The request's fields are the task ID, the optional data to include (none), the lowest log index that the
+            # reply may come from, and the choice of a linearizable read.
             self._send_read(id, is_linearizable, m.GetTask, id, NO_PARTS, self.highest_index, is_linearizable)
 
     def _wait(self) -> None:
         """Wait up to three seconds for a recent task to finish."""
         if self._tasks:
             id = self._pick_recent().id
+            # False means that the read is not linearizable. The request's fields are the task ID, the wait in
+            # milliseconds, the optional data to include (none), and the lowest log index that the reply may come from.
             self._send_read(id, False, m.WaitTask, id, self.random.below(3_000), NO_PARTS, self.highest_index)
 
     def _send_read(self, id: bytes, is_linearizable: bool, kind: type[m.Message], *fields: Any) -> None:
@@ -274,6 +285,7 @@ class Submitter(Actor):
             grace_ms = 100 + self.random.below(1_500)
             self.request(on_reply, m.CancelTask, ids, grace_ms)
         else:
+            # The random bytes are the operation ID, by which the broker recognizes a resent request.
             self.request(on_reply, m.RetryTasks, self.random.bytes(16), ids)
 
     def _change_in_bulk(self, action: str, id: bytes) -> None:
@@ -300,6 +312,7 @@ class Submitter(Actor):
             grace_ms = 100 + self.random.below(1_500)
             self.request(lambda reply: None, m.CancelTask, [group], grace_ms)
         else:
+            # The random bytes are the operation ID, by which the broker recognizes a resent request.
             self.request(lambda reply: None, m.RetryTasks, self.random.bytes(16), [group])
 
     def _list(self) -> None:
@@ -335,6 +348,7 @@ class Submitter(Actor):
                     self._listing = (task_filter, page_size, reply.cursor)
                     self._last_listed_id = ids[-1] if ids else after
 
+        # False means that the read does not have to be linearizable.
         self.request(on_reply, m.ListTasks, *self._listing, min_index, False, self._is_oldest_first)
 
     def _choose_listing(self) -> None:

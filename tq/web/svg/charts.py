@@ -52,6 +52,8 @@ def build_line(name: str, values: Values, y_max: float, positions: Sequence[floa
             # SVG's y-axis points down. A margin of one unit at the top and bottom keeps the line from being clipped.
             y = HEIGHT - min(1.0, value / y_max) * (HEIGHT - 2) - 1
             segments[-1].append((f"{position * WIDTH / 100:.0f}", f"{y:.1f}"))
+    # Build three SVG paths: the line, the filled area below it, and a dot for each value that has no neighbour. In a
+    # path, "M" moves to a point, "L" draws a line, "Z" closes the shape, and "h0" draws a line of length 0 (a dot).
     path = area = dots = ""
     for points in filter(None, segments):
         outline = "M" + "L".join(f"{x} {y}" for x, y in points)
@@ -149,9 +151,11 @@ def build_throughput_chart(history: History, length_s: float) -> Chart:
     series = {}
     for name, counts in counts_by_name.items():
         rates = [None if count is None else count / history.step for count in counts[:-1]]
+        # Take the last ``interval_count`` rates. If the history is shorter, pad its start with None.
         series[name] = downsample(([None] * interval_count + rates)[-interval_count:], group_size)
     step_s = history.step * group_size
     since = history.since + (len(history.submitted) - 1 - interval_count) * history.step
+    # Each value is drawn in the middle of its merged interval.
     times = [since + (index + 0.5) * step_s for index in range(len(series["submitted"]))]
     y_max = round_up(_find_maximum(series))
     y_axis = _YAxis(y_max, (f"{y_max:,.10g}/s", f"{y_max / 2:,.10g}/s"), lambda rate: f"{format_rate(rate)}/s")
@@ -192,6 +196,7 @@ def _build_duration_axis(longest_s: float) -> _YAxis:
     longest_s = max(longest_s, DURATION_AXIS_S_MIN)
     unit, unit_s = next((unit, unit_s) for unit, unit_s in DURATION_UNITS if longest_s >= unit_s)
     top = round_up(longest_s / unit_s)
+    # The axis has a label at its top and another halfway up. "\xa0" is a non-breaking space.
     return _YAxis(top * unit_s, (f"{top:g}\xa0{unit}", f"{top / 2:g}\xa0{unit}"), format_measured_duration)
 
 
@@ -200,8 +205,10 @@ def _build_chart(
 ) -> Chart:
     """Plot ``series``, whose values belong to the Unix timestamps ``times``, from ``since`` until the history ends."""
     duration_s = max(history.step, _get_end(history) - since)
+    # Each position is a percentage of the chart's width.
     positions = [100 * (at - since) / duration_s for at in times]
     lines = [build_line(name, values, y_axis.maximum, positions) for name, values in series.items()]
+    # Each point describes the values of all lines at one time, as text.
     points = [
         Point(x, at, ", ".join(f"{line.label} {y_axis.format_value(line.values[index])}" for line in lines))
         if any(line.values[index] is not None for line in lines)
@@ -250,7 +257,11 @@ def round_up(value: float) -> float:
 
 
 def build_time_ticks(since: float, duration_s: float) -> list[TimeTick]:
-    """Return up to ``TIME_TICKS_MAX`` evenly spaced ticks, omitting those whose label would be clipped at an edge."""
+    """Return up to ``TIME_TICKS_MAX`` evenly spaced ticks, omitting those whose label would be clipped at an edge.
+
+    The time axis starts at the Unix time ``since``. A tick's position ``x`` is a percentage of the chart's width.
+    """
+    # Use the shortest round interval that does not produce too many ticks.
     step = next(
         (step for step in TIME_TICK_INTERVALS_S if duration_s / step <= TIME_TICKS_MAX), TIME_TICK_INTERVALS_S[-1]
     )
@@ -268,6 +279,8 @@ EDGE_MARGIN_PERCENT: Final = 4
 
 def build_sparkline(values: Values) -> Line:
     """Build a small line that is scaled to its own maximum."""
+    # A sparkline is narrow, so average neighbouring values until it has at most half as many points as a full chart.
     points = downsample(values, max(1, math.ceil(len(values) / (POINTS_MAX // 2))))
     y_max = max([value for value in points if value is not None], default=0.0) or 1.0
+    # If every value is zero or missing, return a line with empty SVG paths.
     return build_line("", points, y_max) if any(points) else Line("", "", "", "", points)
