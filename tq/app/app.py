@@ -134,6 +134,7 @@ class App(CopiedByReference):
         """The authentication and TLS arguments for the app's clients. A worker adds its own settings."""
         self.pins: Pins = {}
         """Shared state that keeps the app's clients and its worker connected to the same cluster."""
+        # ``reach`` is the number of seconds that a call waits while no broker can be reached.
         self._client_options: dict[str, Any] = {"timeout": timeout, "reach": reach, "pins": self.pins}
         if middleware:
             self._client_options["middleware"] = tuple(middleware)
@@ -150,6 +151,7 @@ class App(CopiedByReference):
         self.stands_as = ""
         self._async_clients = AsyncClients()
         self.teller = PartPublisher(self)  # Publishes the partial results that tasks stream.
+        # A forked child process must not use this process's lock or clients, so the app is reset there.
         register_for_fork(self)
 
     def __repr__(self) -> str:
@@ -157,6 +159,8 @@ class App(CopiedByReference):
 
     def __reduce__(self) -> str:
         """Pickle the app as a reference to its module-level name, which is cached in ``stands_as``."""
+        # When ``__reduce__`` returns a string, pickle looks that name up in the object's ``__module__``. The values
+        # from the previous call are tried first.
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 
@@ -328,7 +332,9 @@ class App(CopiedByReference):
             name,
             make_handler(definition, self, is_durable=is_durable),
             executor=_choose_executor(definition, options),
+            # The codec chooses the content type of each result.
             content_type="",
+            # This predicate decides whether an exception fails the task permanently.
             gives_up=make_permanence_check(options.get("retry_on"), options.get("give_up_on")),
             asks=definition.resources,  # The resources to inject, by parameter name.
             reads_pages=True,  # The handler fetches the results of parent tasks itself.
@@ -502,6 +508,7 @@ class App(CopiedByReference):
         Raises:
             InvalidRequest: ``id`` is not a UUID.
         """
+        # Only the ID is known, so the submission's outcome and the task's state are left empty.
         return TaskHandle(self, Submitted(to_bytes("id", id), "", None), self.decode)
 
     def group(self, id: TaskId) -> GroupHandle[Any]:
@@ -514,6 +521,8 @@ class App(CopiedByReference):
             InvalidRequest: ``id`` is not a UUID.
         """
         submitted = Submitted(to_bytes("id", id), outcome="", state=None)  # Nothing but the ID is known.
+        # The workflow's structure is unknown, so there are no handles for its steps or its ``on_failure`` tasks
+        # (``rescues``).
         return GroupHandle(self, submitted, self.decode, steps=[], rescues=[])
 
     def decode(self, info: TaskInfo) -> Any:
@@ -553,6 +562,9 @@ class App(CopiedByReference):
         self._async_clients = AsyncClients()
 
     def _connect(self) -> Client:
+        """Create a blocking client with the app's addresses, its authentication and TLS settings (``access``), and its
+        other options.
+        """
         return Client(self._brokers, **self.access, **self._client_options)
 
     @contextmanager

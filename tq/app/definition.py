@@ -26,6 +26,9 @@ class BadArguments(Fatal):
     """
 
     def __init__(self, error: InvalidRequest, *, may_fit_elsewhere: bool = False) -> None:
+        """Wrap a deserialization error. ``may_fit_elsewhere`` means that a worker with another version of the app might
+        accept the arguments.
+        """
         super().__init__(error.message)
         self.may_fit_elsewhere = may_fit_elsewhere
 
@@ -42,6 +45,7 @@ class Definition:
         self.function = function
         self.codec = codec
         self.is_async = is_async_callable(function)
+        # The parameters whose values the worker injects, each with the name of its resource.
         self.resources = _find_resources(function)
         self.parameters = Parameters(function, name, self.resources)
         self._partial_hints: dict[frozenset[str], Hints] = {}  # The cache of `hints_except`.
@@ -57,10 +61,12 @@ class Definition:
 
     @property
     def hints(self) -> Hints:
+        """The types of the parameters that callers pass, by name."""
         return self._hints[0]
 
     @property
     def result_hint(self) -> Any:
+        """The type of the task's result."""
         return self._hints[1]
 
     @cached_property

@@ -20,6 +20,7 @@ def poll_overview(address: str, begin_s: float, end_s: float, durations_s: list[
     connection = http.client.HTTPConnection(address, timeout=TIMEOUT_S)
     while time.monotonic() < end_s:
         requested_s = time.monotonic()
+        # The page's script sends this header with its automatic reloads.
         connection.request("GET", "/", headers={"X-Refresh": "1"})
         response = connection.getresponse()
         body = response.read()
@@ -31,12 +32,14 @@ def poll_overview(address: str, begin_s: float, end_s: float, durations_s: list[
 
 
 def main() -> None:
+    """Run ``--count`` simulated users for ``--seconds``, and print the number of page loads and their mean duration."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--address", required=True)
     parser.add_argument("--count", type=int, required=True)
     parser.add_argument("--seconds", type=float, required=True)
     options = parser.parse_args()
     now_s, durations_s = time.monotonic(), list[float]()
+    # Each user is a thread. Their start times are spread evenly over one refresh interval.
     threads = [
         threading.Thread(
             target=poll_overview,

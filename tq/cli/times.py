@@ -75,6 +75,7 @@ def parse_future_time(option: str, text: str | None, now: float) -> float | None
     """Parse a timestamp, or a duration after ``now``, into a Unix time. Raises ``BadParameter`` for ``option``."""
     if text is None:
         return None
+    # Remove a leading "in", as in "in 5m".
     duration_text = re.sub(r"^\s*in\s+", "", text)
     return _parse_time(option, text, duration_text, now, FUTURE_HINT, is_past=False)
 
@@ -88,6 +89,8 @@ def _try_parse_duration(text: str) -> float | None:
     try:
         value = float(normalized.replace(",", "."))
     except ValueError:
+        # The text is not a plain number of seconds. It must then consist only of (number, unit) parts, as in "1 h 30
+        # min".
         parts = _PART.findall(normalized)
         if not parts or _PART.sub("", normalized) or any(unit not in UNIT_SECONDS for _number, unit in parts):
             return None
@@ -103,6 +106,7 @@ def _parse_time(option: str, text: str, duration_text: str, now: float, hint: st
 
     Raises ``BadParameter`` for ``option``, with ``hint`` as advice.
     """
+    # A date without separators, such as 20261126, must not be read as a number of seconds.
     number = None if _COMPACT_DATE.fullmatch(text.strip()) else _try_parse_duration(duration_text)
     # A small number is a duration relative to now.
     if number is not None and number < EPOCH_MIN:
@@ -125,6 +129,8 @@ def add_time_zone(option: str, text: str) -> str:
         parsed = datetime.datetime.fromisoformat(text.strip())
         if parsed.tzinfo is not None:
             return text
+        # Around a daylight saving time change, ``fold`` selects between two readings of a local time. They are equal at
+        # all other times.
         first, second = parsed.timestamp(), parsed.replace(fold=1).timestamp()
         local = parsed.astimezone().isoformat()
     except (ValueError, OverflowError, OSError):  # Windows raises OSError for a time before 1970.

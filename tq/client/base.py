@@ -135,6 +135,8 @@ class ClientBase(Unpicklable):
             client.once("purge-2026-12-22").purge_where(state="completed", older_than=3600)
             ```
         """
+        # Make a shallow copy without calling ``__init__``, so that it shares the connection. Only the object that
+        # builds requests differs.
         view = object.__new__(type(self))
         vars(view).update(vars(self), _operations=self._operations.once(key))
         return view
@@ -327,6 +329,7 @@ def _make_bounded_sink(
             rows = [row for row in rows if event_filter.matches_row(row)]
         if isinstance(rows, TqError):
             put(rows)
+        # The buffer may hold twice as many events as the broker buffers for one subscriber.
         elif count() + len(rows) > 2 * limits.SUBSCRIBER_EVENTS_MAX:
             is_full = True
             put(

@@ -128,6 +128,7 @@ class _AnonymousOptions(ConnectionOptions):
     """Connection settings that never send an API key."""
 
     def read_auth(self) -> None:
+        # The base class returns the API key here. None makes the connection unauthenticated.
         return None
 
 
@@ -136,6 +137,8 @@ class _Probe(Client):
 
     def __init__(self, addresses: Sequence[Address], tls: ClientTls | None) -> None:
         self._tls = tls
+        # ``_create_driver`` applies the real TLS settings. With ``reach=0``, a call does not wait for an unreachable
+        # broker.
         super().__init__([format_address(address) for address in addresses], tls=False, reach=0, name="tq-outbox")
 
     def _create_driver(self) -> None:

@@ -390,6 +390,7 @@ class Events(EventsBase):
         # Unread events, or the error that ended the subscription.
         self._rows: stdlib_queue.SimpleQueue[list[Any] | TqError] = stdlib_queue.SimpleQueue()
         self._driver = shell
+        # This function returns whether a wait in the calling thread would block an event loop.
         self._would_block_loop = verbs.would_block_loop
         self._timeout = None if timeout is None else min(max(0, to_ms("timeout", timeout) / 1000), TIMEOUT_MAX)
         super().__init__(id, after, self._rows.put, self._rows.qsize, only)
@@ -400,6 +401,7 @@ class Events(EventsBase):
             raise
 
     def __del__(self) -> None:
+        """End the subscription if the iterator is garbage-collected without having been closed."""
         if not self._is_closed:
             self._driver.drop(self._subscription)
 
@@ -415,12 +417,14 @@ class Events(EventsBase):
         """
         if self._is_closed:
             raise StopIteration
+        # This call is about to wait on an event loop's thread. Warn about that, or raise an error inside an async task.
         if self._rows.empty() and self._timeout != 0 and self._would_block_loop():
             report_blocking_wait(EVENTS_ALTERNATIVES)
         try:
             row = self._wait_for_row()
         except stdlib_queue.Empty:
             raise StopIteration from None
+        # An error ends the subscription, and ``_to_event`` raises it.
         if isinstance(row, TqError):
             self.close()
         return self._to_event(row)

@@ -100,6 +100,7 @@ def check_integer(
         raise InvalidRequest.of(field, value, "must be an integer")
     if not minimum <= number <= maximum:
         if range_message is None:
+            # A huge maximum only reflects the integer's size, so the message does not print it.
             range_message = (
                 f"must be from {minimum:,} to {maximum:,}"
                 if maximum < 1 << 53
@@ -127,6 +128,7 @@ def check_bool(field: str, value: Any) -> bool:
 def to_ms(field: str, seconds: Any, expected: str = SECONDS_FORMAT) -> int:
     """Convert seconds to milliseconds, rounded. Raises ``InvalidRequest`` unless the value is a finite number."""
     number = normalize_number(seconds)
+    # The comparison rejects NaN, infinity, and numbers that could overflow when they are multiplied.
     if isinstance(number, bool) or not isinstance(number, (int, float)) or not abs(number) < 1e300:
         raise InvalidRequest.of(field, seconds, f"must be {expected}")
     return round(number * 1000)

@@ -29,6 +29,7 @@ def reached_ms(cursor: bytes) -> int | None:
     order, position = cursor[:1], cursor[1:]
     if order in (bytes((BY_END,)), bytes((BY_END + OLDEST_FIRST,))):
         return int.from_bytes(position[:8])
+    # A UUID's version is in the upper four bits of its byte 6.
     if (
         order in (bytes((BY_ID,)), bytes((BY_ID + OLDEST_FIRST,)))
         and len(position) == 16

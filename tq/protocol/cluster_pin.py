@@ -88,6 +88,7 @@ class ClusterPin:
                 "cluster grew. Stop that broker. If the copy is meant to replace the cluster, restart this program "
                 "instead"
             )
+        # Remember where the cluster was reached. Another cluster that later responds there may be its replacement.
         self.reached_addresses |= {address}
         self.is_confirmed |= hello.leader is not None  # A reported leader shows that the cluster is working.
 

@@ -210,6 +210,8 @@ class _Connection(Generic[EventT]):
             frame = self._reader.next_frame()
             if frame is not None:
                 return self._handle_frame(frame[0], frame[1])
+            # A first frame that lacks exactly four bytes suggests that the peer counted the length field in the frame's
+            # length.
             if self.state is State.GREETING and self._reader.is_length_self_inclusive:
                 raise ProtocolError(
                     "the frame length is 4 bytes too large: it must count the type and the body, but not the length "
@@ -220,10 +222,14 @@ class _Connection(Generic[EventT]):
             raise
         if not self._is_at_eof:
             return NEED_DATA
+        # The stream has ended. The close is clean if no partial frame is left over.
         self._transition(Trigger.END)
         return ConnectionClosed(is_clean=self._reader.is_at_boundary)
 
     def _handle_frame(self, type_: int, body: bytes) -> EventT:
+        """Decode one complete frame with the message type ``type_`` into an event. Each end of the connection
+        implements this.
+        """
         raise NotImplementedError
 
     def _transition(self, trigger: Trigger) -> bool:
@@ -293,6 +299,8 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         try:
             message = decode(type_, body)
         except (InvalidRequest, PayloadTooLarge, Unsupported) as error:
+            # The decoder passes the invalid request's ID in the error's details. It is not part of the error that the
+            # client gets.
             return self._reject(type_, error.detail.pop("rid"), error)
         rid: int = message.rid  # type: ignore[attr-defined]  # Every request has an ID.
         in_flight = self._in_flight
@@ -338,6 +346,8 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         if rid is not None:
             if rid in self._in_flight:
                 raise ProtocolError(f"request id {rid} is already in use by a request in flight")
+            # Store the expected reply type, which is the request type with ``REPLY_BIT`` set. An unknown request has no
+            # such type, so only an error can answer it.
             self._in_flight[rid] = type_ | REPLY_BIT if type_ in MESSAGES else _ANY_REPLY
         return RejectedRequest(rid, error)
 
@@ -398,10 +408,12 @@ class ClientConnection(_Connection[Message]):
         rid: int = message.rid  # type: ignore[attr-defined]  # Every request has an ID.
         assert rid not in self._in_flight, f"request id {rid} is already in flight"
         data = encode(message)
+        # An ordinary request never changes the state of an open connection, so the state transition is skipped.
         if self.state is not State.OPEN or type_ == m.Hello.TYPE:
             self._transition_on_send(_get_trigger(type_), message)
         if isinstance(message, m.Hello):
             self._versions = (message.version_min, message.version_max)
+        # Store the expected reply type, which is the request type with ``REPLY_BIT`` set.
         self._in_flight[rid] = type_ | REPLY_BIT
         return data
 
@@ -410,10 +422,12 @@ class ClientConnection(_Connection[Message]):
         if type_ <= REQUEST_TYPE_MAX:
             raise ProtocolError(f"the broker sent request type {type_:#04x}, but only clients may send requests")
         message = decode(type_, body)
+        # The broker sent this message on its own, rather than as a reply.
         if not type_ & REPLY_BIT:
             self._transition_on_receive(_get_trigger(type_), type(message).__name__)
             return message
         rid: int | None = message.rid  # type: ignore[attr-defined]  # Every reply has a request ID.
+        # An error without a request ID applies to the whole connection, and ends it.
         if rid is None:
             self._transition_on_receive(Trigger.FATAL, "an error without a request id")
             return message

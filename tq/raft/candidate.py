@@ -93,7 +93,10 @@ class Candidate:
                 assert_never(message)
 
     def request_prevotes(self, now_s: float) -> None:
-        """Start a PreVote round after an election timeout."""
+        """Ask the other voters whether they would vote for this node (PreVote), because its election timer has expired.
+
+        Each round has a number, so that a late reply to an earlier round is not counted.
+        """
         self.is_leader_missing = True
         round_ = self._elections.start_prevote(self._node_id, now_s)
         journal = self._journal
@@ -146,7 +149,11 @@ class Candidate:
         self._unsynced_votes.hold([(peer, Vote(term))])
 
     def release_synced_votes(self, term: int) -> list[VoteMessage]:
-        """Return the held votes and vote requests that may now be sent."""
+        """Return the votes and vote requests that may now be sent in ``term``.
+
+        These messages are held back until this node's own vote is synced to disk, so that it cannot vote twice after a
+        crash.
+        """
         return self._unsynced_votes.release(term)
 
     def _is_up_to_date(self, message: PreVote) -> bool:

@@ -19,9 +19,11 @@ class LeadershipTransfer:
     """
 
     def __init__(self, timeout_s: float) -> None:
+        # The node that is to become the leader, or None if no transfer is in progress.
         self.target: str | None = None
         self._timeout_s = timeout_s
         self._deadline_s = 0.0
+        # Whether the target has been sent TimeoutNow, the message that makes it start an election.
         self._is_timeout_now_sent = False
 
     def begin(self, target: str, now_s: float) -> None:

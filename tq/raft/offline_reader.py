@@ -51,6 +51,7 @@ class OfflineLogReader:
     @property
     def base_index(self) -> int:
         """The index of the entry before the first one in the log."""
+        # Each segment is a (path, scan result) pair.
         return self._segments[0][1].header.base_index if self._segments else self.last_index
 
     def read_entries(self, above: int) -> Iterator[tuple[int, bytes]]:
@@ -110,6 +111,8 @@ class OfflineLogReader:
         for path, scan in self._segments:
             if scan.last_index <= above:
                 continue
+            # ``scan.offsets`` are the file offsets of the segment's records. Each record ends where the next one
+            # starts.
             ends = [*scan.offsets[1:], scan.end]
             file = self._disk.open(path)
             try:

@@ -56,6 +56,7 @@ def decode(array: Any, format_: int = FORMAT) -> Command | TqError:
 def encode(command: Command) -> bytes:
     """Encode a command as CBOR. This is the inverse of ``decode``."""
     cls = command.__class__
+    # Workers' reports are frequent and large, so they have a faster encoder of their own.
     if cls is Report:
         return _encode_report(command)  # type: ignore[arg-type]
     return cbor.dumps(to_array(command))
@@ -68,13 +69,14 @@ def to_array(command: Command) -> list[object]:
 
 
 def _encode_report(command: Report) -> bytes:
-    """Encode a REPORT command, packing long error messages as ``attempts/error_text.py`` describes.
+    """Encode a REPORT command, in which a worker reports the outcomes of its attempts.
 
     Completions are encoded by hand, which gives the same bytes in half the time. There is one item per task, and the
     CBOR library spends more time on these small arrays than on anything else in an entry.
     """
     result_prefixes: dict[str, bytes] = {}  # By content type.
     dumps_uint, dumps_bytes = cbor.dumps_uint, cbor.dumps_bytes
+    # The command is the array [operation code, session, items, random seed].
     parts = [
         cbor.array_header(4),
         cbor.dumps(int(Report.OP)),
@@ -93,6 +95,7 @@ def _encode_report(command: Report) -> bytes:
             or len(body) != 2
             or body[COMPLETE_RESULT].__class__ is not bytes
         ):
+            # Store a failure's error in its packed form (see ``attempts/error_text.py``).
             if outcome == Outcome.FAIL and _is_outcome_body(outcome, body):
                 item = [id, fence, outcome, [pack_error(body[FAIL_ERROR]), *body[FAIL_IS_PERMANENT:]]]
             parts.append(cbor.dumps(item))  # The item is validated when the entry is applied.
@@ -104,6 +107,7 @@ def _encode_report(command: Report) -> bytes:
                 cbor.dumps(_COMPLETE) + cbor.array_header(2) + cbor.dumps(content_type)
             )
         parts += (_ITEM_PREFIX, id, dumps_uint(fence), prefix, dumps_bytes(result))
+    # ``draw`` is the random seed for the jitter of retry delays.
     parts.append(cbor.dumps(command.draw))
     return b"".join(parts)
 
@@ -150,6 +154,7 @@ def _validate_report(command: Report, format_: int) -> TqError | None:
             return InvalidRequest.of("items.id", id, f"must be {limits.ID_BYTES} bytes")
         if fence.__class__ is not int or not 0 <= fence <= f.U63_MAX:
             return InvalidRequest.of("items.fence", fence, "must be a non-negative integer")
+        # Completions are by far the most common outcome, so they are checked inline for speed.
         if outcome == _COMPLETE and outcome.__class__ is int:
             if (
                 body.__class__ is not list
@@ -161,6 +166,7 @@ def _validate_report(command: Report, format_: int) -> TqError | None:
                 return InvalidRequest.of("items.body", body, "must be [content type, bytes] for a completion")
             if len(body[COMPLETE_RESULT]) > limits.RESULT_BYTES_MAX:
                 return _result_too_large(len(body[COMPLETE_RESULT]))
+        # Any other outcome needs a valid body, and must exist in the entry's format version (``format_``).
         elif not _is_outcome_body(outcome, body) or format_ < _outcome_format(outcome, body):
             return InvalidRequest.of("items.body", [outcome, body], "must be a supported outcome with a valid body")
     return None
@@ -189,6 +195,7 @@ def _is_outcome_body(outcome: Any, body: Any) -> bool:
     """Return whether ``body`` is valid for ``outcome``. The caller checks COMPLETE itself, for speed."""
     if outcome.__class__ is not int:
         return False
+    # A failure is [error, whether it is permanent, retry delay or None], and may have one more boolean at the end.
     if outcome == Outcome.FAIL:
         return (
             body.__class__ is list

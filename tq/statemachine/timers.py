@@ -35,7 +35,9 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
     if not 1 <= command.limit <= limits.ENTRY_OPERATIONS_MAX:
         return InvalidRequest.of("limit", command.limit, f"must be between 1 and {limits.ENTRY_OPERATIONS_MAX}")
     kind = command.kind
-    ctx.referrer_cache = {}  # Earlier commands may have changed which finished tasks are still needed.
+    # Clear the cache of which finished tasks are still needed by others, because earlier commands may have changed
+    # that.
+    ctx.referrer_cache = {}
     if kind == Timer.RETENTION:
         return retention.enforce_retention(ctx, command.limit)
     if kind == Timer.CRON:
@@ -55,7 +57,9 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
             _ID_HANDLERS[kind](ctx, id)
         else:
             task = must_load(ctx, id)
-            if kind == Timer.TIMEOUT:  # `draw` holds the random bits for the jitter of the retry's backoff.
+            # A timeout fails the attempt. ``draw`` (random bits) and the timer's position ``fired`` determine the
+            # jitter of the retry's backoff.
+            if kind == Timer.TIMEOUT:
                 fail(ctx, task, history.TIMED_OUT, None, _TIMED_OUT_ERROR, command.draw, fired)
             else:
                 _TASK_HANDLERS[kind](ctx, task)
@@ -84,6 +88,8 @@ def _on_result_ttl(ctx: ApplyContext, task: Task) -> None:
     """
     stop_result_ttl(ctx, task)
     if ctx.state_format >= WORKFLOW_RULES_FORMAT:
+        # ``is_over_capacity`` selects the stricter rule, under which only an unfinished or dead task or group keeps the
+        # result.
         is_referenced = retention_refs.find_referrer(ctx, task, is_over_capacity=True) is not None
     else:
         is_referenced = task.member is not None and inputs.find_purge_blocker(ctx.txn, task) is not None

@@ -74,7 +74,9 @@ class StoreCopy(Protocol):
     """A byte stream of one checkpoint, for ``Store.intake`` of another store of the same kind."""
 
     @property
-    def applied_index(self) -> int: ...
+    def applied_index(self) -> int:
+        """The index of the last log entry whose effects the copy contains."""
+
     def read(self) -> bytes:
         """Return the next bytes, or no bytes at the end. One thread other than the store's may call this.
 
@@ -175,8 +177,10 @@ class Store(Protocol):
 
 
 def pack_index(index: int) -> bytes:
+    """Encode a log index as the eight bytes in which it is stored."""
     return index.to_bytes(8, "big")
 
 
 def unpack_index(value: bytes | None) -> int:
+    """Decode a stored log index. A missing value means 0."""
     return 0 if value is None else int.from_bytes(value, "big")

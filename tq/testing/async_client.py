@@ -53,6 +53,7 @@ class SimulatedAsyncDriver(AsyncRunner):
         self.sync_driver.unsubscribe(subscription)
 
     def _start_call(self, make: RequestFactory, deadline_ms: int | None) -> Call:
+        """Start a request, which ``make`` builds from a request ID. Return the object that receives its reply."""
         return self.sync_driver.begin(make, deadline_ms)
 
     async def _await_reply(self, call: Call) -> Any:
@@ -80,6 +81,7 @@ class SimulatedAsyncDriver(AsyncRunner):
         await self.sync_driver.wait_until(lambda: False, self.sync_driver.now_ms + wait_ms)
 
     def _give_up(self, calls: list[Call]) -> None:
+        """Fail those requests in ``calls`` that have no reply yet, because their operation has stopped waiting."""
         for call in calls:
             self.sync_driver.end_call(call)
 
@@ -167,6 +169,11 @@ class SimulatedAsyncEvents(AsyncEvents):
         self, sync_driver: SimulatedDriver, driver: Any, operations: Operations, id: TaskId | None, after: tuple[int, int] | None,
         timeout: float | None, only: EventFilters,
     ) -> None:  # fmt: skip
+        """Subscribe like ``AsyncEvents``, which receives all arguments except ``sync_driver``.
+
+        ``sync_driver`` advances the simulation during waits. ``only`` holds the filters by queue, task type and event
+        kind.
+        """
         super().__init__(driver, operations, id, after, timeout, only)
         self._sync_driver = sync_driver
 
@@ -179,6 +186,8 @@ class SimulatedAsyncEvents(AsyncEvents):
         end_ms = None if timeout is None else sync_driver.now_ms + round(timeout * 1000)
         with sync_driver.waiting(timeout):
             while True:
+                # Wait in intervals, and check after each whether the simulation is quiescent, which means that nothing
+                # can happen any more.
                 check_ms = sync_driver.now_ms + QUIESCENCE_MS
                 until_ms = check_ms if end_ms is None else min(check_ms, end_ms)
                 if await sync_driver.wait_until(lambda: bool(self._rows) or self._is_closed, until_ms):

@@ -79,9 +79,15 @@ class Actor(Protocol):
 class Loop(Protocol):
     """An event loop that runs handlers. See ``loop_handoff.py``."""
 
-    def pump(self) -> bool: ...
-    def due_ms(self) -> int | None: ...
-    def poll_external(self) -> bool: ...
+    def pump(self) -> bool:
+        """Run the loop until it is idle. Return False if it was already running or had nothing to do."""
+
+    def due_ms(self) -> int | None:
+        """Return the virtual time of the loop's next timer, or None if it has none or is running now."""
+
+    def poll_external(self) -> bool:
+        """Run the loop once to receive events from real threads or sockets, and return whether a coroutine ran."""
+
     @property
     def attempt_count(self) -> int:
         """The number of unfinished attempts."""
@@ -93,7 +99,8 @@ class Loop(Protocol):
         ...
 
     @property
-    def thread_id(self) -> int | None: ...
+    def thread_id(self) -> int | None:
+        """The ID of the thread that runs the loop, or None before that thread has started."""
 
 
 class RuntimeClock:
@@ -138,7 +145,9 @@ class SimRuntime(SimCluster):
         # The simulated clients and workers.
         self.actors: list[Actor] = []
         self.loops: dict[str, Loop] = {}
+        # The contexts of this simulation's task attempts, by which ``is_in_handler`` recognizes their code.
         self.contexts: set[Context | None] = set()
+        # The partial results that each task has streamed, by task ID.
         self.streamed_parts: defaultdict[bytes, StreamBuffer] = defaultdict(lambda: StreamBuffer(0))
         self.errors: deque[tuple[str, BaseException]] = deque(maxlen=ERRORS_MAX)
         self.partitions: list[set[str]] = []  # Groups that can reach only each other. Empty without a partition.
@@ -163,6 +172,7 @@ class SimRuntime(SimCluster):
         self.untimed_waits = 0  # The number of waits without a timeout that are in progress.
         self._wait_changes = 0  # How often an async wait has started or ended.
         self._hosts_by_address = {parse_one(host.config.client_address): host for host in self.hosts.values()}
+        # Set each node's clock, its Raft timeouts, and the size of the parts in which it sends a snapshot.
         for host in self.hosts.values():
             host.clock.set_wall_ms(start_wall_ms)
             host.election_ms = ELECTION_MS
@@ -175,6 +185,7 @@ class SimRuntime(SimCluster):
 
     @property
     def true_wall_ms(self) -> int:
+        """The simulation's correct Unix time in milliseconds. The nodes' own clocks may differ from it."""
         return self.start_wall_ms + self.now_ms
 
     @property
@@ -203,6 +214,7 @@ class SimRuntime(SimCluster):
         return None not in group_indexes and group_indexes[0] != group_indexes[1]
 
     def _watch_broker(self, host: Host, broker: Broker) -> None:
+        """Attach the checkers that compare a newly started broker with the other nodes, if there are any."""
         if not self.is_single_node:  # A single node has no other node to be compared with.
             super()._watch_broker(host, broker)
 
@@ -211,7 +223,7 @@ class SimRuntime(SimCluster):
         rules.
         """
         if self.is_single_node:
-            host.serve()  # Skip the comparison of logs.
+            host.serve()  # The base class would run the safety checks after this call.
         else:
             super()._serve(host)
 
@@ -315,6 +327,7 @@ class SimRuntime(SimCluster):
         ``Stopped``.
         """
         while True:
+            # Deliver all pending messages between nodes, clients and workers.
             self._settle()
             self.sync_handlers.raise_stopped(threading.get_ident())
             if is_done():
@@ -363,15 +376,21 @@ class SimRuntime(SimCluster):
             self._wait_changes += 1
 
     def run(self, for_ms: int) -> None:
+        """Run the simulation for ``for_ms`` virtual milliseconds, with exclusive access for the calling thread."""
         with self.driving():
             super().run(for_ms)
 
     def run_until(self, condition: Callable[[], bool], within_ms: int, what: str) -> int:
+        """Run the simulation until ``condition`` holds, with exclusive access for the calling thread.
+
+        ``within_ms`` is the limit in virtual time, and ``what`` describes the condition in the error if it is exceeded.
+        """
         with self.driving():
             return super().run_until(condition, within_ms, what)
 
     def step(self) -> None:
         """Do all work that needs no time to pass, including running handlers."""
+        # ``_settle`` delivers all pending messages. Each handler that runs may send new ones.
         self._settle()
         while self._run_handler():
             self._settle()
@@ -380,8 +399,11 @@ class SimRuntime(SimCluster):
         """Exchange messages between nodes, clients and workers until none are left."""
         while True:
             super().step()
+            # ``pump`` lets a client or worker do its pending work, and returns whether it had any. The list ensures
+            # that all of them run.
             if not sum([actor.pump() for actor in list(self.actors)]):
                 break
+        # Postpone the node's periodic work as far as possible, so that the clock can skip idle time.
         if self.is_single_node:
             self._schedule_next_tick()
 
@@ -417,7 +439,8 @@ class SimRuntime(SimCluster):
         if self.is_single_node and due_ms is not None and due_ms > self.now_ms:
             for host in self.hosts.values():
                 if host.broker is not None and host.broker.is_serving:
-                    return min(host.tick_ms, host.wake_ms)  # A single node sends no Raft heartbeats.
+                    # The host's next periodic tick, or the next time at which its Raft node must run.
+                    return min(host.tick_ms, host.wake_ms)
         return due_ms
 
     def _schedule_next_tick(self) -> None:
@@ -432,6 +455,7 @@ class SimRuntime(SimCluster):
             broker = host.broker
             if broker is None or not broker.is_serving or host.is_paused:
                 continue
+            # Timers and remaining work change only when a log entry is applied, so read them again only then.
             if self._timers_checked_at != (broker, broker.applied_index):
                 self._timers_checked_at = (broker, broker.applied_index)
                 self._timer_ms = self._next_timer_ms(broker)
@@ -484,6 +508,7 @@ class SimRuntime(SimCluster):
         # A thread that has a task handler's context variables, but is not the handler's own thread, was started by that
         # handler.
         is_started_by_handler = self.is_in_handler and not self._is_handler_thread
+        # The scheduler lets one thread at a time use the simulation.
         with self.scheduler.call(is_started_by_handler):
             yield
 

@@ -91,7 +91,10 @@ def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[
         handle = yield Effect(workflow.submit, workflow.asubmit)
         return (yield Effect(partial(handle.result, timeout), partial(handle.aresult, timeout)))
     hint = _runtime_result_hint(workflow.nodes[workflow.last].result_hint)
+    # The hash of the workflow's tasks is the key by which a replay finds this call in the step history.
     operation = DurableOperation(context, workflow.name, digest(b"result\0", *task_keys(workflow)), hint)
+    # ``is_recorded`` means that an earlier run has already submitted the workflow. ``is_step`` makes the submission
+    # count as the step that precedes the next one.
     is_recorded = yield from begin_submission(operation, workflow, is_step=True)
     # An earlier run stored the result or the error.
     if operation.has_outcome:
@@ -120,6 +123,7 @@ def _submit_child(
             # The calling task must not be suspended before the submission is recorded.
             with waits.working():
                 handle = yield from retry_during_outages(operation.step_log, submit)
+        # ``is_own`` means that the awaited task is a child of the calling task, and is cancelled together with it.
         value = yield from _wait_durably(operation, handle, timeout, is_own=to_bytes("id", handle.id) in child_ids)
         return _record_result(operation, handle, value)
 
@@ -153,7 +157,9 @@ def await_result(context: Context, handle: TaskHandle[Any], timeout: float | Non
 
     The wait and its outcome are recorded in the step history, so that a replay returns the same result.
     """
+    # ``hint`` holds the result type, or is empty if that type is unknown.
     name, *hint = _name_and_result_hint(handle)
+    # The hash of the awaited ID is the key by which a replay finds this wait in the step history.
     operation = DurableOperation(context, name, digest(b"handle\0", to_bytes("id", handle.id)), *hint)
     is_recorded = yield from operation.begin()
     # An earlier run stored the result or the error.
@@ -166,6 +172,7 @@ def await_result(context: Context, handle: TaskHandle[Any], timeout: float | Non
     def wait() -> Effects[Any]:
         if not is_recorded:
             _record_open_wait(operation, handle, timeout)
+        # ``is_own`` is false, so cancelling the calling task does not cancel the awaited one through this wait.
         value = yield from _wait_durably(operation, handle, timeout, is_own=False)
         return _record_result(operation, handle, value, is_typed=bool(hint))
 
@@ -213,9 +220,11 @@ def _wait_durably(
         if not is_resumed and timeout_ms is not None:
             yield flush_step_log(step_log)
             deadline_ms = step_log.stored_ms + timeout_ms
+    # ``source`` watches the awaited task, and holds its final details in ``info`` once it has finished.
     source = TaskSource(handle.app, id, is_own=is_own)
 
     def failure_record() -> bytes:
+        """Encode the step record which states that the caller failed because the awaited task did not complete."""
         return step_record.encode_tasks(
             operation.key, operation.name, [id], None, deadline_ms, has_failed=True, is_open=True
         )
@@ -280,6 +289,7 @@ def _record_open_wait(operation: DurableOperation, handle: TaskHandle[Any], time
     The wait's timeout counts from the time at which this record is stored.
     """
     ids = [to_bytes("id", handle.id)]
+    # ``is_open`` means that the task is still waiting, and that a later record will have the outcome.
     operation.append(step_record.encode_tasks(operation.key, operation.name, ids, to_timeout_ms(timeout), is_open=True))
 
 
@@ -297,6 +307,7 @@ def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: 
             pass
     # The history does not show the end of this wait yet.
     if operation.is_open:
+        # This record names the awaited task but has no result. It only marks the wait as ended.
         operation.append(step_record.encode_tasks(operation.key, operation.name, [to_bytes("id", handle.id)]))
     return value
 
@@ -332,7 +343,11 @@ def _retry_awaited_task(operation: DurableOperation, handle: TaskHandle[Any]) ->
 
 
 def _has_failed_since(operation: DurableOperation, handle: TaskHandle[Any], since_ms: int) -> Effects[bool]:
-    """Return whether an attempt of the calling task has failed at or after this log time."""
+    """Return whether an attempt of the calling task, which runs ``operation``, has failed at or after the time
+    ``since_ms``.
+
+    ``handle`` is used only to reach the app's client.
+    """
     task = yield client_call(handle.app, "get", operation.step_log.context.id, parts=PARTS_HISTORY, linearizable=True)
     return any(
         round((attempt.ended_at or 0) * 1000) >= since_ms for attempt in task.history if attempt.outcome == "failed"

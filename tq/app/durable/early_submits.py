@@ -19,6 +19,7 @@ def note_submission(context: Context, submission: EarlySubmission) -> None:
     coroutine or thread may have called the first step while the submission was in flight. The submission is then
     recorded immediately.
     """
+    # Despite its name, this method stores the submission.
     context.has_submitted(submission)
     if context.step_log is not None:
         record_early_submissions(context)

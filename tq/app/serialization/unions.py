@@ -43,6 +43,7 @@ class OptionalConverter(Converter):
 
     def __init__(self, converter: Converter) -> None:
         self._inner = converter
+        # Values of these classes need no conversion or check, so callers can skip the converter for them.
         self.passthrough_types = converter.passthrough_types | {type(None)}
 
     def to_json(self, value: Any) -> Any:
@@ -67,6 +68,7 @@ class UnionConverter(Converter):
             self._members[f"{name}#{namesakes + 1}" if namesakes else name] = converter
 
     def to_json(self, value: Any) -> Any:
+        """Serialize a value. Inside a recursive type, the result of an earlier call for the same object is reused."""
         return self._convert_memoized(self._write, value)
 
     def _write(self, value: Any) -> Any:
@@ -78,7 +80,7 @@ class UnionConverter(Converter):
         If no type fits, raise ``ConversionError``. The error describes the first way in which a type changed the value,
         or else the failure that occurred deepest inside the value.
         """
-        equivalent = change = None
+        equivalent_data = first_difference = None
         problems = []
         for name, converter in self._members.items():
             try:
@@ -89,15 +91,17 @@ class UnionConverter(Converter):
                 continue
             problem = find_difference(value, restored)
             if problem is not None:
-                change = change or problem
+                first_difference = first_difference or problem
             elif restored.__class__ is value.__class__:
                 return self._tag_if_ambiguous(name, data, restored)
-            elif equivalent is None:  # For example, a tuple for a list member. A later member may match exactly.
-                equivalent = self._tag_if_ambiguous(name, data, restored)
-        if equivalent is not None:
-            return equivalent
-        problem = change or max(problems, key=lambda candidate: len(candidate.location))
-        if change is None and not problem.location:
+            elif equivalent_data is None:  # For example, a tuple for a list member. A later member may match exactly.
+                equivalent_data = self._tag_if_ambiguous(name, data, restored)
+        if equivalent_data is not None:
+            return equivalent_data
+        problem = first_difference or max(problems, key=lambda candidate: len(candidate.location))
+        # A problem's location is its path inside the value. An empty path means that every type rejected the value as a
+        # whole.
+        if first_difference is None and not problem.location:
             raise ConversionError(f"{short_repr(value)} does not match {self._union_name}")
         raise ConversionError(problem.reason, problem.location)
 
@@ -113,6 +117,7 @@ class UnionConverter(Converter):
             return {TAG_PREFIX + name: data}
 
     def from_json(self, data: Any) -> Any:
+        """Deserialize a value. Inside a recursive type, the result of an earlier call for the same data is reused."""
         return self._convert_memoized(self._read, data)
 
     def _convert_memoized(self, convert: Callable[[Any], Any], value: Any) -> Any:

@@ -65,7 +65,11 @@ class ResultConverter:
         raise last_error
 
     def convert_member(self, result: MemberResult, hint: Any) -> Any:
-        """Convert one member of a group. With ``failed="keep"``, a member's error is passed on whatever the type is."""
+        """Convert the outcome of one group member to the type ``hint``.
+
+        A failed member is present only if the user chose to keep failures (``failed="keep"``). Its error is then
+        returned in place of a result, even if ``hint`` does not allow errors.
+        """
         return result.error if isinstance(result, Parent) and result.error is not None else self.convert(result, hint)
 
     def list_shapes(self, hint: Any) -> list[ListShape]:
@@ -99,6 +103,7 @@ class ResultConverter:
         if parent.result is None:
             reason = "is no longer retained" if parent.error is None else f"is {parent.state}: {parent.error}"
             raise InvalidRequest(f"{prefix}, which {reason}")
+        # A task that returns None may store an empty result without a content type.
         if not parent.result and not parent.content_type:
             return None
         try:

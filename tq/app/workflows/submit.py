@@ -57,6 +57,8 @@ def submit_nodes(
             task passes it, because its replays submit again under the same IDs. If it is None and a batch fails, the
             earlier batches are cancelled.
     """
+    # Map each node in a group to (the group's index, whether the node is an intermediate step). A group waits for such
+    # a step, but does not collect its result.
     memberships = {
         member: (index, is_step)
         for index, node in enumerate(nodes)
@@ -70,6 +72,7 @@ def submit_nodes(
     callers_group = node_count
     if submitting_task is not None:
         # Every node that is not in a group yet joins that group. Only the chain's last node contributes a result.
+        # ``Role.STEP`` marks the nodes of the workflow's top-level chain, and ``Role.MEMBER`` those inside its groups.
         last = max(index for index, node in enumerate(nodes) if node.role is Role.STEP)
         memberships |= {
             index: (callers_group, index != last) for index, node in enumerate(nodes) if node.role is not Role.MEMBER
@@ -167,10 +170,13 @@ class _Batch:
         node = self._all_nodes[index]
         groups_to_join = [] if index in self._created_groups or index in self.groups else self._groups_to_join(index)
         outermost_group = groups_to_join[-1] if groups_to_join else None
+        # The node would add a member to a group that an earlier batch created. Only one such group is allowed per
+        # batch.
         if outermost_group in self._created_groups:
             if self._extended_group not in (None, outermost_group):
                 return False
             self._extended_group = outermost_group
+        # List the node in its innermost group, that group in the next one, and so on.
         member = index
         for group_index in groups_to_join:
             member_ids, intermediate_ids = self.groups.setdefault(group_index, ([], []))
@@ -197,6 +203,7 @@ class _Batch:
         """
         groups: list[int] = []
         while index in self._memberships:
+            # A membership starts with the index of the enclosing group.
             index = self._memberships[index][0]
             groups.append(index)
             if index in self._created_groups or index in self.groups:
@@ -226,6 +233,8 @@ class _Batch:
         workflow into the group that it belongs to. That group has no node, and is represented by the index after the
         last node.
         """
+        # The group collects the results of its members. It only waits for intermediate tasks, such as the earlier tasks
+        # of a chain.
         member_ids, intermediate_ids = self.groups[index]
         is_callers_group = index == len(self._all_nodes)
         name = None if is_callers_group or index in self._created_groups else self._all_nodes[index].name

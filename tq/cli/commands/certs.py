@@ -152,7 +152,9 @@ def import_certificate_authority() -> ModuleType:
 
 
 def _check_name(option: str, name: str) -> None:
+    """Raise ``BadParameter`` for ``option`` if a certificate's name is empty or too long."""
     completion.check_name(option, name)
+    # The call above applies the general limit for names. Certificates have a limit of their own.
     if len(name) > NAME_CHARS_MAX:
         raise typer.BadParameter(
             f"the name has {len(name)} characters, but the maximum is {NAME_CHARS_MAX}", param_hint=option
@@ -164,6 +166,7 @@ def check_host(host: str) -> None:
     from tq.config import parse_address
 
     try:
+        # The parser needs a port, so add a dummy one. The brackets allow an IPv6 address.
         parsed_host, _port = parse_address("host", f"[{host}]:1")
     except ValueError:
         parsed_host = ""

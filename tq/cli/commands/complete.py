@@ -59,5 +59,7 @@ def complete(
             render.print_document(document, common.output)
             return
         render.print_styled(get_env(context), state if settled.is_new else f"already {state}")
+        # No task had requested this promise yet, which may mean a mistake. None means that the broker did not report
+        # this.
         if settled.was_awaited is False:
             typer.echo(NOT_AWAITED_WARNING, err=True)

@@ -50,6 +50,7 @@ class Machine:
 
     @property
     def id(self) -> str:
+        """The node ID. An existing node keeps its configured ID, and a new node is named after its directory."""
         return self.name if self.existing_config is None else self.existing_config.config.node.id
 
     @property
@@ -122,7 +123,9 @@ def read_shared_config(folder: Path, authority: Any) -> SharedConfig:
         raise ConfigError(
             f"{folder} contains no node directories. Pass the directory that `tq config init --host` created"
         )
+    # Take each node's entry in ``cluster.peers`` from that node's own configuration.
     peers = tuple(peer for config in configs for peer in config.cluster.peers if peer.id == config.node.id)
+    # The CA's expiry time is not needed here, so it is left at 0.
     ca = authority.KeyPair((folder / CA_CERT_FILE).read_bytes(), (folder / CA_KEY_FILE).read_bytes(), expires_at=0)
     cluster = configs[0].cluster
     secret, admin_key = (Path(file).read_bytes() for file in (cluster.secret_file, configs[0].auth.admin_key_file))
@@ -157,6 +160,7 @@ def write_node_dirs(
     """
     peers = (*shared.peers, *(machine.peer_entry for machine in machines))
     try:
+        # The constructor is called only to validate the member list.
         ClusterSection(peers=peers)
     except ValueError as error:
         raise ConfigError(f"{error}. Nothing was written") from error

@@ -36,6 +36,7 @@ def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFA
     if common.output is not Format.TABLE:
         render.print_document({"why": explanation.why, "next": next_steps, "facts": facts}, common.output)
         return
+    # The explanation starts with the state and a colon. Split it there, so that the state can be coloured.
     state, colon, rest = escape_line(hyphenate_ids(explanation.why).replace("\n", " ")).partition(":")
     colour = render.STATE_COLOURS.get(str(facts.get("state")))
     headline = wrap_text(state + colon + rest, env.terminal_size()[0], 2) if env.is_terminal() else state + colon + rest
@@ -54,7 +55,7 @@ def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFA
 
 
 def _format_call(facts: ExplainFacts) -> str:
-    """Format the task as a function call."""
+    """Format the task as a function call. For a task that Celery submitted, add how often Celery has retried it."""
     retries = (facts.get("celery") or {}).get("retries")
     return f"{facts['type']}({facts['arguments']})" + (f", Celery retry {retries}" if retries else "")
 
@@ -76,6 +77,7 @@ def _format_time(env: CliEnv, epoch: float) -> str:
     """Format a Unix time as a UTC timestamp. On a terminal, omit the milliseconds and append the age."""
     if not env.is_terminal():
         return times.format_timestamp(epoch)
+    # The first 19 characters of the ISO 8601 timestamp are the date and the time in whole seconds.
     return f"{times.format_timestamp(epoch)[:19].replace('T', ' ')}Z  {times.format_age(epoch, env.now()):>6}"
 
 
@@ -119,11 +121,13 @@ def _describe_attempt(row: AttemptFacts) -> str:
 def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list[str]:
     """Return advice on what the user can do about the task, with the commands to run."""
     id = facts["id"]
+    # Only a group has members.
     if facts.get("members"):
         return groups.suggest_next_steps(facts)
     failed = any(row["error"] for row in facts.get("history", []))
     trace = [f"run `tq status {id} -v` to see the traceback"] if failed else []
     fixes = [f"{fix.text}: `{fix.command}`" if fix.command else fix.text for fix in suggest_fixes(facts, workers)]
+    # The task is paused because its code no longer matches its step history.
     if divergence := facts.get("divergence"):
         return _suggest_resolutions(id, divergence)
     match facts["state"]:
@@ -171,6 +175,8 @@ def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list
                 *fixes,
                 f"retry the task with `tq retry {id}`, which resets its attempt count",
             ]
+        # "unmet" means that a dependency did not end as this task required. ``skipped_by`` starts with that
+        # dependency's ID.
         case "skipped" if facts.get("skipped_by") and facts.get("reason") == "unmet":
             return [
                 f"retry the dependency with `tq retry {facts['skipped_by'][0]}`, which also retries the tasks that "

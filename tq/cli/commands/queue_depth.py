@@ -89,6 +89,7 @@ def _print_chart(env: CliEnv, rows: list[dict[str, Any]], lines_max: int | None)
 
     from tq.cli.output.table import Cell, Column, lay_out, shorten
 
+    # Leave two lines for text other than the rows, such as the header.
     visible_rows = rows if lines_max is None else rows[: max(1, lines_max - 2)]
     width = env.terminal_size()[0]
     for row in visible_rows:
@@ -103,12 +104,14 @@ def _print_chart(env: CliEnv, rows: list[dict[str, Any]], lines_max: int | None)
         ]
         for row in visible_rows
     ]
+    # Leave space for the shortest bar, and for the two spaces before it.
     layout = lay_out(columns, cells, max(1, width - BAR_CELLS_MIN - 2))
     if layout.hidden:  # Drop the bars rather than a column of numbers.
         _print_table(env, lay_out(columns, cells, width), len(rows) - len(visible_rows))
         return
     table_width = sum(cell_len(piece.text) for piece in layout.lines[0])
     largest = max(row["pending_total"] for row in visible_rows)
+    # Each priority range can be rounded up by one cell, so reserve a cell for each.
     bar_cells = max(1, width - table_width - 2 - len(PRIORITY_RANGES))
     legend = " ".join(
         f"{render.colourize(env, RANGE_CHARS[priority_range], RANGE_COLOURS[priority_range])} {priority_range}"

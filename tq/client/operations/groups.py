@@ -114,6 +114,7 @@ class GroupInfo:
     @classmethod
     def of(cls, row: GroupView, index: int) -> GroupInfo:
         """Decode a group from a GET reply that was read at the log index ``index``."""
+        # After the two totals are removed, ``members`` has only the counts by state.
         members = dict(row["members"])
         total, failed = members.pop("total"), members.pop("failed")
         ended_ms, group = row["ended_ms"], row["group"]
@@ -194,12 +195,15 @@ class GroupOperations(SubmitOperations):
         size = sum(map(len, encoded_specs))
         if size > limits.BATCH_BYTES_MAX:
             raise PayloadTooLarge.of("specs", size, limits.BATCH_BYTES_MAX)
+        # Some tasks could not be encoded, so nothing is sent. Every other task and group gets the outcome "not
+        # submitted".
         if rejections:
             outcomes = GroupsSubmitted(
                 [rejections.get(position) or not_done(id) for position, id in enumerate(ids)],
                 [not_done(group_id) for group_id, *_ in rows],
             )
         else:
+            # The True makes the submission atomic.
             reply = expect_reply(
                 (
                     yield SendRequest(
@@ -234,6 +238,7 @@ class GroupOperations(SubmitOperations):
             InvalidRequest: The ID belongs to a task.
         """
         raw = to_bytes("id", id)
+        # A group is read with the same request as a task. The 0 asks for no optional data, such as the payload.
         reply = yield from self.request(
             lambda rid: m.GetTask(rid, raw, 0, self.read_index(min_index)), m.GetReply, timeout
         )

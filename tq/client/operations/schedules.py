@@ -166,6 +166,8 @@ class ScheduleOperations(BaseOperations):
         cursor: str | None = after
         while cursor is not None and (max_count is None or len(schedules) < max_count):
             page_size = PAGE_SIZE if max_count is None else min(PAGE_SIZE, max_count - len(schedules))
+            # Build the request for the next page. ``bind_request`` captures the current page size and cursor, which the
+            # loop will change.
             make = bind_request(
                 (page_size, cursor), lambda rid, paging: m.Crons(rid, None, self.read_index(min_index), *paging)
             )
@@ -275,11 +277,11 @@ class ScheduleOperations(BaseOperations):
         """
         if not isinstance(spec, CronSpec):
             raise InvalidRequest.of("spec", spec, "must be a CronSpec")
-        plan = encode_schedule(spec)
-        problem = find_schedule_problem(spec, plan)
+        wire_schedule = encode_schedule(spec)
+        problem = find_schedule_problem(spec, wire_schedule)
         if problem is not None:
             raise problem
-        return (yield from self._change_existing(spec.name, "set", {"plan": plan}, by, timeout))
+        return (yield from self._change_existing(spec.name, "set", {"plan": wire_schedule}, by, timeout))
 
     def remove_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Operation[None]:
         """Delete a schedule. Tasks that it has already submitted are not affected.
@@ -409,6 +411,7 @@ def encode_schedule(spec: CronSpec) -> dict[str, Any]:
             raise InvalidRequest.of(
                 field, getattr(task, field), "cannot be set for a periodic task, because it applies to a single run"
             )
+    # Each run gets an ID of its own later, so the task is encoded with a placeholder ID.
     raw = encode(task, NO_ID)
     zone = str(spec.tz) if isinstance(spec.tz, datetime.tzinfo) else check_text("tz", spec.tz)
     timing = {field.wire_name: encode_option(field, getattr(spec, field.name)) for field in SCHEDULE}
@@ -426,6 +429,7 @@ def find_schedule_problem(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidReq
     ``set_cron`` raises the error. A schedule in an app's code only causes a warning, because older versions accepted
     it.
     """
+    # ``find_blocking_option`` and ``find_ineffective_option`` each return (option name, explanation), or None.
     prevents_start = find_blocking_option(spec.task)
     if prevents_start is not None:
         return InvalidRequest.of(prevents_start[0], getattr(spec.task, prevents_start[0]), prevents_start[1])

@@ -29,11 +29,13 @@ class ReconnectBackoff:
     """
 
     def __init__(self, clock: Clock, random: Random) -> None:
+        # The monotonic time of the next connection attempt.
         self.due_ms = clock.monotonic_ms()
         self._clock = clock
         self._random = random
         self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
         self._attempt_started_ms: int | None = None  # None while there is no attempt or connection
+        # When the current connection became usable, or None if it has not.
         self._established_ms: int | None = None
 
     def on_attempt(self) -> None:

@@ -46,6 +46,7 @@ def claimable_lanes(types: Iterable[int], features: Collection[str]) -> set[int]
 
 
 def required_features(lane: int) -> list[Feature]:
+    """Return the worker features that the tasks in a lane require. A lane's number has one bit for each feature."""
     return [feature for feature, bit in _FEATURE_BITS if lane & bit]
 
 

@@ -64,7 +64,10 @@ def close_session(ctx: ApplyContext, command: SessionClose) -> None:
 
 
 def drain_session(ctx: ApplyContext, command: SessionDrain) -> NotFound | None:
-    """Flag a session for draining. The flag is replicated, so the request survives a leader change."""
+    """Flag a worker session, so that the reply to its next heartbeat asks it to shut down gracefully (drain).
+
+    The flag is stored in the replicated state, so the request survives a leader change.
+    """
     session = ctx.sessions.get(command.session)
     if session is None:
         return NotFound(f"worker session {command.session.hex()} is not open. `tq workers` lists the connected workers")
@@ -98,6 +101,7 @@ def record_crash(ctx: ApplyContext, task: Task) -> None:
     if task.is_cancelling:
         to_final(ctx, task, Event.CRASH, State.CANCELLED)
     elif task.crashes >= ctx.settings.crashes_max:
+        # POISON means that the task itself probably causes the crashes.
         to_final(ctx, task, Event.CRASH, State.DEAD, Reason.POISON)
     else:
         to_pending(ctx, task, Event.CRASH)
@@ -114,14 +118,17 @@ def _end_session(ctx: ApplyContext, id: bytes, end_attempt: Callable[[ApplyConte
     assert session.held_count == 0, f"session {id.hex()} ended but still holds tasks"
     del ctx.sessions[id]
     txn.delete(Table.SESSIONS, id)
+    # The session's last claim and its shutdown request (drain) are stored in separate rows.
     txn.delete(Table.SESSIONS, id + keys.LAST_CLAIM_MARK)
     if session.should_drain:
         txn.delete(Table.SESSIONS, id + keys.DRAIN_MARK)
     ctx.sessions_ended.append(id)
+    # The worker no longer counts as declaring the schedules that its app defines.
     app_declared.on_session_end(ctx, id)
 
 
 def _validate_open(command: SessionOpen | KeySessionOpen) -> InvalidRequest | None:
+    """Return an error if a new session's name, task types or queues are empty or too long, and otherwise None."""
     chars_max = limits.NAME_CHARS_MAX
     if not 1 <= len(command.name) <= chars_max:
         return InvalidRequest.of("name", command.name, f"must have 1 to {chars_max} characters")

@@ -66,7 +66,9 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     # keeps notifications for an earlier wait from waking the paused task.
     task.ready_index, task.ready_ordinal = ctx.next_position()
     save(ctx, task)
+    # The 0 is the number of dependencies that the task is waiting for.
     emit(ctx, EventKind.WAITING, task, 0)
+    # ``deferred`` is an operator's decision that arrived during this run. Apply it if it still fits the new mismatch.
     if previous is not None and previous.deferred is not None:
         action, call, operator, allow_repeat = previous.deferred
         resolved = previous.divergence
@@ -82,6 +84,7 @@ def on_wake_timer(ctx: ApplyContext, task: Task) -> None:
     the end of the queue. A task that was only suspended is resumed normally.
     """
     if pause_record.is_paused(task):
+        # ``Event.DEPENDENCY`` is the state transition for a task whose wait has ended.
         to_pending(ctx, task, Event.DEPENDENCY)
     else:
         resume(ctx, task)
@@ -193,12 +196,16 @@ def _apply(ctx: ApplyContext, task: Task, divergence: Divergence, action: Action
     then becomes pending. Returns an error if the history is full. The task must not be running.
     """
     if action is not Action.RETRY:
+        # An action applies either to the new code's unmatched ``call``, or to the recorded step that the code did not
+        # call. ``by`` is the operator's name.
         name = call if action in ACTIONS_WITH_CALL else divergence.recorded
         if not step_log.append_resolution(ctx, task, encode_resolution(action, divergence.position, name, by)):
             return InvalidState(
                 f"cannot resolve task {task.id.hex()}: its step history is full. Deploy code that matches the history, "
                 "or cancel the task"
             )
+        # The mismatch is resolved, so delete its description. The task stays in the paused state until it is resumed
+        # below.
         pause_record.clear(ctx, task)
     if pause_record.is_paused(task):
         resume(ctx, task)

@@ -53,6 +53,7 @@ def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numb
             txn.put(Table.HISTORY, keys.undo(successor.id, number), undo)
             undo_bytes += len(undo)
             undo_count += 1
+    # One log entry may read only a limited amount of data, and the copied compensations count toward that limit.
     ctx.read_bytes += undo_bytes
     successor.flags |= t.HAS_CHECKPOINT_OR_STEPS
     step_log.write_header(
@@ -80,6 +81,7 @@ def release(ctx: ApplyContext, task: t.Task) -> None:
     if ctx.state_format < DURABLE_FORMAT or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         return
     _pop_pending_copy(ctx, task.id)
+    # Each unfinished copy from this task has a ``copy_reader`` row, whose key ends with the rerun's ID.
     for key, _value in list(scan(ctx.txn, Table.KEYS, keys.copy_reader(task.id))):
         _copy_remaining(ctx, key[-limits.ID_BYTES :])
 
@@ -98,6 +100,7 @@ def _pop_pending_copy(ctx: ApplyContext, successor: bytes) -> PendingCopy | None
     """
     copy = read_pending_copy(ctx.txn, successor)
     if copy is not None:
+        # The second row lists this copy under its source task.
         ctx.txn.delete_many(Table.KEYS, [keys.pending_copy(successor), keys.copy_reader(copy.source, successor)])
         ctx.txn.delete(Table.TIMERS, keys.timer(Timer.STEP_COPY, copy.due_ms, successor))
     return copy
@@ -114,9 +117,12 @@ def _copy_slice(ctx: ApplyContext, successor: bytes, copy: PendingCopy, budget_b
         txn.put(Table.HISTORY, keys.step_log_row(successor, number), value)
         # The tasks that the record names must now be retained for the successor too.
         references.add(ctx, successor, value[step_log.TIME_BYTES :])
+        # A row is a timestamp followed by the record. The size counts only the record. The cost, which ``budget_bytes``
+        # limits, adds a fixed amount per record.
         size_bytes += len(value) - step_log.TIME_BYTES
         cost_bytes += len(value) - step_log.TIME_BYTES + step_log.RECORD_COST_BYTES
         number += 1
+    # The cost also counts toward the limit on how much one log entry may read.
     ctx.read_bytes += cost_bytes
     header = step_log.read_header_of(txn, successor)
     step_log.write_header(txn, successor, header._replace(size_bytes=header.size_bytes + size_bytes))

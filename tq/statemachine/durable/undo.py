@@ -61,6 +61,7 @@ def schedule(ctx: ApplyContext, task: Task, *, was_interrupted: bool) -> None:
     wait_ms = ctx.settings.lease_ms if was_interrupted else 0
     if not _is_failure_final(task):
         undo_after_ms = ctx.load_spec(task.id).undo_after_ms
+        # One log entry may read only a limited amount of data, and the spec counts toward that limit.
         ctx.read_bytes += task.spec_bytes
         wait_ms = max(wait_ms, limits.UNDO_AFTER_MS_DEFAULT if undo_after_ms is None else undo_after_ms)
     if wait_ms:
@@ -76,6 +77,8 @@ def start_early(ctx: ApplyContext, task: Task) -> None:
     period after the timeout, by when the worker has noticed.
     """
     header = step_log.read_header(ctx.txn, task)
+    # Do nothing if no timer is set (``undo_ms``), if compensation has already started, or if the failure was final, in
+    # which case compensation was not delayed for a retry.
     if not header.undo_ms or header.is_undone or _is_failure_final(task):
         return
     lease_over_ms = task.ended_ms + ctx.settings.lease_ms
@@ -189,6 +192,7 @@ def find_final_undo(txn: ReadTxn, task: Task) -> bytes | None:
     Compensations run in reverse order, so the last one belongs to the earliest step that has one.
     """
     header = step_log.read_header(txn, task)
+    # Compensations are stored by step number, so the first row belongs to the earliest step.
     row = (
         txn.first(Table.HISTORY, keys.undo(task.id, 0), keys.undo(task.id, header.record_count))
         if header.undo_count
@@ -221,6 +225,7 @@ def _was_timed_out(txn: ReadTxn, task: Task) -> bool:
     for row, _size in history.read_rows_reversed(txn, task):
         # A STALE row is not an attempt, but a late report from a worker that had lost the task.
         if row[history.ROW_KIND] != history.STALE:
+            # Equal end times show that the timeout itself finished the task, rather than some later event.
             return (row[history.ROW_KIND], row[history.ROW_ENDED_MS]) == (history.TIMED_OUT, task.ended_ms)
     return False
 
@@ -243,6 +248,7 @@ def _start(ctx: ApplyContext, id: bytes, header: step_log.Header) -> None:
         header._replace(undos_pending_below=header.undos_pending_below or header.record_count, is_undone=True),
         0,
     )
+    # The last three fields are used only by work on groups, so they are empty here.
     group.queue_work(ctx, [group.UNDO, id, b"", 0, 0])
 
 

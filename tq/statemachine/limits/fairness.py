@@ -74,6 +74,7 @@ def assign_position(ctx: ApplyContext, queue: int, priority: int, fair_key: str 
         else max(keys.unpack_u64(current_round), keys.unpack_u64(last_round) + 1)
     )
     txn.put(Table.KEYS, row_key, keys.pack_u64(round_))
+    # A new key has just added a row. Delete a few obsolete rows in return, so that they do not accumulate.
     if last_round is None:
         _delete_stale_keys(ctx, queue, priority, row_key, current_round)
     # The ordinal comes from a stored 32-bit counter per queue, which wraps around.
@@ -95,6 +96,7 @@ def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
     rounds: dict[tuple[int, int], int] = {}
     for key, _ in ready_rows:
         queue, _type, inverted_priority, round_, _ordinal = keys.READY.unpack(key)
+        # ``fair_ordinals`` has an entry for exactly the queues that use round-robin order.
         if queue in ctx.queue_settings.fair_ordinals:
             rounds[queue, 255 - inverted_priority] = max(round_, rounds.get((queue, 255 - inverted_priority), 0))
     for (queue, priority), round_ in rounds.items():
@@ -111,8 +113,10 @@ def delete_queue(ctx: ApplyContext, queue: int, max_count: int) -> bool:
     The row with the queue's arrival counter (``fair_mark``) is deleted last. Its existence tells the next call that
     rows may remain.
     """
+    # The queue has never used round-robin order, or its rows are already deleted.
     if queue not in ctx.queue_settings.fair_ordinals:
         return True
+    # These rows hold the round of each fair key's last task.
     prefix = keys.fair_last(queue)
     rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count)
     for key, _ in rows:

@@ -101,7 +101,10 @@ DEFAULT: Final = QueueSettings()
 
 
 def required_format(changes: Iterable[Sequence[object]]) -> int:
-    """Return the lowest entry format that supports these changes."""
+    """Return the oldest version of the log entry format that supports these ``[name, value]`` changes.
+
+    Queue settings were introduced in version 2, and those in ``FORMAT_3_SETTINGS`` were added in version 3.
+    """
     return 3 if any(name in FORMAT_3_SETTINGS for name, _ in changes) else 2
 
 
@@ -124,6 +127,7 @@ def apply_changes(
     values = {}
     for name, value in changes:
         is_too_new = format_ is not None and format_ < 3 and name in FORMAT_3_SETTINGS
+        # Version 2 already reserved the names "rate" and "concurrency", so it rejects them with a different message.
         if is_too_new and name in RESERVED_IN_FORMAT_2:
             raise Unsupported(
                 f"the queue setting {name!r} is not supported until all nodes are upgraded", detail={"field": name}
@@ -135,6 +139,8 @@ def apply_changes(
         if name in values:
             raise InvalidRequest.of(name, value, "the setting appears more than once in the request")
         values[name] = None if value is None else CHECKS[name](name, value)
+    # "paused" and "reason" are not fields of the settings. They are removed from ``values`` and combined into
+    # ``pause``.
     pause = settings.pause
     if "paused" in values:
         reason = values.get("reason")
@@ -229,6 +235,7 @@ def read_all(txn: ReadTxn) -> dict[int, QueueSettings]:
 
 
 def read(txn: ReadTxn, number: int) -> QueueSettings:
+    """Read the stored settings of the queue with this internal number, or return the defaults if none were set."""
     raw = txn.get(Table.META, keys.QUEUE_SETTINGS + keys.U32.pack(number))
     return DEFAULT if raw is None else _decode(raw)
 
@@ -258,6 +265,7 @@ class QueueSettingsIndex:
             self._index(number, settings)
 
     def get(self, number: int) -> QueueSettings:
+        """Return the settings of the queue with this internal number, or the defaults if none were set."""
         return self._all.get(number, DEFAULT)
 
     def has_settings(self, number: int) -> bool:
@@ -293,6 +301,7 @@ class QueueSettingsIndex:
             self._all,
         ):
             feature_index.pop(number, None)
+        # ``take_changed_queues`` reports this change to its caller later.
         self._changed_queues.add(number)
         if settings == DEFAULT:
             return
@@ -312,5 +321,8 @@ class QueueSettingsIndex:
 
 
 def length_keys(number: int) -> tuple[bytes, ...]:
-    """Return the keys in COUNTS whose sum is the queue's length."""
+    """Return the keys of the stored task counters whose sum is the length of the queue with this number.
+
+    There is one counter for each state that counts toward the length, and each of the three priority ranges (bands).
+    """
     return tuple(keys.count_state(number, state, band) for state in LENGTH_STATES for band in range(3))

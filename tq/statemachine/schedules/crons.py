@@ -118,6 +118,7 @@ class Schedule:
 
     @property
     def id(self) -> bytes:
+        """The ID under which the schedule is stored, which is derived from its name."""
         return keys.cron_id(self.name)
 
     @property
@@ -207,6 +208,7 @@ def _add_to_count(ctx: ApplyContext, delta: int) -> int:
     """Change the stored number of schedules, and return the new number."""
     count = keys.unpack_u64(ctx.txn.get(Table.KEYS, keys.CRONS)) + delta
     if delta:
+        # This flag reports that the current log entry has added or removed a schedule.
         ctx.crons_changed = True
         ctx.txn.put(Table.KEYS, keys.CRONS, keys.pack_u64(count))
     return count
@@ -230,6 +232,7 @@ def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manu
                 f"the cluster has reached its limit of {limits.CRONS_MAX:,} schedules. Remove unused schedules with `tq cron remove`"
             )
         now_ms = ctx.time_ms
+        # The next run time is not known yet. The leader will search for it, starting from ``next_ms``.
         schedule = Schedule(
             name,
             plan,
@@ -277,6 +280,8 @@ def set_schedule(ctx: ApplyContext, command: CronSet) -> object:
 
 
 def remove_schedule(ctx: ApplyContext, command: CronRemove) -> object:
+    """Delete a schedule and its timer. The result is True or an error. Repeating the operation ID changes nothing."""
+
     def apply_change() -> TqError | None:
         schedule = find(ctx.txn, command.name)
         if schedule is None:
@@ -307,6 +312,7 @@ def pause_schedule(ctx: ApplyContext, command: CronPause) -> object:
             save(ctx, existing, resumed)
         return None
 
+    # The operation ID ensures that a resent request is not applied a second time.
     return _run_once(ctx, command.operation, Op.CRON_PAUSE, apply_change)
 
 
@@ -362,7 +368,10 @@ def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
 
 
 def move_next_run(ctx: ApplyContext, command: CronMove) -> str | TqError:
-    """Store the next run time that the leader has computed, and count the runs that were missed."""
+    """Store the next run time that the leader has computed, and count the runs that were missed.
+
+    After a schedule has changed, ``is_next_known`` is false until the leader has computed its next run time.
+    """
     existing = _load_if_current(ctx, command)
     if isinstance(existing, str | TqError):  # The command is outdated (STALE) or invalid.
         return existing
@@ -424,8 +433,11 @@ def _submit_run(
     - SKIPPED: The task has a ``unique`` key, and another task with that key exists.
     - REJECTED: The submission failed for another reason, such as a full queue.
     """
+    # The schedule remembers its unfinished tasks and the new one, so that it can detect overlapping runs.
     last_ids = [*_unfinished_runs(ctx.txn, schedule), id][-limits.CRON_RUNS_SEEN_MAX :]
     item = submit(ctx, Submit([schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs)]))[0]
+    # ``submit`` returns a false value for a task that was created normally. For a duplicate, ``holder`` is the task
+    # that has the unique key.
     outcome, _state, holder, error = item or (SubmitOutcome.CREATED, None, id, [])
     if outcome == SubmitOutcome.CREATED:
         return (

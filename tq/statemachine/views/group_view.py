@@ -33,6 +33,7 @@ def group_view(record: Group) -> GroupView:
         "type": record.name,
         "queue": record.queues[0] if record.queues else "",
         "queues": record.queues,
+        # A group has no priority, but its view has the same basic fields as a task's.
         "priority": limits.PRIORITY_DEFAULT,
         "state": record.state.name.lower(),
         "reason": t.REASON_NAMES[record.reason],
@@ -44,6 +45,7 @@ def group_view(record: Group) -> GroupView:
         "members": {
             "total": record.total,
             **members,
+            # These members were skipped because they handle a failure that did not happen.
             "unneeded": record.counts[group.UNNEEDED],
             "failed": record.failure_count,
         },
@@ -56,7 +58,8 @@ def group_members(
     """Return up to ``limit`` members in submission order, and a cursor. Large members shorten the page.
 
     A task that was submitted twice appears twice. ``step`` marks an intermediate task of a chain. A task that
-    debouncing replaced is shown as its replacement once that has finished. A purged member has only its ID.
+    debouncing replaced is shown as its replacement once that has finished. A purged member has only its ID. ``parts``
+    is a bit mask of the optional data to include, such as the result.
 
     Raises:
         NotFound: There is no such group.
@@ -82,7 +85,10 @@ def group_members(
 def explain_group(
     txn: ReadTxn, record: Group, now_ms: int, is_visible: Callable[[bytes], bool] | None = None
 ) -> tuple[str, WireFacts]:
-    """Return ``(sentence, facts)`` for a group, as ``explain.explain`` does for a task."""
+    """Return a sentence that explains a group's state, and the facts behind it, for ``tq explain``.
+
+    ``is_visible`` returns whether the caller may see a task. Dependents and failed members that it rejects are omitted.
+    """
     facts = cast(WireFacts, group_view(record))
     dependents = [
         [child.id, child.state.name.lower()]
@@ -116,6 +122,7 @@ def explain_group(
     if record.unfinished_count:
         first = facts["waits_for"] = _unfinished_members(txn, record)
         return progress + (f"; waiting for {_describe_member(first[0])}" if first else ""), facts
+    # All members have finished, but the group is still open for more. It fails when its timer fires.
     left_ms = facts["given_up_in_ms"] = max(0, record.timer_ms - now_ms)
     return (
         f"{progress}; the group is still open, and fails in {left_ms // 1000} s unless it is closed or gets new members",
@@ -150,7 +157,8 @@ def _purged_view(id: bytes, group_id: bytes) -> TaskView:
 
 
 def _unfinished_members(txn: ReadTxn, record: Group) -> list[list[Any]]:
-    """Return ``[id, state]`` for the first unfinished members."""
+    """Return ``[ID, state name]`` for up to ``SHOWN_MAX`` unfinished members among a group's first ``SCANNED_MAX``."""
+    # A task can be listed twice, so remove duplicates. The empty position starts at the first member.
     ids = dict.fromkeys([row.id for row in group.read_members(txn, record.id, b"", SCANNED_MAX)])
     states = [(id, state_and_reason) for id in ids if (state_and_reason := _read_state(txn, id)) is not None]
     return [[id, state.name.lower()] for id, (state, _reason) in states if state not in FINAL_STATES][:SHOWN_MAX]
@@ -165,6 +173,7 @@ def _failed_members(txn: ReadTxn, record: Group) -> list[list[Any]]:
     failures: dict[bytes, str] = {}
     causes = dependency_edges.RootCauseFinder(txn)
     for _place, id, is_step, _is_alias in group.read_members(txn, record.id, b"", SCANNED_MAX):
+        # A purged member has no state. Treating it as completed leaves it out.
         state, reason = _read_state(txn, id) or (State.COMPLETED, 0)
         if state in FINAL_STATES and state is not State.COMPLETED and reason not in NO_FAILURE and not is_step:
             cause = causes.find(id)
@@ -176,12 +185,13 @@ def _failed_members(txn: ReadTxn, record: Group) -> list[list[Any]]:
 
 
 def _read_state(txn: ReadTxn, id: bytes) -> tuple[State, int] | None:
-    """Return a member's state and reason, or None if it was purged."""
+    """Return a member's state and the reason for that state, or None if it was purged."""
     raw = txn.get(Table.TASKS, id)
     if raw is not None:
         return t.state_of(raw), t.reason_of(raw)
-    inner = group.read(txn, id)
-    return None if inner is None else (inner.state, inner.reason)
+    # The member is not a task, so it may be a nested group.
+    nested_group = group.read(txn, id)
+    return None if nested_group is None else (nested_group.state, nested_group.reason)
 
 
 def _describe_member(member: list[Any]) -> str:

@@ -55,6 +55,7 @@ def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes
     task = t.unpack(id, raw)
     rows = [row for row, _size in history.read_rows_reversed(txn, task)]
     is_running = task.state is State.RUNNING and task.fence == fence
+    # ``_ERRORS_BY_OUTCOME`` has exactly the outcomes for which log lines are kept.
     if not is_running and not any(
         row[history.ROW_FENCE] == fence and row[history.ROW_KIND] in _ERRORS_BY_OUTCOME for row in rows
     ):
@@ -113,5 +114,10 @@ def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[st
 
 
 def _read_lines(txn: ReadTxn, id: bytes, outcome: str, fence: int) -> str | None:
+    """Return the stored last log lines of the attempt with the fencing token ``fence``, or None.
+
+    Lines are read only if the ``outcome`` is one that has no traceback, such as a timeout or a crash.
+    """
     note = key_values.read(txn, note_key(id, fence)) if outcome in _ERRORS_BY_OUTCOME else None
+    # The entry in the key-value store is (log index, value).
     return None if note is None else note[1].decode()

@@ -110,6 +110,7 @@ def retain_replacement(ctx: ApplyContext, replacement: bytes, task: Task) -> Non
     later, possibly in another log entry. A task is not purged while its result is needed, so the old task is registered
     as needing the replacement's result until then.
     """
+    # ``HAS_CHILDREN`` means that other tasks depend on this one.
     if task.flags & t.HAS_CHILDREN:
         mark_parent(ctx, replacement)
         ctx.txn.put(Table.KEYS, keys.input_consumer(replacement, task.id), b"")
@@ -131,7 +132,10 @@ def delete_edges(ctx: ApplyContext, task: Task) -> Edges:
 
 
 def request_delivery(ctx: ApplyContext, _command: DependentsStep) -> None:
-    """Make this log entry continue the queued work on dependents and groups. The command has no other effect."""
+    """Make this log entry continue the queued workflow work, such as updating the tasks that depend on a finished task.
+
+    The state machine does that work at the end of any entry that sets ``has_workflow_work``.
+    """
     ctx.has_workflow_work = True
 
 
@@ -150,6 +154,8 @@ def deliver_notification(ctx: ApplyContext, budget: int) -> int:
     if first is None:
         return 0
     key, raw = first
+    # ``state`` and ``reason`` describe how the parent ended. ``replacements`` holds the ID of the task that replaced
+    # the parent, or is empty.
     kind, parent, state, reason, until, *replacements = notification = cbor.loads(raw)
     if kind == PARENT_RETRIED and until is None:  # This is the notification's first delivery.
         # Limit the notification to the dependents that have been skipped so far. Save that limit, because the delivery
@@ -175,6 +181,7 @@ def deliver_notification(ctx: ApplyContext, budget: int) -> int:
             _restore_skipped(ctx, child)
     if len(rows) < budget:
         txn.delete(Table.KEYS, key)
+        # The replacement was kept from being purged until all dependents had been moved to it.
         for replacement in replacements:
             release_input(ctx, replacement, parent)
     return max(1, len(rows))
@@ -196,6 +203,8 @@ def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int |
     _delay_ms, _not_before_ms, _expires_in_ms, deadline_ms = TIMES.unpack_from(raw)
     start_time_limits(ctx, task, None, deadline_ms or None)
     to_waiting(ctx, task, event)
+    # Give the task a new position. The rows under its parents carry this position, so rows from an earlier wait no
+    # longer match.
     task.ready_index, task.ready_ordinal = ctx.next_position()
     previous = read_edges(txn, task.id)
     edges = with_replacements(txn, previous)  # Newer submissions may have replaced some parents (debouncing).
@@ -217,6 +226,7 @@ def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int |
         # Flag the parents as having dependents. In newer state formats, `_put_edges` has already done that.
         if ctx.state_format < WORKFLOW_RULES_FORMAT:
             mark_parents(ctx, [parent for parent, _condition in result])
+        # For a waiting task, ``state_value`` is the number of unfinished dependencies.
         task.state_value = len(result)
         save(ctx, task)
         emit(ctx, EventKind.WAITING, task, len(result))
@@ -280,6 +290,7 @@ def _put_edges(ctx: ApplyContext, child: bytes, times: bytes, previous: Edges, e
     if ctx.state_format >= WORKFLOW_RULES_FORMAT:
         txn.delete_many(Table.KEYS, [keys.dependent(parent, child) for parent, _condition in previous])
         txn.put_many(Table.KEYS, [(keys.dependent(parent, child), b"") for parent, _condition in edges])
+        # Flag the parents as having dependents.
         mark_parents(ctx, [parent for parent, _condition in edges])
 
 
@@ -291,12 +302,13 @@ def _redirect_edge(ctx: ApplyContext, child: Task, parent: bytes, condition: int
     child already depended on the replacement with the same condition.
     """
     txn = ctx.txn
-    raw = txn.get(Table.KEYS, keys.parents(child.id))
-    assert raw is not None, f"task {child.id.hex()} has no dependency record"
+    dependency_row = txn.get(Table.KEYS, keys.parents(child.id))
+    assert dependency_row is not None, f"task {child.id.hex()} has no dependency record"
+    # An edge is a (parent, condition) pair, where the condition is the outcome that the child requires of the parent.
     previous = read_edges(txn, child.id)
     edges = set(previous) - {(parent, condition)}
     is_duplicate = (replacement, condition) in edges
-    _put_edges(ctx, child.id, raw, previous, tuple(sorted(edges | {(replacement, condition)})))
+    _put_edges(ctx, child.id, dependency_row, previous, tuple(sorted(edges | {(replacement, condition)})))
     task_inputs = inputs.read_inputs(txn, child.id)
     if parent in [id for id, _parameter in task_inputs]:
         # Register the whole list again, which releases the old parent's result and retains the replacement's.
@@ -325,6 +337,8 @@ def _follow_replacement(ctx: ApplyContext, child: Task, parent: bytes, condition
         resume(ctx, child)
         return
     else:
+        # Switch the delegation: the child no longer needs the old parent's result, and will take the replacement's
+        # instead.
         release_input(ctx, parent, child.id)
         _delegate, parameter = delegated
         inputs.save_delegate(txn, child.id, replacement, parameter)
@@ -336,6 +350,8 @@ def _follow_replacement(ctx: ApplyContext, child: Task, parent: bytes, condition
             ctx, child, SkipCause(replacement, ON_DONE if is_duplicate else condition, task.state), task.reason
         )
         return
+    # Register the child to be notified when the replacement ends. The row is valid only while the child keeps this
+    # position.
     position = keys.POSITION.pack(child.ready_index, child.ready_ordinal)
     txn.put(Table.KEYS, keys.child(replacement, PARENT_ENDED, position, child.id, condition), b"")
     mark_parent(ctx, replacement)
@@ -390,6 +406,7 @@ def resume(ctx: ApplyContext, task: Task) -> None:
 
 
 def _skip(ctx: ApplyContext, task: Task, cause: SkipCause, reason: Reason) -> None:
+    """Finish a task as skipped because a dependency can never be met, and record that dependency as the cause."""
     _record_skip_cause(ctx, task, cause)
     to_final(ctx, task, Event.UNMEETABLE, State.SKIPPED, reason)
 
@@ -408,10 +425,11 @@ def _record_skip_cause(ctx: ApplyContext, task: Task, cause: SkipCause) -> None:
 
 
 def set_skip_cause(ctx: ApplyContext, task: Task, parent: bytes) -> None:
-    """Arrange for a skipped task to be retried when ``parent`` is retried, instead of the parent that caused the skip.
+    """Make a later retry of ``parent`` also retry this skipped task.
 
-    To that end, the task's recorded cause is replaced, as if it had been skipped because ``parent`` had to succeed but
-    is dead. Nothing changes if the task has no recorded cause.
+    A skipped task is retried together with the parent that is recorded as the cause of the skip. That record is
+    therefore replaced with one which says that ``parent`` had to succeed but is dead. Nothing changes if the task has
+    no recorded cause.
     """
     cause = read_skip_cause(ctx.txn, task.id)
     if cause is not None and cause.parent != parent:
@@ -429,7 +447,11 @@ def _delete_skip_cause(txn: Txn, task: Task) -> None:
 
 
 def _skipped_key(task: Task, parent: bytes, condition: int) -> bytes:
-    """Return the key of the row that makes a retry of ``parent`` restore this skipped task."""
+    """Return the key of the row that makes a retry of ``parent`` restore this skipped task.
+
+    The key includes the task's position (log index and ordinal). The row therefore stops matching the task when the
+    task gets a new position.
+    """
     return keys.child(
         parent, PARENT_RETRIED, keys.POSITION.pack(task.ready_index, task.ready_ordinal), task.id, condition
     )
@@ -447,10 +469,13 @@ def _restore_skipped(ctx: ApplyContext, task: Task) -> None:
             task.reason = reason
             _record_skip_cause(ctx, task, SkipCause(parent, condition, state))
             save(ctx, task)
+        # Entries in older log formats must produce the same state as before, so they skip this notification.
         if ctx.state_format >= WORKFLOW_RULES_FORMAT and task.flags & t.HAS_CHILDREN:
             # A task that takes its result from this one may have been retried too, and would now wait forever.
             notify_children(ctx, task, PARENT_ENDED)
         return
+    # Every dependency can be met again. Reset the task's counters, retry it, and pass the retry on to its own
+    # dependents.
     emit(ctx, EventKind.RETRIED, task)
     task.attempt = task.crashes = task.snoozes = 0
     task.reason = Reason.NONE

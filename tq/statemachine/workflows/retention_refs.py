@@ -58,6 +58,7 @@ def find_referrer(ctx: ApplyContext, item: Task | Group, *, is_over_capacity: bo
     ``is_over_capacity`` applies the stricter rule for when too many finished tasks are stored: only unfinished and dead
     referrers count.
     """
+    # Nothing can refer to a task that has no dependents, no dependencies and no group.
     if isinstance(item, Task) and not item.flags & _WORKFLOW_FLAGS:
         return None
     cache = ctx.referrer_cache  # Includes the items visited by earlier searches.

@@ -74,6 +74,7 @@ class RunningAttempt:
 
     def running_steps(self) -> Sequence[tuple[str, int]]:
         """Return the name and monotonic start time of the oldest running steps. Safe to call from any thread."""
+        # An attempt in a child process reports its steps in ``child_steps``. Any other attempt has them in its context.
         return self.child_steps or list_running_steps(self.context)
 
     def last_lines(self) -> list[str]:
@@ -132,7 +133,8 @@ def no_successor(_attempt: RunningAttempt) -> None:
 class Executor(Protocol):
     """Runs handlers of one kind. All methods are called on the loop's thread and must not block."""
 
-    def start(self, attempt: RunningAttempt) -> None: ...
+    def start(self, attempt: RunningAttempt) -> None:
+        """Start the attempt's handler. The executor reports the outcome later, through its ``FinishCallback``."""
 
     def stop(self, attempt: RunningAttempt) -> None:
         """Interrupt the handler by raising an exception in it. The handler may finish late or never."""

@@ -21,7 +21,8 @@ class LastLinesSender:
 
     def __init__(self) -> None:
         self.is_supported = False  # Whether the broker accepts these lines.
-        self._pending: dict[int, list[Any]] = {}  # by fence
+        # The unsent ``[task ID, fencing token, lines]`` items, by fencing token.
+        self._pending: dict[int, list[Any]] = {}
 
     def enqueue(self, attempt: RunningAttempt) -> None:
         """Queue an attempt's most recent log lines for sending to the broker.
@@ -42,6 +43,7 @@ class LastLinesSender:
     def take_messages(self, next_rid: Callable[[], int], session: bytes) -> list[m.Message]:
         """Empty the queue of log lines, and return the PROGRESS requests that carry them to the broker."""
         if not self._pending:
+            # The empty list is the request's progress reports. These requests carry only log lines.
             return []
         items, self._pending = list(self._pending.values()), {}
         size = m.LAST_LINES_ITEMS_MAX

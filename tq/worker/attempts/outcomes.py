@@ -164,6 +164,8 @@ def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bo
     # `NOT_AGAIN` is the prefix by which other code finds the reason in the traceback.
     if give_up_reason and isinstance(give_up_reason, str):
         trace = f"{trace.rstrip()}\n{NOT_AGAIN}{give_up_reason}\n"
+    # tq sets ``may_fit_elsewhere`` on an error if a worker with another version of the code might be able to run the
+    # task.
     outcome = build_failure(
         error_type_name(type(decisive)), message, trace, permanent=is_permanent, retry_after_ms=after_ms
     )
@@ -202,6 +204,7 @@ def is_futile(type_: str) -> bool:
     But unlike a failure that the application declared permanent, an operator may fix the function and then retry the
     task.
     """
+    # The prefixes match the exception classes that tq's own app and worker packages define.
     return type_ in (OUTCOME_REFUSED, RESULT_TOO_LARGE) or type_.startswith(("tq.app.", "tq.worker."))
 
 
@@ -219,6 +222,7 @@ def error_message(error: object) -> str:
     try:
         return outcomes.replace_surrogates(str(error))
     except Stopped:
+        # The worker raises ``Stopped`` to interrupt the handler's thread, so it must propagate.
         raise
     except BaseException as nested_error:  # noqa: BLE001  # ``__str__`` is user code.
         return f"(message unavailable: str() raised {type(nested_error).__name__})"
@@ -229,6 +233,7 @@ def _format_traceback(error: BaseException) -> str:
     try:
         return "".join(traceback.format_exception(type(error), error, _skip_internal_frames(error.__traceback__)))
     except Stopped:
+        # The worker raises ``Stopped`` to interrupt the handler's thread, so it must propagate.
         raise
     except BaseException as nested_error:  # noqa: BLE001  # Formatting calls user code.
         return f"(traceback unavailable: formatting it raised {type(nested_error).__name__})"

@@ -27,13 +27,16 @@ class AmbiguousCallDetector:
     def __init__(self) -> None:
         self.step_names: set[str] = set()  # The steps whose results a replay could swap.
         self._shared_methods: set[str] = set()  # The step methods that have been called on more than one object.
-        self._last_calls: dict[bytes, TrackedCall] = {}  # The latest call for each step key.
+        # The latest call for each hash of a step's name and arguments.
+        self._last_calls: dict[bytes, TrackedCall] = {}
 
     def record_call(self, key: bytes, branch: Branch) -> TrackedCall:
-        """Track a new step call. ``key`` identifies the step and its arguments, so equal calls share it.
+        """Track a new step call. ``key`` is a hash of the step and its arguments, and ``branch`` is the calling
+        coroutine or thread.
 
-        If the previous equal call is still running or belongs to a concurrent branch, a replay could swap the two. They
-        then share one set of result hashes, which reveals whether their results differ.
+        If the previous call with the same key is still running or belongs to a concurrent branch, a replay could swap
+        the results of the two calls. The calls then share one set of result hashes, which reveals whether their results
+        differ.
         """
         previous = self._last_calls.get(key)
         is_ambiguous = previous is not None and (previous.is_running or is_concurrent(previous.branch, branch))
@@ -57,6 +60,8 @@ class AmbiguousCallDetector:
 
         Concurrent calls of a step with equal arguments share ``result_hashes``. A replay may give each of them
         another's result, which matters only if the results differ. Each step gets at most one warning.
+
+        ``step_names`` holds the steps that were already warned about.
         """
         call.result_hashes.add(hash(result))
         if len(call.result_hashes) == 1 or name in self.step_names:

@@ -63,6 +63,7 @@ def load_history(step_log: StepLog) -> None:
 
     The first page of the history arrived together with the task. Any further pages are fetched from the broker.
     """
+    # Decode that first page. ``cursor`` then points to the next page, or is None.
     step_log.load_granted()
     while step_log.cursor is not None:
         step_log.load_page(*fetch_page(step_log.context, step_log.cursor, is_step_log=True))
@@ -73,6 +74,7 @@ async def aload_history(step_log: StepLog) -> None:
 
     The first page of the history arrived together with the task. Any further pages are fetched from the broker.
     """
+    # Decode that first page. ``cursor`` then points to the next page, or is None.
     step_log.load_granted()
     while step_log.cursor is not None:
         step_log.load_page(*await afetch_page(step_log.context, step_log.cursor, is_step_log=True))
@@ -154,6 +156,7 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
     # This is an ordinary ``@app.task`` that uses steps, so advise the user to declare it with ``@app.durable_task``.
     if not step_log.requires_full_replay and is_worker():
         recommend_durable_task(context)
+    # ``is_stopping`` means that the task is being suspended or paused, so its function did not run to its end.
     step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
     has_succeeded = kind in (COMPLETE, CONTINUE, FOLLOW)  # It returned a result or a workflow, or continues as new.
     if not has_succeeded and not step_log.is_stopping and not context.cancelled:
@@ -167,6 +170,7 @@ def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome
     error is reported. If the task was suspended, or its code no longer matches its history, WAIT or PAUSE is reported.
     """
     if step_log.writer.failure is not None:
+        # ``Stopped`` means that the worker has stopped this attempt, which is not a failure of the task.
         outcome = (
             STOPPED_OUTCOME
             if isinstance(step_log.writer.failure, Stopped)

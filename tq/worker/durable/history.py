@@ -46,7 +46,7 @@ class Entry(NamedTuple):
 
     @property
     def position(self) -> float:
-        """The position of the entry's latest event."""
+        """The operation's position in the order of events: that of its end, or of its start if it has not ended."""
         return self.start_order if self.end_order is None else self.end_order
 
     @property
@@ -55,6 +55,7 @@ class Entry(NamedTuple):
 
         An operation that failed may have completed work first, as when a task was submitted and the wait for it failed.
         """
+        # ``before_failure`` is the same operation's entry from before the failure, if there was one.
         if self.step.kind in FAILURE_KINDS:
             return self.before_failure is not None and self.before_failure.has_completed_work
         return self.step.kind in (Kind.RESULT, Kind.TASKS)
@@ -79,7 +80,9 @@ class History:
     """All step records of one task, merged into one entry for each step, sleep, wait or submission of each attempt."""
 
     def __init__(self) -> None:
-        self.is_durable = False  # Whether the task was an `@app.durable_task` when its history began.
+        # Whether the task was an `@app.durable_task` when its history began. If not, it is an ordinary `@app.task` that
+        # calls steps, and its replays may leave records unused.
+        self.is_durable = False
         # The history of each failed attempt, followed by that of the current attempt.
         self.attempts = [AttemptHistory()]
         # The keys of the records that an earlier replay of an ordinary `@app.task` did not use.
@@ -110,7 +113,8 @@ class History:
             # The first row of an `@app.durable_task`.
             case Kind.START:
                 self.is_durable = True
-            # Notes of an ordinary `@app.task`: unused records, repeated steps, or a `patched()` that returned True.
+            # An ordinary `@app.task` may replay its history loosely. This row lists the records that a replay did not
+            # use, the steps that seem to have run twice, or a name for which `patched()` returned True.
             case Kind.PASSED:
                 self.unreplayed_keys.update(step.keys)
                 self.repeated.update(step.repeated)
@@ -179,6 +183,8 @@ class History:
         """
         attempt_history, key, order = self.attempts[-1], step.key, self._next_event()
         existing = attempt_history.reusable.pop(key, None) or attempt_history.required.get(key)
+        # The operation starts at ``order``, and also ends there if this record ends it. This record is both its latest
+        # and its first.
         entry = Entry(step, time_ms, number, order, order if step.is_end else None, step)
         if existing is not None:
             entry = entry._replace(
@@ -201,6 +207,7 @@ class History:
             # the error, so the error stays in place and the row is saved for a retry.
             entry = existing._replace(before_failure=entry)
         elif step.kind is Kind.PATCH:
+            # The row records that ``patched()`` returned True for this name.
             self.patches.add(step.name)
         # The operation is in use again, so replays must match it.
         self.unreplayed_keys.discard(key)
@@ -229,6 +236,7 @@ class History:
                 if paused_at is not None:
                     # Calls that were allowed later get a smaller offset, so they come after those allowed earlier.
                     position = paused_at.position - 1 / (2 + resolution)
+                    # A call that has not ended still has no end position.
                     order = None if entry.end_order is None else position
                     entries[entry.step.key] = entry._replace(
                         start_order=position, end_order=order, failed_attempt=paused_at.failed_attempt
@@ -274,6 +282,8 @@ class History:
         for key, entry in failed.required.items():
             if key in retried:
                 # The retried operation returns to the state that it had before it failed.
+                # ``before_failure`` is the operation's entry from before the failure, such as the record of its
+                # submission.
                 if entry.before_failure is not None:
                     attempt_history.reusable[key] = entry.before_failure._replace(failed_attempt=attempt)
                 elif entry.step.resolution in self._used_run_permissions:

@@ -126,6 +126,8 @@ class AsyncioExecutor:
     def cancel_handlers(self) -> None:
         """Cancel the running handlers and wait for them, without a time limit."""
         loop, stopping = self._loop, self._stopping
+        # Both are None until the loop has started. Setting ``stopping`` makes the loop's main coroutine cancel the
+        # handlers.
         if loop is not None and stopping is not None:
             try:
                 loop.call_soon_threadsafe(stopping.set)
@@ -161,6 +163,7 @@ class AsyncioExecutor:
                 self._run_until_served(runner.get_loop())
         except BaseException as error:  # noqa: BLE001  # User code, such as a task that raised SystemExit.
             self._crash_error = error
+            # ``_wake`` runs the callback on the worker's thread.
             self._wake(partial(self._on_crash, error))
         finally:
             self._opened.set()
@@ -189,16 +192,20 @@ class AsyncioExecutor:
         """
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._log_unhandled_error)
+        # Tell the code that handles forks by handlers which loop runs in this thread.
         forks.register_asyncio_loop(loop)
+        # A durable task must not be suspended inside an asyncio timeout, so the loop's timeouts must be recorded.
         track_timeouts(loop)
         self._stopping = asyncio.Event()
         async with AsyncExitStack() as stack:
             try:
+                # The first argument gives the names of the resources to create, which are all keys of the mapping.
                 self._resources = await create_async_resources(self._factories, self._factories, stack)
             except ResourceFailed as error:
                 self._resource_error = error
                 return
             self._loop = loop
+            # Wake the worker's thread, which is waiting in ``open`` for the resources.
             self._opened.set()
             while not self._stopping.is_set():
                 try:
@@ -240,15 +247,18 @@ class AsyncioExecutor:
         The freed slot passes to the next task that the worker has claimed in advance. If that task uses asyncio too, it
         is started here, which saves a round trip to the worker's thread.
         """
+        # The attempt no longer has an asyncio task that could be cancelled.
         attempt.executor_handle = None
         successor = self._take_successor(attempt)
         if successor is not None and successor.handler.executor == ASYNCIO:
+            # This keeps the worker's thread from starting the successor a second time.
             successor.is_started_by_executor = True
             self._start_task(successor)
         self.completions.put(attempt, STOPPED_OUTCOME if task.cancelled() else task.result())
 
     def _log_unhandled_error(self, _loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:
         """Log an exception that nothing retrieved. This is the loop's exception handler."""
+        # tq ends the coroutines of a suspended durable task by raising ``Stopped`` in them, which is not an error.
         if is_stopped_branch(details):
             return
         source = details.get("task") or details.get("future") or details.get("handle")
@@ -277,6 +287,7 @@ async def _run_attempt(attempt: RunningAttempt) -> AttemptOutcome:
     any error, the handler's ``gives_up`` function decides whether the task may be retried.
     """
     try:
+        # The last argument is the only exception type that ``ainvoke`` raises instead of turning it into an outcome.
         return await ainvoke(attempt.handler, attempt.payload, attempt.context, asyncio.CancelledError)
     except asyncio.CancelledError as error:
         if attempt.context.cancelled:

@@ -68,6 +68,7 @@ class Unpacker:
             if len(buffer) < end:
                 break
             frame = cbor.loads(bytes(buffer[start + _LENGTH.size : end]))
+            # Every frame has a message kind and at least one field.
             if type(frame) is not list or len(frame) < 2:
                 raise ValueError("a frame must be a list of at least two items")
             frames.append(frame)

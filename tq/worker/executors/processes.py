@@ -80,7 +80,7 @@ class ForkServer(Protocol):
         """Called when the worker starts to shut down."""
 
     def close(self) -> None:
-        """Called after all children have exited."""
+        """Release the fork server's resources. The worker calls this after all child processes have exited."""
 
 
 class SharedMemoryFile:
@@ -91,6 +91,7 @@ class SharedMemoryFile:
 
     def __init__(self) -> None:
         descriptor = portability.create_memory_file("tq-spare")
+        # -1 means that there is no file, as on systems other than Linux.
         self.fd = -1 if descriptor is None else descriptor
 
     def read_frames(self) -> list[list[Any]]:
@@ -105,7 +106,10 @@ class SharedMemoryFile:
             return pipe_protocol.Unpacker().feed(file.read())
 
     def read_lines(self, fence: int) -> tuple[list[str], int]:
-        """Return an attempt's last log lines, and the number of dropped lines that the child has not reported."""
+        """Return an attempt's last log lines, and the number of dropped lines that the child has not reported.
+
+        ``fence`` is the attempt's fencing token. A negative ``fd`` means that there is no shared memory file.
+        """
         return ([], 0) if self.fd < 0 else shared_log_buffer.read(self.fd, fence)
 
     def close(self) -> None:
@@ -136,10 +140,12 @@ class ChildProcess:
     send_queue: list[bytes] | None = None  # Frames queued behind a large one, or None if none is being sent.
 
     def kill(self) -> None:
+        """Kill the process. ``is_killed`` records that the worker did so, which distinguishes the exit from a crash."""
         self.is_killed = True
         self.process.kill()
 
     def close_pipe(self) -> None:
+        """Close the worker's end of the pipe, which tells the child to exit, and also close the shared memory file."""
         self.connection.close()
         self.shared_memory.close()
 
@@ -246,6 +252,7 @@ class ProcessExecutor:
         _send_short_frame(child, [pipe_protocol.STOP, attempt.stop_reason is StopReason.LOST])
 
     def kill(self, attempt: RunningAttempt) -> None:
+        """Kill the child process (``executor_handle``) that is running the attempt, if there still is one."""
         if attempt.executor_handle is not None:
             attempt.executor_handle.kill()
 
@@ -362,7 +369,8 @@ class ProcessExecutor:
             kind, fence, *fields = await self._receive(child)
             if kind == pipe_protocol.OUTCOME:
                 if fence == attempt.fence:
-                    # A tainted child has been left in a bad state by its handlers, and must be replaced.
+                    # The fields start with the outcome's kind and body. The third field is true if handlers have left
+                    # the child in a bad state (tainted), so that it must be replaced.
                     child.is_tainted = fields[2]
                     return _unpack_outcome(attempt, fields)
             elif kind == pipe_protocol.PROGRESS:
@@ -382,6 +390,7 @@ class ProcessExecutor:
                 if fence != attempt.fence:
                     reply(StaleFence("cannot save the checkpoint: the attempt has already ended"))
                 elif attempt.context.channel is None:
+                    # There is no connection to a broker, so acknowledge the checkpoint immediately.
                     reply(None)
                 else:
                     attempt.context.channel.save_checkpoint(attempt.context, number, data, reply)
@@ -397,6 +406,7 @@ class ProcessExecutor:
         """
 
         def on_page(page: Page | TqError) -> None:
+            # The fields are the page's rows, the cursor for the next page, and the error.
             fields = [None, None, to_wire(page)] if isinstance(page, TqError) else [*page, None]
             data = pipe_protocol.pack([pipe_protocol.PAGE, number, *fields])
             if child.send_queue is None:
@@ -443,10 +453,12 @@ class ProcessExecutor:
         self._forget(child)
 
     def _forget(self, child: ChildProcess) -> None:
+        """Stop tracking a child process that has exited, and close its pipe and shared memory."""
         self._children.discard(child)
         child.close_pipe()
 
     def _finish(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        """Detach the attempt from its child process (``executor_handle``), and report its outcome to the worker."""
         attempt.executor_handle = None
         self._done(attempt, outcome)
 
@@ -473,6 +485,7 @@ class ProcessExecutor:
         worker_end.setblocking(False)
         # A child exits when the worker's end of its pipe closes, so no fork of the worker may keep that end open.
         forks.close_on_fork(worker_end)
+        # The budget holds the task and memory limits at which this child will be replaced.
         child = ChildProcess(
             process, worker_end, RecyclingBudget(self._recycling, self._random), shared_memory, trio.current_time()
         )
@@ -482,6 +495,7 @@ class ProcessExecutor:
     def _popen(self, pipe_fd: int, shared_memory_fd: int) -> subprocess.Popen[bytes] | ForkedProcess:
         """Create the child process through the app's fork server if it has one, and otherwise as a new interpreter."""
         if self._fork_server is not None:
+            # A descriptor of -1 means that there is no shared memory file.
             fds = [fd for fd in (pipe_fd, shared_memory_fd) if fd >= 0]
             return self._fork_server.start([self._target, *log_setup.current_settings()], fds)
         return self._popen_fresh(pipe_fd, shared_memory_fd)
@@ -572,6 +586,7 @@ def _outcome_after_exit(child: ChildProcess, attempt: RunningAttempt) -> Attempt
 
 
 def _send_checkpoint_reply(child: ChildProcess, number: int, error: TqError | None) -> None:
+    """Tell a child process that its checkpoint ``number`` was saved, or send it the error."""
     _send_short_frame(child, [pipe_protocol.CHECKPOINT_REPLY, number, None if error is None else to_wire(error)])
 
 
@@ -634,6 +649,7 @@ async def _flush_send_queue(child: ChildProcess) -> None:
 def _pack_run_frame(attempt: RunningAttempt) -> bytes:
     """Encode the message that starts an attempt in a child process: the payload and all fields of its ``Context``."""
     context = attempt.context
+    # The last two fields are the first page of the step history, and whether the broker supports steps.
     return pipe_protocol.pack(
         [
             pipe_protocol.RUN, context.id_bytes, context.type, context.queue, context.attempt, context.crashes, context.fence, context.deadline, context.headers, attempt.payload,

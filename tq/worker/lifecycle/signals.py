@@ -56,6 +56,7 @@ class ShutdownSignals:
         return any(signal.getsignal(number) != self._on_signal for number in SHUTDOWN_SIGNALS)
 
     def reinstall(self) -> None:
+        """Install the shutdown signal handlers again, after a task has replaced them with its own."""
         for number in SHUTDOWN_SIGNALS:
             signal.signal(number, self._on_signal)
 
@@ -78,6 +79,7 @@ class ExitTimer:
     """Terminates the process ``timeout_s`` seconds after ``arm`` is called, unless it is disarmed first."""
 
     def __init__(self, timeout_s: float, end: Callable[[int], object] = os._exit) -> None:
+        """Create an unarmed timer. ``end`` is the function that terminates the process with an exit code."""
         self._timeout_s = timeout_s
         self._exit = end
         self._disarmed = threading.Event()

@@ -47,6 +47,7 @@ class WatchedLoop:
     is_warned: bool = False
 
     def pong(self) -> None:
+        """Answer the watchdog's ping. This runs on the watched loop, which proves that the loop is not blocked."""
         self.pinged_ms = None
 
 
@@ -78,10 +79,13 @@ class Watchdog(threading.Thread):
         self._log = get_log()
 
     def drain(self, drain_ms: int) -> None:
-        """Start the drain period. Safe to call in a signal handler."""
+        """Tell the watchdog that a graceful shutdown has begun and may take ``drain_ms``. Safe to call in a signal
+        handler.
+        """
         self._commands.put(drain_ms)
 
     def stop(self) -> None:
+        """Ask the watchdog thread to end. None is the command for that."""
         self._commands.put(None)
 
     def run(self) -> None:
@@ -93,11 +97,14 @@ class Watchdog(threading.Thread):
             try:
                 drain_ms = self._commands.get(timeout=POLL_S)
             except Empty:
+                # True means that the shutdown's time is up and the worker's loop is still blocked. ``poll`` has already
+                # reported that.
                 if self.poll():
                     return
                 continue
             if drain_ms is None:
                 return
+            # Only the first request for a shutdown sets the deadline.
             if self._drain_deadline_ms is None:
                 self._drain_deadline_ms = self._clock.monotonic_ms() + drain_ms
                 self._on_drain()
@@ -136,6 +143,8 @@ def describe_blocker(thread_id: int) -> dict[str, str]:
     """Return log fields with the task that the thread is running and its position in the user's code."""
     fields = user_code_location(thread_id)
     frame = sys._current_frames().get(thread_id)
+    # Search the thread's stack for ``ainvoke``, which runs every async handler and has its task's ``Context`` as a
+    # local.
     while frame is not None:
         context = frame.f_locals.get("context") if frame.f_code is invoke.ainvoke.__code__ else None
         if isinstance(context, Context):
@@ -148,6 +157,7 @@ def describe_blocker(thread_id: int) -> dict[str, str]:
 def user_code_location(thread_id: int) -> dict[str, str]:
     """Return the log field ``at`` with the line of user code that the thread is executing, or no fields."""
     frame = sys._current_frames().get(thread_id)
+    # Skip the frames that belong to the standard library, installed packages and tq.
     while frame is not None and is_installed(frame.f_code.co_filename):
         frame = frame.f_back
     if frame is None or frame.f_globals.get("__name__") == "__main__":  # Only the entry script is on the stack.
