@@ -244,6 +244,7 @@ The types must never change. Bulk operations filter by them, so old log entries 
 
 def final_error(state: str, reason: str | None = None) -> list[str]:
     """Return ``[type, message, traceback]`` for a task that did not complete although its handler raised nothing."""
+    # Use the error for the specific reason if there is one, then the one for the state, and otherwise a generic one.
     kind, message = _FINAL_ERRORS.get(reason or state) or _FINAL_ERRORS.get(state) or ("TaskFailed", f"it is {state}")
     return [kind, message, ""]
 

@@ -36,6 +36,7 @@ AN_ITEM = "an item of "
 
 
 def raise_wrong_type(field: str, value: object, expected: str) -> NoReturn:
+    """Raise ProtocolError for a field whose value has the wrong type. ``expected`` describes the right type."""
     shown = diagnostic(value)
     detail = {"field": field, "value": shown, "bound": expected}
     raise ProtocolError(f"{field} is {shown}: it must be {expected}", detail=detail)
@@ -181,6 +182,7 @@ def array(inner: FieldType, maximum: int) -> FieldType:
             for item in value:
                 check_item(item)
 
+        # The wrapper adds the index of the invalid item to error messages.
         return with_item_index(check)
 
     return make_check
@@ -285,6 +287,7 @@ def plain_map(field: str) -> Check:
 
 def flat_map(field: str) -> Check:
     """Return the check for a small map of scalar values. Its size is limited because the broker stores it."""
+    # This check accepts only string keys, JSON-like values and byte strings.
     check_plain = plain(field)
 
     def check(value: Any) -> None:
@@ -376,6 +379,7 @@ def leases(field: str) -> Check:
                 raise_wrong_type(f"an item of {field}", item, "[id, fence]")
             check_lease(field, item[ITEM_ID], item[ITEM_FENCE])
 
+    # The wrapper adds the index of the invalid item to error messages.
     return with_item_index(check)
 
 
@@ -519,7 +523,10 @@ def receiver(field: str) -> Check:
 
 
 def promise_outcome(field: str) -> Check:
-    """Return the check for a promise's outcome, which is ``[0, [content_type, result]]`` or ``[1, error]``."""
+    """Return the check for a promise's outcome: ``[COMPLETE, [content type, result]]`` or ``[FAIL, error]``.
+
+    The error is three strings: its type, message and traceback.
+    """
     check_error = row(text(U32_MAX), text(U32_MAX), text(U32_MAX))(f"the error in {field}")
 
     def check(value: Any) -> None:

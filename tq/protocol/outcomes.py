@@ -41,6 +41,10 @@ def build_completion(content_type: str, result: bytes) -> AttemptOutcome:
 def build_failure(
     type_: str, message: str, trace: str, *, permanent: bool = False, retry_after_ms: int | None = None
 ) -> AttemptOutcome:
+    """Return the outcome of a failed attempt.
+
+    ``permanent`` prevents retries, and ``retry_after_ms`` replaces the usual backoff before the next attempt.
+    """
     return (FAIL, [build_error(type_, message, trace), permanent, retry_after_ms])
 
 
@@ -68,11 +72,13 @@ def estimate_size(item: OutcomeItem) -> int:
         return ITEM_BYTES
     if outcome in (COMPLETE, CONTINUE):
         return ITEM_BYTES + len(body[COMPLETE_RESULT])
+    # The task has returned another task as its result. The body is only an ID and a parameter name.
     if outcome == FOLLOW:
         return 2 * ITEM_BYTES
     if outcome == PAUSE:
         return ITEM_BYTES + len(cbor.dumps(body))
     if outcome == WAIT:
+        # The last two fields of a wait are optional, so empty tuples stand in for them.
         other_children, signals, *_ = *body[WAIT_OTHER_CHILDREN:], (), ()
         awaited_count = len(body[WAIT_AWAITED]) + len(signals)
         return ITEM_BYTES + AWAITED_BYTES * awaited_count + limits.ID_BYTES * len(other_children)
@@ -143,6 +149,7 @@ def split_log(trace: str) -> tuple[str, str]:
     if not trace.startswith(LOG_HEADER):
         return "", trace
     lines, _blank, rest = trace[len(LOG_HEADER) :].partition("\n\n")
+    # Remove the two spaces by which each log line was indented.
     return "\n".join(line[2:] for line in lines.splitlines()), rest
 
 

@@ -163,6 +163,8 @@ class PassRunner:
         # contains all earlier committed entries.
         is_installing = node.is_leader and node.commit_queue.pending_snapshot is not None
         for role_change in node.take_role_changes() if not is_installing else ():
+            # Report a loss of leadership before any new gain. `_reported_leader_term` is the term in which the callback
+            # was last told that this node is the leader, or 0 after a loss.
             is_leader = node.is_leader and role_change.term == node.term
             if self._reported_leader_term and (not is_leader or role_change.term != self._reported_leader_term):
                 self._reported_leader_term = 0

@@ -23,8 +23,10 @@ class SnapshotReceiver:
     """
 
     def __init__(self, journal: Journal, incoming: IncomingSnapshot | None) -> None:
+        # The last part of a complete snapshot, while that snapshot is waiting to replace the log.
         self.final_part: SnapshotPart | None = None
         self._journal = journal
+        # This writes the parts to disk. It is None if the node has no snapshot storage.
         self._incoming = incoming
 
     def handle_part(self, part: SnapshotPart, follower: Follower, wall_ms: int) -> SnapshotAck | None:
@@ -90,4 +92,8 @@ class SnapshotReceiver:
 
 
 def _build_ack(part: SnapshotPart, offset: int, wall_ms: int, *, done: bool) -> SnapshotAck:
+    """Build the response to a snapshot part, which repeats the fields that identify the snapshot.
+
+    ``offset`` is the byte that the leader should send next, and ``done`` means that no more parts are needed.
+    """
     return SnapshotAck(part.term, wall_ms, part.index, part.snapshot_term, part.size, part.digest, offset, done)

@@ -35,6 +35,7 @@ class EventBatch:
         self.runs: list[EventRun] = []
 
     def add(self, kind: int, id: bytes, queue: int, type_: int, fence: int, extra: object = None) -> None:
+        """Add one event about task ``id``, with its fencing token and an optional detail that depends on ``kind``."""
         self.runs.append(EventRun(kind, queue, type_, extra, (id,), (fence,)))
 
     def add_many(self, kind: int, ids: Sequence[bytes], queue: int, type_: int) -> None:

@@ -124,7 +124,10 @@ def unique(key_hash: bytes, id: bytes) -> bytes:
 
 
 def unique_ttl(id: bytes = b"") -> bytes:
-    """Return the key of a task's time-limited uniqueness, or the prefix of all such keys."""
+    """Return the store key that records which task has reserved a unique (deduplication) key for a fixed time.
+
+    ``id`` is the hash of the unique key. Without it, return the prefix of all such reservations.
+    """
     return b"w" + id
 
 
@@ -139,17 +142,20 @@ def skip_cause(id: bytes) -> bytes:
 
 
 def child(parent: bytes, kind: int, position: bytes, id: bytes, on: int) -> bytes:
-    """Return the key of the dependency edge from task ``parent`` to its dependent task ``id``.
+    """Return the key that records that task ``id`` depends on task ``parent``.
 
     ``kind`` is the event of which the dependent must be notified: that the parent has finished, or that it is retried.
-    ``on`` is the outcome that the dependency requires, such as success. One parent's edges sort by ``kind`` and then by
-    ``position``.
+    ``position`` is the log position at which the dependent registered. ``on`` is the outcome that the dependency
+    requires, such as success. One parent's keys sort by ``kind`` and then by ``position``.
     """
     return CHILD.pack(b"c", parent, kind, position, id, on)
 
 
 def children(parent: bytes, kind: int) -> bytes:
-    """Return the prefix of the keys of a parent's dependents of one kind."""
+    """Return the prefix of the keys that list the tasks which depend on ``parent``.
+
+    ``kind`` selects those that wait for the parent to finish, or those that wait for it to be retried.
+    """
     return b"c" + parent + bytes((kind,))
 
 
@@ -159,7 +165,7 @@ def inputs(id: bytes) -> bytes:
 
 
 def followed(id: bytes) -> bytes:
-    """Return the key that stores the task to which task ``id`` has delegated its result."""
+    """Return the key that stores which other task the task ``id`` has returned as its result, and now waits for."""
     return b"j\2" + id
 
 
@@ -169,12 +175,18 @@ def awaited(id: bytes) -> bytes:
 
 
 def pending_copy(successor: bytes) -> bytes:
-    """Return the key that stores which step records a rerun task has yet to copy."""
+    """Return the key that stores which step records the task ``successor`` has yet to copy.
+
+    ``successor`` is a rerun of a finished task, and inherits some of that task's step records.
+    """
     return b"v\0" + successor
 
 
 def copy_reader(source: bytes, successor: bytes = b"") -> bytes:
-    """Return the key that records that ``successor`` is copying the steps of ``source``, or the prefix of all."""
+    """Return the key that records that ``successor``, a rerun of task ``source``, is copying that task's step records.
+
+    Without ``successor``, return the prefix of the keys of all such reruns.
+    """
     return b"v\1" + source + successor
 
 
@@ -203,7 +215,11 @@ def signal(id: bytes, name: str, number: int) -> bytes:
 
 
 def original_content(id: bytes) -> bytes:
-    """Return the key that stores the content hash of a task's submission, once the task has continued as new."""
+    """Return the key that stores the content hash of a task as it was first submitted.
+
+    A task that continues as new restarts with other arguments. The stored hash lets the broker still recognize a repeat
+    of the first submission as a duplicate.
+    """
     return b"n\2" + id
 
 
@@ -223,7 +239,10 @@ REFERENCED: Final = b"\2"
 
 
 def reference(id: bytes, item: bytes = b"") -> bytes:
-    """Return the key that records that the step history of task ``id`` refers to ``item``, or the prefix of all."""
+    """Return the key that records that the step history of task ``id`` refers to the task or group ``item``.
+
+    Without ``item``, return the prefix of all such keys of the task.
+    """
     return b"jr" + id + item
 
 
@@ -283,12 +302,19 @@ def replaced(id: bytes) -> bytes:
 
 
 def successor(run: bytes) -> bytes:
-    """Return the key that stores the task that has replaced a run of debounced tasks."""
+    """Return the key that stores the newest task in a series of debounced tasks, each of which replaced the last.
+
+    ``run`` is the ID of the first task in the series.
+    """
     return b"ln" + run
 
 
 def late(queue: int) -> bytes:
-    """Return the key of a queue's priority aging counter."""
+    """Return the key of the counter of tasks that a queue has assigned to workers while another task was overdue.
+
+    A task is overdue once it has waited longer than the queue's ``wait_max``. The counter decides when such a task is
+    served ahead of higher priorities.
+    """
     return b"lc" + U32.pack(queue)
 
 
@@ -311,7 +337,10 @@ KEY_LIMIT_PREFIXES: Final = (b"lh", b"la", b"lr", b"lw", b"o")
 
 
 def fair_mark(queue: int | None = None) -> bytes:
-    """Return the key of a queue's fairness marker, or the prefix of all markers if ``queue`` is None."""
+    """Return the key whose presence marks a queue as serving its fairness keys, such as tenants, round-robin.
+
+    If ``queue`` is None, return the prefix of the keys of all such queues.
+    """
     return b"fq" if queue is None else b"fq" + U32.pack(queue)
 
 
@@ -341,7 +370,10 @@ def queue_rate(queue: int) -> bytes:
 
 
 def propagation(position: bytes) -> bytes:
-    """Return the key of a state change that still has to be propagated to dependent tasks."""
+    """Return the key of a queued notification that tells dependent tasks that their parent has finished or was retried.
+
+    ``position`` is the log position at which it was queued, so notifications sort oldest first.
+    """
     return PROPAGATION_PREFIX + position
 
 
@@ -361,7 +393,11 @@ def declared_by(session: bytes) -> bytes:
 
 
 def declared(cron: bytes, plan: bytes = b"") -> bytes:
-    """Return the key of one declared plan of a schedule, or the prefix of all its plans."""
+    """Return the key of one definition of a schedule that workers declare in their code.
+
+    ``cron`` is the schedule's ID, and ``plan`` is the hash of the definition. Without ``plan``, return the prefix of
+    all definitions of the schedule.
+    """
     return b"tp" + cron + plan
 
 
@@ -396,6 +432,7 @@ def number_by_name(kind: bytes, name: str) -> bytes:
     raw = name.encode()
     if len(raw) > NAME_PLAIN_BYTES_MAX:
         raw = b"\xff" + blake2b(raw, digest_size=HASH_BYTES).digest()
+    # The reverse mapping, from number to name, uses the same prefix in lower case.
     return kind.upper() + raw
 
 
@@ -447,12 +484,18 @@ def history(id: bytes, number: int) -> bytes:
 
 
 def checkpoint(id: bytes) -> bytes:
-    """Return the key of the progress checkpoint that the handler of task ``id`` has saved."""
+    """Return the key of the progress checkpoint that the handler of task ``id`` has saved.
+
+    The suffix is higher than any row number, so it cannot collide with the task's history rows in the same table.
+    """
     return id + b"\xff\xff\xff\xff"
 
 
 def step_log_head(id: bytes) -> bytes:
-    """Return the key of the header row of a durable task's step history."""
+    """Return the key of the header row of a durable task's step history.
+
+    The suffix is higher than any row number, so it cannot collide with the task's rows in the same table.
+    """
     return id + b"\xff\xff\xff\xfe"
 
 
@@ -465,17 +508,24 @@ def step_log_row(id: bytes, number: int) -> bytes:
 
 
 def undo(id: bytes, number: int) -> bytes:
-    """Return the key of the compensation for step log row ``number``."""
+    """Return the key of the compensation for step log row ``number``.
+
+    The high bits (``_UNDO_BASE``) separate compensations from the other rows of task ``id`` in the same table.
+    """
     return id + U32.pack(_UNDO_BASE | number)
 
 
 def rejected_undo(id: bytes, number: int) -> bytes:
-    """Return the key that replaces a compensation whose submission was rejected."""
+    """Return the key that stores why the compensation for step log row ``number`` could not be submitted.
+
+    The high bits separate these rows from the other rows of task ``id`` in the same table.
+    """
     return id + U32.pack(_REJECTED_UNDO_BASE | number)
 
 
 def unpack_step_number(key: bytes) -> int:
     """Return the row number in the key of a step log row, a compensation or a rejected compensation."""
+    # The high bits mark the kind of row. `_REJECTED_UNDO_BASE` has all of them set, so it serves as the mask.
     return int.from_bytes(key[-4:], "big") & ~_REJECTED_UNDO_BASE
 
 

@@ -72,6 +72,7 @@ class Authorizer:
             raise BrokerUnavailable(
                 "the request was rejected because its API key is being revoked. Nothing was changed", retry_after=0.1
             )
+        # The remaining checks apply to a particular API key, so a client without one is exempt.
         if principal.key is None:
             return
         # Worker requests are not rate limited. A forwarded request was already counted by the node that received it.

@@ -49,6 +49,7 @@ class AddressAnnouncer:
         # Returns an error while some node is too old to read addresses in the log, or else None.
         self._check_format = check_format
         self._next_announce_ms = 0
+        # This node's item in the list of cluster nodes, or None if it is not listed.
         own_entry = self._address_book.own_entry
         # This node's configured peer and client addresses, encoded as CBOR.
         self._encoded_own_address = b"" if own_entry is None else cbor.dumps([own_entry.peer, own_entry.client])
@@ -68,8 +69,9 @@ class AddressAnnouncer:
             self._context.send(peer, CHANNEL_STATUS, message)
 
     def on_notice(self, peer: str, message: bytes) -> None:
-        """Handle a peer's address notice. Raise ProtocolError if it is malformed."""
+        """Record the addresses that the node ``peer`` has announced. Raise ProtocolError if the notice is malformed."""
         entry = parse_address_notice(peer, message)
+        # This returns True if an address has changed. `entry.peer` is the address for connections between nodes.
         if self._address_book.update_address(entry):
             self._context.log.warning("peer address changed", peer=peer, address=entry.peer)
 

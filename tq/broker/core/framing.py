@@ -27,7 +27,7 @@ class RequestHandler(Protocol):
 def receive_data(broker: RequestHandler, connection: Connection, data: bytes) -> bool:
     """Buffer received bytes and handle the complete requests.
 
-    Return False at the end of the stream (empty ``data``).
+    Empty ``data`` means that the client has closed the connection. Return False once that end of the stream is reached.
     """
     connection.protocol.receive_data(data)
     return handle_buffered_requests(broker, connection)
@@ -58,10 +58,12 @@ def handle_buffered_requests(broker: RequestHandler, connection: Connection) -> 
         if isinstance(event, RejectedRequest):
             connection.send_error(event.rid, event.error)
             continue
+        # At the connection limit, the broker evicts connections that have sent nothing but HELLO and PING.
         if not connection.has_sent_request:
             connection.has_sent_request = event.__class__ not in KEEPALIVE_MESSAGES
         broker.handle_request(connection, event)
         now_s = connection.now_s()
+        # The time limit starts after the first request.
         deadline_s = deadline_s or now_s + TURN_S
         if now_s > deadline_s:
             connection.has_buffered_requests = True

@@ -42,6 +42,7 @@ class DurableTaskHandlers:
             requester.principal.queues, message.status, message.queue, message.type, message.limit, message.cursor, message.counts
         )  # fmt: skip
 
+        # This is a generator, so that the broker can serve other requests whenever the scan yields.
         def build_reply() -> Iterator[None]:
             views, cursor, counts = yield from list_durable_tasks(lambda: replica.txn, query)
             tasks = [self._prepare_task(requester, view) for view in views]
@@ -60,10 +61,12 @@ class DurableTaskHandlers:
         rid = message.rid
         check_range("tasks", len(message.tasks), 1, limits.BATCH_TASKS_MAX)
         not_found = queue_filter.find_hidden_tasks(
-            self._replica.txn, requester, [id for id, _position in message.tasks]
+            self._replica.txn, requester, [id for id, _step_position in message.tasks]
         )
         hidden = {position: [None, to_wire(error)] for position, error in not_found.items()}
         tasks = [item for position, item in enumerate(message.tasks) if position not in hidden]
+        # The operation ID makes a repeated request harmless. An API key that is restricted to some queues gets its own
+        # IDs.
         operation_id, by = queue_filter.scope_operation_id(requester, message.operation), requester.principal.name
         # After the command come its cost in operations, its approximate size in bytes, and the callback that replies.
         self._auditor.propose(

@@ -71,10 +71,12 @@ class Applier:
         self._read_log = read_log
         self._monotonic_s = monotonic_s
         self._on_applied = on_applied
+        # The remaining attributes are only reported as statistics.
         self._entry_count = 0
         self._checkpoint_count = 0
         self._checkpoint_last_ms = 0.0
         self._checkpoint_max_ms = 0.0
+        # How often a full store had to be enlarged, which requires applying recent entries again.
         self._replay_count = 0
 
     @property

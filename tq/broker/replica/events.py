@@ -92,12 +92,13 @@ class EntryEvents:
         return rows_by_id
 
     def _names(self, run: EventRun) -> tuple[str, str]:
+        """Return the queue name and task type name of a series of similar events, which stores them as numbers."""
         machine = self.applier.machine
         return machine.queue_name(run.queue), machine.type_name(run.type)
 
 
 def _fences(run: EventRun) -> Any:
-    """Return the fencing tokens of a run's events, or endless zeros if it has none."""
+    """Return the fencing tokens of a series of similar events (a *run*), or endless zeros if it stores none."""
     return repeat(0) if run.fences is None else run.fences
 
 
@@ -217,6 +218,7 @@ class EventStream:
     def unsubscribe(self, requester: Requester, rid: int) -> None:
         """Remove the subscription that a client opened with request ID ``rid`` from all indexes, if it still exists."""
         key = (requester, rid)
+        # Remove the callback that would unsubscribe when the client's connection closes.
         requester.on_close.pop(key, None)
         subscription = self._subscriptions.pop(key, None)
         if subscription is None:
@@ -260,7 +262,7 @@ class EventStream:
 
     @property
     def _current_position(self) -> Row:
-        """The position after all events that were applied so far."""
+        """The position after all events that were applied so far, as ``[log index, position within that entry]``."""
         return [self._index, ORDINAL_MAX]
 
     def _send_all(self) -> Iterator[None]:
@@ -297,8 +299,9 @@ class EventStream:
 
         ``rows`` are the events of the subscription's task, or None if it follows all tasks. ``frame_cache`` shares the
         encoded frames among subscribers with the same queues and filter. A subscriber with too much unread output is
-        unsubscribed. Return an estimate of the work done, in the units of ``CHUNK_COST``.
+        unsubscribed. Return an estimate of the work done, where one unit is the cost of sending to one subscriber.
         """
+        # The last event that the subscriber has: its log index, and its position (ordinal) within that entry.
         index, ordinal = subscription.after
         if batch.index < index or (subscription.requester, subscription.rid) not in self._subscriptions:
             return 0

@@ -95,13 +95,16 @@ class FollowerRead:
             self._finish(None)
         elif isinstance(message, m.KeysReply):
             self._waits.wait_for_index(message.index, CATCH_UP_TIMEOUT_MS, self._on_wait_finished)
+        # False would tell the broker that this connection is closed.
         return True
 
     def _on_wait_finished(self, in_time: bool) -> None:
+        """Notify the waiting callers that this node has caught up with the leader, or that the wait timed out."""
         timeout_error = BrokerUnavailable("this node did not catch up with the leader in time", retry_after=0.1)
         self._finish(None if in_time else timeout_error)
 
     def send_error(self, rid: int | None, error: TqError) -> None:
+        """Receive an error in response to the request for the commit index, and pass it to the waiting callers."""
         self._finish(error)
 
     def accept_hello(self, reply: m.HelloReply) -> None:

@@ -43,9 +43,11 @@ class WaitRegistry:
 
     def __init__(self, deadlines: Deadlines) -> None:
         self._deadlines = deadlines
+        # The waits for tasks and groups by ID, and the waits for signals by (task ID, signal name).
         self._by_task: WaitTable = {}
         self._by_index: WaitTable = {}
-        self._indexes: list[int] = []  # A heap of the awaited indexes, including some stale ones.
+        # A heap of the awaited log indexes. It can still contain indexes whose waits have ended.
+        self._indexes: list[int] = []
         self._count = 0
 
     def wait_for_task(self, id: bytes, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
@@ -66,6 +68,7 @@ class WaitRegistry:
         return self._wait_for((id, name), wait_ms, callback)
 
     def on_signal(self, id: bytes, name: str) -> None:
+        """End the waits for the signal ``name`` to task ``id``, and pass True (success) to their callbacks."""
         self._finish_all(self._by_task, (id, name), True)
 
     def _wait_for(self, key: object, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
@@ -109,7 +112,7 @@ class WaitRegistry:
         self.on_index_applied(index)
 
     def on_index_applied(self, index: int) -> None:
-        """Finish the waits for all indexes up to ``index``."""
+        """End the waits for all log indexes up to ``index``, and pass True (success) to their callbacks."""
         while self._indexes and self._indexes[0] <= index:
             self._finish_all(self._by_index, heapq.heappop(self._indexes), True)
 
@@ -157,6 +160,7 @@ class WaitRegistry:
         return True
 
     def _finish(self, table: WaitTable, key: object, wait: Wait, happened: bool) -> None:
+        """End a wait unless it has already ended. Its callback receives ``happened``, which is False for a timeout."""
         if self._remove(table, key, wait):
             wait.callback(happened)
 

@@ -121,6 +121,7 @@ def resolve(field: str, address: str) -> Sequence[AddressInfo]:
 
 def is_exposed(field: str, address: str) -> bool:
     """Return whether other machines may be able to reach an address. Raise ConfigError if it does not resolve."""
+    # `info[4][0]` is the IP address. An IPv6 address can end in a `%zone` suffix, which is removed.
     return not all(ip_address(str(info[4][0]).partition("%")[0]).is_loopback for info in resolve(field, address))
 
 
@@ -129,6 +130,7 @@ def _check_ports(config: Config) -> None:
     configured = {"node.listen": config.node.listen, "node.metrics_listen": config.node.metrics_listen}
     if len(config.cluster.peers) > 1:
         configured["node.peer_listen"] = config.node.peer_listen
+    # With "auto", the web UI's default port is optional, so a conflict there is not an error.
     if config.http.listen != HTTP_AUTO:
         configured["http.listen"] = config.http.listen
     configured["grpc.listen"] = config.grpc.listen
@@ -165,9 +167,9 @@ def check_config(config: Config, warn: Warn) -> None:
 
     ``warn`` receives the warnings that the broker would log. Raises ConfigError if it could not start.
     """
-    is_alone = len(config.cluster.peers) <= 1
+    is_single_node = len(config.cluster.peers) <= 1
     for name in ("listen", "metrics_listen", "peer_listen"):
-        if name == "peer_listen" and is_alone:
+        if name == "peer_listen" and is_single_node:
             continue
         try:
             for listener in open_listeners(f"node.{name}", getattr(config.node, name)):
@@ -176,9 +178,10 @@ def check_config(config: Config, warn: Warn) -> None:
             # The broker that is about to be restarted may be using it.
             if getattr(error.__cause__, "errno", None) != errno.EADDRINUSE:
                 raise
-    if not is_alone:
+    if not is_single_node:
         check_peer_tls(config)
         if config.tls.is_enabled:
+            # Here and below, the certificates and keys are loaded only to raise their errors and warnings.
             peer_contexts(config.tls, warn)
     load_client_tls(resolve_auto_settings(config), warn)
     for warning in exposed_key_warnings(config.tls):
@@ -195,6 +198,7 @@ def load_client_tls(config: Config, warn: Warn | None = None) -> ClientTls | Non
     """
     if config.tls.clients == "false":
         return None
+    # With "both", the port accepts TLS and plaintext connections.
     return ClientTls(config, allows_plaintext=config.tls.clients == "both", warn=warn)
 
 

@@ -76,6 +76,7 @@ class CertificateMonitor:
                 f"keeping the previous certificates because the new ones are unusable: {'; '.join(problems)}"
             )
             return
+        # Hand the new TLS contexts to the listener for clients and to the connections between nodes, where those exist.
         if self._clients is not None and client_context is not None:
             self._clients.context = client_context
         if self._peers is not None and peer_contexts is not None:
@@ -135,6 +136,7 @@ class CertificateMonitor:
         """Return when each configured certificate expires, as a Unix time, by the name of its setting."""
         files = self._config.tls
         expiry_times_s = {}
+        # A CA file means that TLS between nodes is configured, so the node has a certificate too.
         if files.ca_file:
             expiry_times_s["cert_file"] = tls.certificate_expiry_s(CertificateFiles.for_nodes(files))
             expiry_times_s["ca_file"] = tls.ca_expiry_s(files.ca_file)

@@ -42,6 +42,7 @@ def config_warnings(config: Config) -> Iterator[str]:
             f"leases.lease_ms = {leases.lease_ms} is longer than leases.session_ms = {leases.session_ms}, but a "
             "worker loses all its leases when its session expires. Raise leases.session_ms too"
         )
+    # Warn only for a new node. An existing data directory may already contain API keys.
     if config.requires_api_keys and not config.auth.admin_key_file and not os.path.exists(node.data_dir):
         yield (
             "this node requires API keys, but auth.admin_key_file is not set, so you cannot create the first key. "
@@ -53,6 +54,7 @@ def config_warnings(config: Config) -> Iterator[str]:
     for origin in split_commas(config.http.origins):
         if problem := describe_invalid_origin(origin):
             yield f"http.origins: {problem}"
+    # The data directory may not exist yet, so find its nearest existing parent to measure the disk.
     directory = node.data_dir
     while directory and not os.path.isdir(directory):
         directory = os.path.dirname(directory)

@@ -109,9 +109,12 @@ class HealthConnections:
         return True
 
     def add(self, scope: trio.CancelScope) -> None:
+        """Register a new connection. It counts as idle, and can be evicted, until it has sent a request."""
+        # The dictionary serves as an ordered set, so that the oldest connection can be evicted first.
         self._idle[scope] = None
 
     def mark_active(self, scope: trio.CancelScope) -> None:
+        """Record that a connection has sent its request, so that it is no longer evicted to make room for another."""
         del self._idle[scope]
         self._active.add(scope)
 
@@ -161,6 +164,7 @@ async def _handle_request(
     connections.mark_active(scope)
     scope.deadline = math.inf
     response = _route_request(event, endpoints)
+    # A slow handler returns a generator, which computes the response in chunks so that other tasks can run.
     status, content_type, body = response if isinstance(response, tuple) else await _run_chunks(response)
     headers = [
         ("content-type", content_type),
@@ -205,10 +209,11 @@ def _route_request(
     route = endpoints.routes.get(path)
     if route is None:
         return json_response(404, {"error": f"path not found. Available paths: {', '.join(sorted(endpoints.routes))}"})
-    visible = endpoints.visible_queues(_bearer_key(request))
-    if visible is not None:
+    # The queues that the caller may see, or None if the caller is not authorized.
+    visible_queues = endpoints.visible_queues(_bearer_key(request))
+    if visible_queues is not None:
         accepted = b",".join(value for name, value in request.headers if name == b"accept")
-        return route(HttpRequest(visible, accepted.decode("latin-1")))
+        return route(HttpRequest(visible_queues, accepted.decode("latin-1")))
     if path.startswith(HEALTH_PREFIX):
         response = route(HttpRequest(ALL_QUEUES))
         assert isinstance(response, tuple), "health routes must respond immediately"

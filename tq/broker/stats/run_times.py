@@ -78,7 +78,9 @@ class RunTimes:
     def __init__(self, is_queue_tracked: Callable[[int], bool]) -> None:
         """``is_queue_tracked`` returns whether a queue is one of the few that have their own charts."""
         self._is_queue_tracked = is_queue_tracked
+        # The sampled IDs of completed tasks whose times have not been read yet.
         self._samples: dict[QueueAndType, TaskSample] = {}
+        # The histograms of each queue and task type, by time interval (`Steps`).
         self._by_type: dict[QueueAndType, Steps] = {}
         # By queue number or ``TOTAL``, and then by ``HOUR`` or ``DAY``.
         self._by_queue: dict[int, dict[int, Steps]] = {}
@@ -127,6 +129,7 @@ class RunTimes:
         charts, and to its type's series if ``has_type_row`` is set. Each series keeps one pair of histograms per time
         interval, and drops its oldest interval when it is full.
         """
+        # Each series is a pair: its histograms by time interval, and the length and number of those intervals.
         series = [(self._get_type_steps((task.queue, task.type)), TYPE_RESOLUTION)] if has_type_row else []
         for queue in (TOTAL, task.queue) if self._is_queue_tracked(task.queue) else (TOTAL,):
             by_time_span = self._by_queue.setdefault(queue, {HOUR: {}, DAY: {}})

@@ -263,6 +263,8 @@ class Journal:
         for segment in reversed(self._segments):
             if index >= segment.last_index:
                 break
+            # Count from the offset of the next entry, or from the end of the file header if the whole segment follows
+            # `index`.
             total_bytes += segment.end - (
                 segment.span(index + 1)[0] if index > segment.header.base_index else HEADER_BYTES
             )
@@ -298,6 +300,7 @@ class Journal:
         self._unwritten.append(entry)
         self._cache[index] = entry
         self._cache_bytes += len(payload)
+        # `_term_runs` has a (first index, term) pair for each term in the log.
         if term != self.last_term:
             self._term_runs.append((index, term))
             self.last_term = term
@@ -362,6 +365,7 @@ class Journal:
         The new segment's file is created later, when ``SyncJob.run`` writes the first entries to it.
         """
         base_index = last.last_index
+        # The random salt seeds the records' checksums, so that bytes in a task's payload cannot pass for a record.
         header = SegmentHeader(base_index, self.term_at(base_index), self._random.bytes(SALT_BYTES))
         # A ``Segment`` requires an open file, so ``last.file`` serves as a placeholder until the real file is created.
         return Segment(segment_path(base_index), last.file, header, array("I"), HEADER_BYTES)
@@ -489,12 +493,14 @@ class Journal:
             raise InternalError(f"cannot compact the log up to entry {index}: it is not durable yet")
         removed = 0
         size = sum(segment.end for segment in self._segments)
+        # The second segment's `base_index` is the last entry of the first segment.
         while len(self._segments) > 1 and self._segments[1].header.base_index <= index:
             segment = self._segments[0]
             size -= segment.end
             if size < keep_bytes:
                 break
             try:
+                # The segment may hold the only copy of the cluster's membership list, so save that list first.
                 self.membership.persist_up_to(self._segments[1].header.base_index)
                 segment.file.close()
                 self._disk.remove(segment.path)
@@ -512,6 +518,7 @@ class Journal:
     def _trim_below_base(self) -> None:
         """Discard the terms and cached entries of the part of the log that compaction has just removed."""
         base = self.base_index
+        # `_term_runs` has a (first index, term) pair for each term. `base` is the last removed entry.
         runs = [run for run in self._term_runs if run[0] > base]
         self._term_runs = [(base, self.base_term), *runs]
         while self._cache_first_index <= base:

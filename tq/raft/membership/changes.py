@@ -131,6 +131,7 @@ class Membership:
         """
         if self._uncommitted_index > index:
             return False
+        # This is higher than any log index, so the test above makes later calls return False.
         self._uncommitted_index = _NO_INDEX
         self.on_change()
         return True
@@ -169,7 +170,10 @@ class Membership:
 
     @property
     def former_members(self) -> set[str]:
-        """The removed nodes that this node still has a record of. A restart forgets those in compacted entries only."""
+        """The IDs of the nodes that were once members and have been removed.
+
+        After a restart, a node is missing from the result if only compacted log entries mentioned it.
+        """
         return {*self._initial_records, *self._journal.membership.known_ids} - set(self.members)
 
     def get_statuses(self) -> dict[str, MembershipStatus]:
@@ -230,10 +234,12 @@ class Membership:
         missing from the committed list only because this node is behind, so it does not count as removed.
         """
         committed = self._get_committed_records(committed_index)
+        # A cluster that an older version formed has no member records, so a missing record proves nothing there.
         return bool(committed) and peer not in committed and index <= committed_index
 
     @property
     def can_campaign(self) -> bool:
+        """Whether this node may start an election: it is a voter, and has not been notified of its removal."""
         return self._node_id in self.voters and not self.is_removed
 
     def handle_removed(self, index: int) -> None:
@@ -257,6 +263,7 @@ class Membership:
         ``incarnation`` identifies the data directory of an added voter.
         """
         new_voters = tuple(sorted(set(voters)))
+        # `all` rejects an empty node ID.
         if len(set(new_voters) ^ set(self.voters)) != 1 or not all(new_voters):
             raise InvalidRequest.of(
                 "voters", new_voters, f"it must differ by exactly one voter from {', '.join(self.voters)}"
@@ -308,10 +315,10 @@ class Membership:
         self, name: str, incarnation: bytes, addresses: tuple[str, ...], other_addresses: Mapping[str, tuple[str, ...]],
         committed_index: int, *, has_queued_change: bool,
     ) -> bytes:  # fmt: skip
-        """Return the entry that adds ``name`` as a non-voter.
+        """Return the log entry that adds the node ``name`` as a non-voter.
 
-        ``other_addresses`` fills in the addresses of members that have none in the log, so that new members can find
-        them.
+        ``incarnation`` is the ID of its data directory. ``other_addresses`` fills in the addresses of members that have
+        none in the log, so that the new member can connect to those members.
         """
         records = self._with_added(self._copy_records(), name, incarnation, addresses)
         self._check_no_pending_change(committed_index, has_queued_change)
@@ -352,6 +359,7 @@ class Membership:
             if name in records:  # Adding an existing member only cancels its pending removal, if any.
                 records = self._with_removal_cancelled(records, name)
             else:
+                # A real addition records the ID of the node's data directory, which a simulation does not need.
                 records = self._with_added(records, name, _PLACEHOLDER_DIRECTORY_ID)
         removed = list(remove)
         for name in removed:
@@ -367,7 +375,11 @@ class Membership:
     def _with_added(
         self, records: MemberRecords, name: str, incarnation: bytes, addresses: tuple[str, ...] = ()
     ) -> MemberRecords:
-        """Return the records with ``name`` added as a non-voter. Raises InvalidRequest."""
+        """Return the records with ``name`` added as a non-voter. Raises InvalidRequest.
+
+        ``incarnation`` is the ID of the node's data directory. The record's log index is 0 until the entry that adds
+        the node has one.
+        """
         if name in self.members:
             raise InvalidRequest.of("node", name, "it is already a member of the cluster")
         if len(records) >= limits.RAFT_MEMBERS_MAX:
@@ -391,6 +403,7 @@ class Membership:
                 f"cannot remove {name}: it is not a member. The members are {join_names(self.members)}"
             )
         staying = [id for id, record in records.items() if id != name and record.state is not MemberState.LEAVING]
+        # A cluster with a single voter only needs one member to remain. Larger clusters must stay fault-tolerant.
         if len(staying) < (1 if len(self.voters) == 1 else limits.RAFT_VOTERS_SAFE_MIN):
             reason = (
                 f"the cluster needs at least {limits.RAFT_VOTERS_SAFE_MIN} voters" if staying else "it is the only node"
@@ -420,6 +433,7 @@ class Membership:
         Raft allows one change at a time. The result is therefore None while another change is queued, or while the log
         entry with the current membership (``list_index``) is uncommitted.
         """
+        # A cluster that an older version formed has no member records, and so no unfinished additions or removals.
         if has_queued_change or self.list_index > committed_index or not self.records:
             return None
         return plan_next_change(
@@ -432,6 +446,7 @@ class Membership:
         Each is None if there is no such voter. The Raft library, PySyncObj, changes one voter per entry, so if the
         lists differ by more, only the lowest id of each kind is returned.
         """
+        # Decoding requires the entry's log index. The index does not affect the voters, so the next free one is used.
         new_voters, old_voters = set(voter_lists.decode(payload, self._journal.last_index + 1).voters), set(before)
         return min(new_voters - old_voters, default=None), min(old_voters - new_voters, default=None)
 

@@ -52,7 +52,7 @@ def record(ctx: ApplyContext, task: Task, kind: str, outcome: int | None, error:
     ``kind`` is how the attempt ended, such as FAILED. ``outcome`` is what the worker reported, or None if the broker
     ended the attempt.
     """
-    times = 1  # Only the row of a stale outcome counts repeats.
+    times = 1  # The repeat count. It grows only in the rows that record late, rejected reports.
     row = [kind, task.fence, task.attempt, task.started_ms, ctx.time_ms, task.worker, outcome, error, times]
     _append(ctx.txn, task, row)
 
@@ -65,6 +65,7 @@ def record_stale(ctx: ApplyContext, task: Task, session_id: bytes, fence: int, o
     """
     task.stale_count = min(task.stale_count + 1, STALE_MAX)
     txn = ctx.txn
+    # Rows keep their numbers when old ones are deleted, so the numbering starts at the count of deleted rows.
     stale_rows = [
         (number, row) for number, row in enumerate(read_rows(txn, task), count_dropped(task)) if row[ROW_KIND] == STALE
     ]
@@ -78,6 +79,7 @@ def record_stale(ctx: ApplyContext, task: Task, session_id: bytes, fence: int, o
         return
     session = ctx.sessions.get(session_id)
     worker = "" if session is None else session.name
+    # The start time (0) and the error (None) are not known. The final 1 is the repeat count.
     _append(txn, task, [STALE, fence, task.attempt, 0, ctx.time_ms, worker, outcome, None, 1])
 
 
@@ -114,6 +116,7 @@ def count_dropped(task: Task) -> int:
 
 
 def delete(txn: Txn, task: Task) -> None:
+    """Delete all rows of a task's attempt history. The oldest rows may have been dropped already."""
     for number in range(count_dropped(task), task.history_count):
         txn.delete(Table.HISTORY, keys.history(task.id, number))
 

@@ -69,6 +69,7 @@ class Header(NamedTuple):
 
     @property
     def has_successor(self) -> bool:
+        """Whether a rerun of the task has taken over its compensations. If not, ``successor`` is all zeros."""
         return any(self.successor)
 
 
@@ -96,6 +97,7 @@ def append_steps(ctx: ApplyContext, command: Remember) -> list[Any] | TqError:
     try:
         for item in items:
             if item[STEP_ITEM_UNDO] is not None:
+                # Build the spec as it would be submitted. A placeholder stands for the ID of the previous compensation.
                 parse(build_undo(item[STEP_ITEM_UNDO], item[ITEM_ID], _PLACEHOLDER_ID))
     except TqError as error:
         return error
@@ -129,10 +131,12 @@ def _append_step(
     txn.put(Table.HISTORY, keys.step_log_row(id, number), keys.pack_u64(ctx.time_ms) + record)
     if undo is not None:
         txn.put(Table.HISTORY, keys.undo(id, number), undo)
-    # One record of a kind that older workers cannot replay restricts the task to newer workers from then on.
+    # Older workers cannot replay some kinds of records (`is_durable_row`). After the first such record, `is_durable`
+    # restricts the task to newer workers. Log entries in older formats never set it.
     is_durable = header.is_durable or (ctx.format >= DURABLE_FORMAT and is_durable_row(record))
     write_header(txn, id, Header(number + 1, size_bytes, undo_count, is_durable=is_durable))
-    # A new step shows that the task is no longer stuck at a mismatch between its code and its history.
+    # Delete any note that the task was paused because its code did not match its history. The new step shows that the
+    # task has got past the mismatch.
     if header.is_durable:
         pause_record.clear(ctx, task)
     # If the record says that the task received a signal, remove that signal from the task's unread ones (its mailbox).
@@ -141,6 +145,7 @@ def _append_step(
         mailbox.remove(txn, id, *received_signal)
     if has_progressed:
         task.attempt, task.crashes = 1, 0
+    # Save the task only if it has changed: its counts were reset, or this is its first record.
     if has_progressed or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         task.flags |= t.HAS_CHECKPOINT_OR_STEPS
         txn.put(Table.TASKS, id, task.pack())
@@ -184,6 +189,7 @@ def build_undo(
         *([] if previous_undo is None else [previous_undo]),
         *[dependency for dependency, _condition in spec.depends_on if exists(dependency)],
     }
+    # The empty parameter name makes the outcome of task `id` available without passing it as an argument.
     return encode(
         spec._replace(depends_on=tuple([(parent, ON_DONE) for parent in sorted(parents)]), inputs=((id, ""),))
     )
@@ -206,19 +212,27 @@ def read_header(txn: ReadTxn, task: t.Task) -> Header:
 def read_header_of(txn: ReadTxn, id: bytes) -> Header:
     """Return the summary of the step log of task ``id``, which is empty if the task has no records.
 
-    The last field, ``is_durable``, is not part of the packed struct. It is true if an extra byte follows the struct,
-    which keeps other headers in their older format.
+    The last field, ``is_durable``, tells whether only workers that support the newer kinds of step records can run the
+    task. That field was added later, so it is stored as an extra byte after the packed fields, and only if it is true.
     """
     raw = txn.get(Table.HISTORY, keys.step_log_head(id))
     return _EMPTY_HEADER if raw is None else Header._make((*_HEADER.unpack_from(raw), len(raw) > _HEADER.size))
 
 
 def write_header(txn: Txn, id: bytes, header: Header) -> None:
+    """Store the summary of the step log of task ``id``.
+
+    The last field, ``is_durable``, restricts the task to workers that support the newer kinds of step records. It is
+    stored as an extra byte only if it is true, so all other summaries keep the bytes that older versions wrote.
+    """
     txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*header[:-1]) + _DURABLE_MARK * header.is_durable)
 
 
 def mark_durable(txn: Txn, task: t.Task) -> None:
-    """Reserve a running task for workers with ``Feature.DURABLE``. The task must have step records."""
+    """Restrict a running task to workers that support the newer kinds of step records (``Feature.DURABLE``).
+
+    The mark is stored in the summary of the step log, so the task must already have step records.
+    """
     write_header(txn, task.id, read_header(txn, task)._replace(is_durable=True))
 
 
@@ -254,6 +268,7 @@ def read_page(
         read_bytes += len(value)
         if read_bytes > budget_bytes and len(records) >= rows_min:
             break
+        # A stored value is the log time at which the record was appended, followed by the record.
         records.append([keys.unpack_u64(value[:TIME_BYTES]), value[TIME_BYTES:]])
         number += 1
     return records, keys.U32.pack(number), read_bytes

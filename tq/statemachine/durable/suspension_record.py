@@ -50,6 +50,7 @@ class Suspension(NamedTuple):
 
 
 def is_suspended(task: Task) -> bool:
+    """Return whether a durable task has released its worker until a sleep or wait ends."""
     return task.reason == Reason.ASLEEP
 
 

@@ -122,11 +122,13 @@ class KeyLimit:
 
     @property
     def is_rate(self) -> bool:
+        """Whether this is a rate limit rather than a concurrency limit."""
+        # In a limit's ID, the byte after the 4-byte queue number gives its kind.
         return self.id[4] == _RATE_BYTE
 
     @property
     def effective_concurrency(self) -> int:
-        """How many tasks with this key may run concurrently."""
+        """How many tasks with this key may run concurrently: the submitted value, or else the queue's, or else 1."""
         return self.concurrency or self.settings.key_concurrency or 1
 
     @property
@@ -173,8 +175,9 @@ def limit_ids_for(queue: int, spec: Spec) -> KeyLimitIds:
 def read_limit(txn: ReadTxn, id: bytes, settings: QueueSettings = DEFAULT) -> KeyLimit:
     """Read a concurrency key's or rate key's state from the store.
 
-    A key without a row is idle, and uses the concurrency or rate from its queue's ``settings``. A row has the layout
-    that ``KeyLimit.pack`` writes.
+    A key without a row is idle, and uses the concurrency or rate from its queue's ``settings``. A row holds the limit's
+    counters and times, followed by the text of its rate. The limit also keeps the raw row, so that it is written back
+    only if it has changed.
     """
     raw = txn.get(Table.KEYS, keys.key_limit(id))
     if raw is None:
@@ -216,6 +219,7 @@ def ready_key_parts(ctx: ApplyContext, task: Task) -> tuple[bytes, bytes]:
     within that lane. The priority is inverted, so that high priorities sort first.
     """
     lane_key = keys.READY_PAIR.pack(*inputs.queue_and_lane(ctx.txn, task))
+    # `ready_index` and `ready_ordinal` give the task's arrival order among the tasks of the same priority.
     return lane_key, keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
 
 
@@ -227,6 +231,7 @@ def add_to_ready(ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes)
     """
     ctx.txn.put(Table.READY, lane_key + position, id)
     queue_lane = keys.READY_PAIR.unpack(lane_key)
+    # `ready_index` is an in-memory summary of the table, with each lane's task count and first position.
     ctx.ready_index.add(queue_lane, 1, position)
     ctx.newly_ready[queue_lane] = ctx.newly_ready.get(queue_lane, 0) + 1
     # A worker's claim may be in progress, and may have selected tasks that sort after this one. Record the earliest
@@ -239,6 +244,7 @@ def remove_from_ready(ctx: ApplyContext, lane_key: bytes, position: bytes) -> No
     """Make a task unclaimable, given the two parts of its key in the READY table (see ``ready_key_parts``)."""
     was_present = ctx.txn.delete(Table.READY, lane_key + position)
     assert was_present, f"the ready index has no row {(lane_key + position).hex()}"
+    # Subtract one from the in-memory count of claimable tasks with this queue and type.
     ctx.ready_index.remove(keys.READY_PAIR.unpack(lane_key), 1)
 
 
@@ -253,12 +259,14 @@ def enqueue(ctx: ApplyContext, task: Task) -> None:
     it waits only for its concurrency key and rate key.
     """
     limit_ids = _task_limits(task)
+    # These form the task's key among the claimable tasks: its queue and type, and then its priority and age.
     lane_key, position = ready_key_parts(ctx, task)
     if limit_ids.order_position != NO_POSITION:
         task.state_value = _join_subqueue(ctx, task.id, limit_ids, lane_key, position)
         return
     # The concurrency or rate that a submission specified is deleted once its key has been idle for a while. That may
     # have happened while this task was scheduled or waiting, so restore any missing values from its spec.
+    # `counted_ids` is empty if the task has neither a concurrency key nor a rate key.
     if task.created_ms < ctx.time_ms and limit_ids.counted_ids:
         spec = ctx.load_spec(task.id)
         if spec.concurrency_key is not None and not (limit := _load_limit(ctx, limit_ids.slots)).concurrency:
@@ -302,6 +310,7 @@ def dequeue(ctx: ApplyContext, task: Task, *, is_granted: bool) -> None:
     lane_key, position = ready_key_parts(ctx, task)
     if status == READY:
         remove_from_ready(ctx, lane_key, position)
+    # `counted_ids` lists the task's concurrency limit and rate limit. The *head* is the first task in line.
     if _task_limits(task).counted_ids:
         leave_subqueue(
             ctx, task.id, _task_limits(task), lane_key, position, is_head=status != BEHIND_HEAD, is_granted=is_granted
@@ -339,9 +348,12 @@ def leave_subqueue(
     for limit in task_limits:
         if is_granted:
             _consume(ctx, limit, 1)
+        # A limit keeps only a few tasks claimable, so another one can take this task's place.
         _refill_heads(ctx, limit, lane_key)
+    # `slots` is the ID of the concurrency limit, which lists the running tasks that hold its slots.
     if is_granted and limit_ids.slots != NO_LIMIT:
         txn.put(Table.KEYS, keys.limit_holder(limit_ids.slots, id), b"")
+    # The next task of the same priority becomes the head. It is claimable unless one of its limits blocks it.
     next_row = txn.first(Table.KEYS, subqueue + position[:1], keys.prefix_end(subqueue + position[:1]) or b"")
     if next_row is not None:
         key, next_id = next_row
@@ -368,6 +380,7 @@ def on_task_end(ctx: ApplyContext, task: Task) -> None:
     limit_ids = _task_limits(task)
     if limit_ids.order_position != NO_POSITION:  # Otherwise the task was never pending.
         release_order_key(ctx, limit_ids)
+        # Clear the task's place in the line for its order key, so that a retry joins the end of that line.
         task.limits = KeyLimitIds(limit_ids.order, limit_ids.slots, limit_ids.rate, NO_POSITION)
 
 
@@ -453,6 +466,7 @@ def apply_queue_settings(ctx: ApplyContext, after_id: bytes) -> None:
     limit of the previous slice, or the packed queue number for the first slice.
     """
     flush(ctx)  # The scan must see new limits, and cached limits still have the old settings.
+    # Scan from just after `after_id` to the end of its queue's limits. The appended zero byte excludes `after_id`.
     start, stop = keys.key_limit(after_id) + b"\0", keys.prefix_end(keys.key_limit(after_id[:4])) or b""
     # A limit's ID starts with its 4-byte queue number, and its row key is a 2-byte prefix followed by the ID.
     ids = [key[2:] for key, _ in ctx.txn.scan(Table.KEYS, start, stop, limits.KEY_LIMIT_SLICE_TASKS)]
@@ -477,6 +491,7 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
     Returns the task's status: READY, BLOCKED_HEAD or BEHIND_HEAD.
     """
     txn, task_limits = ctx.txn, _load_limits(ctx, limit_ids)
+    # A task with neither a concurrency key nor a rate key needs no subqueue.
     if not task_limits:
         add_to_ready(ctx, id, lane_key, position)
         return READY
@@ -487,6 +502,7 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
         key, old_head_id = head_row
         if key < subqueue + position:
             return BEHIND_HEAD
+        # The new task sorts first. The old head stops being claimable, and now waits behind the new task.
         raw = _read_header(ctx, old_head_id)
         if t.state_value_of(raw) == READY:
             remove_from_ready(ctx, lane_key, key[len(subqueue) :])
@@ -508,6 +524,7 @@ def _put_head(
       that limit from being deleted as unused.
     """
     blocker = next((limit for limit in task_limits if not _admits_head(ctx, limit, lane_key, position)), None)
+    # A marker byte after the ID shows that the task is claimable.
     value = id + _IN_READY if blocker is None else id
     for limit in task_limits:
         if blocker is None or blocker is limit:
@@ -522,6 +539,7 @@ def _put_head(
 
 
 def _head_status(blocker: KeyLimit | None) -> int:
+    """Return the status of the first task in a line: claimable (READY), or blocked by the limit ``blocker``."""
     return READY if blocker is None else BLOCKED_HEAD
 
 
@@ -536,10 +554,11 @@ def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: 
     """
     if not limit.is_open(ctx.time_ms):
         return False
+    # `head_count` counts the limit's waiting tasks in all lanes, so a low count makes reading the rows unnecessary.
     if limit.head_count < VISIBLE_HEADS_MAX:
         return True
-    heads = _read_heads(ctx, limit, lane_key)
-    return len(heads) < VISIBLE_HEADS_MAX or position < heads[-1][0]
+    first_waiting = _read_heads(ctx, limit, lane_key)
+    return len(first_waiting) < VISIBLE_HEADS_MAX or position < first_waiting[-1][0]
 
 
 def _remove_head(ctx: ApplyContext, task_limits: list[KeyLimit], lane_key: bytes, position: bytes) -> None:
@@ -599,6 +618,7 @@ def _load_limit(ctx: ApplyContext, id: bytes) -> KeyLimit:
 
 
 def _load_limits(ctx: ApplyContext, limit_ids: KeyLimitIds) -> list[KeyLimit]:
+    """Return a task's concurrency limit and rate limit, omitting any that the task does not have."""
     return [_load_limit(ctx, id) for id in limit_ids.counted_ids]
 
 
@@ -741,6 +761,7 @@ def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:
         return True
     if limit.running or limit.parked_count:
         return True
+    # The limit is idle. `tombstone_keep_ms` is the setting for how long the cluster remembers purged tasks.
     kept_until_ms = limit.used_ms + ctx.settings.tombstone_keep_ms
     if (limit.concurrency or limit.rate or limit.moment_ns) and kept_until_ms > ctx.time_ms:
         _set_timer(ctx, limit, kept_until_ms)

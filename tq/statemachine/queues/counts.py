@@ -26,6 +26,7 @@ class TaskCounts:
         # The counters that changed since the last `take_changed_queues`, whose first call must report every queue.
         self._changed_keys = set(self._values)
         for key, value in self._values.items():
+            # Only the counters by queue and state contribute to the totals. One byte of their key is the state.
             if key[0] == _STATE_PREFIX:
                 self.by_state[key[_STATE_OFFSET]] += value
 
@@ -35,6 +36,7 @@ class TaskCounts:
         value = previous + delta
         assert value >= 0, f"count {key!r} fell below zero"
         self._values[key] = value
+        # Remember the value from before this log entry, which also marks the counter as needing to be saved.
         if key not in self._previous:
             self._previous[key] = previous
 
@@ -47,6 +49,7 @@ class TaskCounts:
 
     def queues_changed_in_entry(self) -> set[int]:
         """Return the numbers of the queues whose counters have changed in the current entry."""
+        # `_previous` has the earlier value of each counter that this log entry has changed.
         return _queue_numbers(self._previous)
 
     def take_changed_queues(self) -> set[int]:
@@ -63,12 +66,14 @@ class TaskCounts:
 
         Counters that have reached zero are deleted. The changed keys are remembered for ``take_changed_queues``.
         """
+        # `_previous` maps each changed counter to its value before this log entry.
         if not self._previous:
             return
         values = self._values
         self._changed_keys.update(self._previous)
         for key, previous in self._previous.items():
             value = values[key]
+            # Only the counters by queue and state contribute to the totals. One byte of their key is the state.
             if key[0] == _STATE_PREFIX:
                 self.by_state[key[_STATE_OFFSET]] += value - previous
             if value:

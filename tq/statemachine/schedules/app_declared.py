@@ -49,17 +49,17 @@ def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | T
     txn = ctx.txn
     responses: list[Any] = [None] * len(command.crons)
     digests: dict[bytes, bytes] = {}
-    positions: dict[bytes, int] = {}
-    for position, (name, fields) in enumerate(command.crons):
+    response_indexes: dict[bytes, int] = {}
+    for response_index, (name, fields) in enumerate(command.crons):
         try:
             id = keys.cron_id(check_name("name", name))
             if id in digests:
                 raise InvalidRequest.of("name", name, "the app declares two schedules with this name")
             plan = ScheduleSpec.from_map(cast("dict[str, Any]", fields)).to_map()
         except (InvalidRequest, PayloadTooLarge, Unsupported) as error:  # Only this schedule is rejected.
-            responses[position] = to_wire(error)
+            responses[response_index] = to_wire(error)
             continue
-        positions[id] = position
+        response_indexes[id] = response_index
         digests[id] = blake2b(cbor.dumps(plan), digest_size=16).digest()
         session_count = 0
         initial_row = [name, plan, list(ctx.next_position()), session.name, session_count]
@@ -67,10 +67,10 @@ def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | T
     previous = _read_declarations(txn, command.session)
     txn.put(Table.KEYS, keys.declared_by(command.session), cbor.dumps([[id, plan] for id, plan in digests.items()]))
     _withdraw(ctx, previous)
-    for id, position in positions.items():
+    for id, response_index in response_indexes.items():
         rejection = _activate_newest(ctx, id, may_create=True)
         if rejection is not None:
-            responses[position] = to_wire(rejection)
+            responses[response_index] = to_wire(rejection)
     return responses
 
 
@@ -98,6 +98,7 @@ def _withdraw(ctx: ApplyContext, declarations: list[Any]) -> None:
     last to declare a definition, the schedule switches to the newest definition that other sessions still declare.
     """
     for id, digest in declarations:
+        # Subtract one session. The definition's row already exists, so no initial row is needed.
         is_still_declared = _add_to_refcount(ctx.txn, id, digest, -1, None)
         if not is_still_declared:
             _activate_newest(ctx, id)

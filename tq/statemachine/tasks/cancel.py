@@ -30,7 +30,10 @@ from tq.store.txn import ReadTxn
 
 
 def cancel(ctx: ApplyContext, command: Cancel) -> list[Any]:
-    """Return a CancelItem for each task or group. RUNNING means that cancellation was requested."""
+    """Cancel each listed task or group, and return ``[state afterwards, error]`` for each.
+
+    A state of RUNNING means that the task was asked to stop, but has not stopped yet.
+    """
     return [cancel_one(ctx, id, command.grace_ms) for id in command.ids]
 
 
@@ -70,6 +73,7 @@ def cancel_children(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
     A suspended durable task waits for the children that it submitted. A task that returned another task as its result
     waits for that task, its *delegate*. Each one is later cancelled only if nothing else is waiting for it.
     """
+    # Every task that has ever been suspended has the HAS_PARENTS flag, so other tasks need no lookup.
     suspension = suspension_record.read(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
     # The record of the task's last wait is outdated if the task has continued since. It is still valid if the fencing
     # token is unchanged, because the task has not run again. It is also valid if the task is paused, because its later
@@ -89,6 +93,7 @@ def queue_child_cancellations(ctx: ApplyContext, task: Task, ids: list[bytes], g
     A child is later cancelled only if nothing else waits for it, and if it is not older than the durable task. The
     cutoff is the task's creation time, because any of its runs may have submitted the child.
     """
+    # Split the IDs, so that each queued item has a limited size.
     for start in range(0, len(ids), limits.AWAITED_MAX):
         chunk = b"".join(ids[start : start + limits.AWAITED_MAX])
         _queue_orphan_check(ctx, chunk, task.created_ms, grace_ms)
@@ -96,6 +101,7 @@ def queue_child_cancellations(ctx: ApplyContext, task: Task, ids: list[bytes], g
 
 def _queue_orphan_check(ctx: ApplyContext, packed_ids: bytes, since_ms: int, grace_ms: int) -> None:
     """Queue a later call of ``cancel_if_orphaned`` for each of the concatenated task or group IDs."""
+    # ABANDON is the action that makes these calls. The empty field is a resume position, which group actions use.
     group.queue_work(ctx, [group.ABANDON, packed_ids, b"", since_ms, grace_ms])
 
 
@@ -143,11 +149,13 @@ def _request_cancellation(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
     ctx.txn.put(Table.TIMERS, keys.timer(Timer.GRACE, until, task.id), b"")
     save(ctx, task)
     emit(ctx, EventKind.CANCELLING, task, grace_ms)
+    # After this log entry is applied, the leader sends these requests to the workers.
     ctx.cancels.append((task.id, task.fence, task.session, grace_ms))
 
 
 def task_not_found(txn: ReadTxn, id: bytes) -> NotFound:
     """Return the error for a task that never existed or was purged."""
+    # A purged task leaves a temporary record, its tombstone.
     raw = txn.get(Table.TOMBSTONES, id)
     if raw is None:
         return NotFound(stored_text.TASK_UNKNOWN.format(id=id.hex()), detail={"purged": False})

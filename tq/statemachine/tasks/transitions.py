@@ -71,6 +71,7 @@ def save(ctx: ApplyContext, task: Task) -> None:
 
 
 def emit(ctx: ApplyContext, kind: EventKind, task: Task, extra: object = None) -> None:
+    """Add an event about a task to this log entry's events. ``extra`` is a detail that depends on ``kind``."""
     ctx.events.add(int(kind), task.id, task.queue, task.type, task.fence, extra)
 
 
@@ -97,8 +98,10 @@ def enqueue(
     start_time_limits(ctx, task, expires_in_ms, deadline_ms)
     if is_promise:
         to_waiting(ctx, task, event)
+        # UNANSWERED marks a promise that has not been completed yet.
         task.reason = Reason.UNANSWERED
         save(ctx, task)
+        # The event carries the number of awaited tasks, and a promise awaits none.
         emit(ctx, EventKind.WAITING, task, 0)
     elif due > ctx.time_ms:
         to_scheduled(ctx, task, event, due)
@@ -107,7 +110,7 @@ def enqueue(
 
 
 def to_waiting(ctx: ApplyContext, task: Task, event: Event) -> None:
-    """Move a task to WAITING. The caller saves it once it has counted the unresolved edges."""
+    """Move a task to WAITING. The caller records what the task waits for, and then saves it."""
     _change_state(ctx, task, event, State.WAITING)
 
 
@@ -145,10 +148,12 @@ def to_pending(
     if not keeps_position:
         task.due_ms = ctx.time_ms
         task.ready_index, task.ready_ordinal = position or ctx.next_position()
+        # `fair_ordinals` has an entry for each queue that alternates between `fair_key` values.
         if ctx.queue_settings.fair_ordinals and task.queue in ctx.queue_settings.fair_ordinals:
             task.ready_index, task.ready_ordinal = fairness.assign_position(
                 ctx, task.queue, task.priority, ctx.load_spec(task.id).fair_key
             )
+    # LIMITED means that the task has an order key, concurrency key or rate key, which may block it.
     if task.flags & t.LIMITED:
         key_limits.enqueue(ctx, task)
     else:
@@ -159,6 +164,7 @@ def to_pending(
 
 
 def to_scheduled(ctx: ApplyContext, task: Task, event: Event, due_ms: int) -> None:
+    """Move a task to SCHEDULED, and set the timer that makes it pending at ``due_ms``."""
     _change_state(ctx, task, event, State.SCHEDULED)
     task.due_ms = due_ms
     ctx.txn.put(Table.TIMERS, keys.timer(Timer.DUE, due_ms, task.id), b"")
@@ -178,6 +184,7 @@ def to_running(ctx: ApplyContext, task: Task, session: bytes, worker: str, fence
     task.started_ms = ctx.time_ms
     task.session = session
     task.worker = worker
+    # The expiry limits only how long a task may wait to start, so it no longer applies.
     if task.expires_ms:
         ctx.txn.delete(Table.TIMERS, keys.timer(Timer.EXPIRES, task.expires_ms, task.id))
         task.expires_ms = 0
@@ -267,6 +274,7 @@ def notify_children(ctx: ApplyContext, task: Task | Group, kind: int) -> None:
     notification = [kind, task.id, int(task.state), task.reason, None]
     if kind == PARENT_ENDED and task.reason == Reason.REPLACED:
         notification.append(debounce.find_replacement(ctx.txn, task.id))
+    # The key is a new log position, so notifications are delivered in the order in which they were stored.
     ctx.txn.put(Table.KEYS, keys.propagation(keys.POSITION.pack(*ctx.next_position())), cbor.dumps(notification))
     ctx.has_workflow_work = True
 
@@ -281,6 +289,7 @@ def release_inputs(ctx: ApplyContext, task: Task, *, is_purging: bool = False) -
     if not task.flags & t.HAS_PARENTS:
         return
     for id in inputs.remove_consumer(ctx.txn, task):
+        # Logs in older formats always counted from now, and must replay to the same state.
         _start_retention(ctx, id, counts_from_end=is_purging and ctx.state_format >= WORKFLOW_RULES_FORMAT)
 
 
@@ -336,7 +345,7 @@ def pause_retention(ctx: ApplyContext, task: Task) -> None:
 
 
 def extend_retention(ctx: ApplyContext, task: Task) -> None:
-    """Postpone the purge of a task that is still referenced."""
+    """Postpone the purge of a finished task that another task still needs, and set a timer to check it again."""
     retain_for(ctx, task, recheck_delay_ms(ctx, task))
 
 
@@ -346,6 +355,7 @@ def retain_for(ctx: ApplyContext, task: Task, wait_ms: int) -> None:
     When the timer fires, the task is purged, unless another task still needs it then.
     """
     pause_retention(ctx, task)  # This cancels the task's current purge timer or default retention.
+    # For a finished task, `state_value` is the purge time.
     task.state_value = ctx.time_ms + wait_ms
     ctx.txn.put(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id), b"")
     save(ctx, task)
@@ -365,7 +375,9 @@ def recheck_delay_ms(ctx: ApplyContext, item: Task | Group) -> int:
 
 
 def start_result_ttl(ctx: ApplyContext, task: Task, since_ms: int) -> None:
-    """Start the result TTL timer. The caller saves the task."""
+    """Set the timer that deletes a task's result when its TTL, counted from ``since_ms``, ends. The caller saves the
+    task.
+    """
     ttl_ms = result_ttl_ms(ctx, task)
     if ttl_ms < retention_ms(ctx, task, State.COMPLETED):  # Otherwise the task is purged no later than its result.
         task.flags |= t.HAS_RESULT_TIMER
@@ -375,6 +387,7 @@ def start_result_ttl(ctx: ApplyContext, task: Task, since_ms: int) -> None:
 def stop_result_ttl(ctx: ApplyContext, task: Task) -> None:
     """Delete the timer that would expire a task's result, if there is one. The caller saves the task."""
     if task.flags & t.HAS_RESULT_TIMER:
+        # The timer's key contains its due time, so compute that time again: the start of the TTL plus its length.
         until_ms = inputs.retention_start_ms(ctx.txn, task) + result_ttl_ms(ctx, task)
         ctx.txn.delete(Table.TIMERS, keys.timer(Timer.RESULT_TTL, until_ms, task.id))
         task.flags &= ~t.HAS_RESULT_TIMER
@@ -403,7 +416,10 @@ def _queue_retention_ms(ctx: ApplyContext, queue: int | None, state: State) -> i
 
 
 def start_time_limits(ctx: ApplyContext, task: Task, expires_in_ms: int | None, deadline_ms: int | None) -> None:
-    """Start the expiry and deadline timers from the current time, on submit or retry."""
+    """Start a task's two optional timers, counting from now, when it is submitted or retried.
+
+    The task must start within ``expires_in_ms``, and finish within ``deadline_ms``.
+    """
     if expires_in_ms is not None:
         task.expires_ms = ctx.time_ms + expires_in_ms
         ctx.txn.put(Table.TIMERS, keys.timer(Timer.EXPIRES, task.expires_ms, task.id), b"")
@@ -434,13 +450,14 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
     if old is not None:
         _leave_state(ctx, task, is_granted=new is State.RUNNING)
         ctx.counts.add(keys.count_state(task.queue, old, _counter_band(task, old)), -1)
-    # These reasons only describe why the task was waiting.
+    # A suspension or an uncompleted promise (UNANSWERED) only explains why the task was waiting, so clear it.
     if old is State.WAITING and task.reason in (*SUSPENDED_REASONS, Reason.UNANSWERED):
         task.reason = Reason.NONE
     if old is State.RUNNING and new is not State.COMPLETED:
         task.session, task.worker = b"", ""  # The history records them. Only a completed task keeps them here.
     task.state = new
-    # A debounced task that starts or ends can no longer be replaced.
+    # A debounced task that starts or ends can no longer be replaced by a newer one. HAS_EXTENDED_OPTIONS marks tasks
+    # with uncommon options, including debouncing, so other tasks skip this lookup.
     if task.flags & t.HAS_EXTENDED_OPTIONS and old in QUEUED_STATES and new not in QUEUED_STATES:
         debounce.release_key(ctx, task)
     ctx.counts.add(keys.count_state(task.queue, new, _counter_band(task, new)), 1)
@@ -465,7 +482,10 @@ def _counter_band(task: Task, state: State) -> int:
 
 
 def holds_unique_key(flags: int, state: State) -> bool:
-    """Return whether a task with these flags holds its unique key in this state."""
+    """Return whether a task with these flags reserves its unique (deduplication) key while it is in ``state``.
+
+    The key is reserved while the task waits to run. With UNIQUE_RUNNING, it is also reserved while the task runs.
+    """
     return bool(flags & t.HAS_UNIQUE) and (
         state in QUEUED_STATES or (state is State.RUNNING and bool(flags & t.UNIQUE_RUNNING))
     )  # fmt: skip
@@ -490,7 +510,9 @@ def _leave_state(ctx: ApplyContext, task: Task, *, is_granted: bool = False) -> 
     elif state is State.RUNNING:
         _end_lease(ctx, task)
     elif state is State.WAITING:
+        # The meaning of `state_value` depends on the state, so it must not carry over to the next one.
         task.state_value = 0
+        # A suspended durable task has a wake-up timer if `due_ms` is set.
         if task.reason in SUSPENDED_REASONS and task.due_ms:
             txn.delete(Table.TIMERS, keys.timer(Timer.WAKE, task.due_ms, task.id))
     elif state in FINAL_STATES:
@@ -503,6 +525,7 @@ def _end_lease(ctx: ApplyContext, task: Task) -> None:
     existed = txn.delete(Table.HELD, task.session + task.id)
     assert existed, f"running task {task.id.hex()} is not held by its session"
     ctx.sessions[task.session].held_count -= 1
+    # The ended leases are reported to the broker with the result of this log entry.
     ctx.released.append((task.id, task.fence))
     if task.timeout_ms:
         txn.delete(Table.TIMERS, keys.timer(Timer.TIMEOUT, task.started_ms + task.timeout_ms, task.id))
@@ -528,6 +551,7 @@ def _leave_final_state(ctx: ApplyContext, task: Task) -> None:
     if task.state is State.COMPLETED:
         txn.delete(Table.RESULTS, task.id)
         stop_result_ttl(ctx, task)
+    # A task with steps may have a timer that would start their compensation.
     if task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         undo.clear_timer(ctx, task)
     if task.flags & t.HAS_CHILDREN:  # Delete the time at which other tasks stopped needing its result.
@@ -541,6 +565,7 @@ def result_ttl_ms(ctx: ApplyContext, task: Task) -> int:
     The task's submitted options (its spec) are stored separately and are costly to read. They are read only if a flag
     shows that the task has its own TTL and ``task`` does not carry the value.
     """
+    # `effective_options` are the task's options merged with its queue's defaults. Not every task stores them.
     if task.effective_options is not None:
         return task.effective_options.result_ttl_ms
     has_own_ttl = bool(task.flags & t.OWN_RESULT_TTL)

@@ -58,16 +58,20 @@ def explain_started(
 def _explain_failed(
     txn: ReadTxn, task: Task, header: step_log.Header, facts: WireFacts, is_visible: Callable[[bytes], bool] | None
 ) -> str:
-    """Describe the compensations that finished without completing, or return an empty string if there are none."""
+    """Describe the compensations that finished without completing, or return an empty string if there are none.
+
+    The first few are also added to ``facts``, the machine-readable part of the explanation. ``is_visible`` tests
+    whether the caller's API key may see a task, and is None if the key may see all tasks.
+    """
     failed: list[list[Any]] = []
-    numbers: dict[bytes, int] = {}
+    step_numbers: dict[bytes, int] = {}
     for number, raw in step_log.iter_undos_reversed(txn, task.id, header.record_count):
         spec = parse(raw)
-        undo_header = txn.get(Table.TASKS, spec.id)
-        state = None if undo_header is None else state_of(undo_header)
+        undo_task = txn.get(Table.TASKS, spec.id)
+        state = None if undo_task is None else state_of(undo_task)
         if state is not None and state in FINAL_STATES and state is not State.COMPLETED:
             failed.append([spec.id, spec.type, state.name.lower()])
-            numbers[spec.id] = number
+            step_numbers[spec.id] = number
     if not failed:
         return ""
     visible = [undo for undo in failed if is_visible is None or is_visible(undo[0])]
@@ -76,7 +80,7 @@ def _explain_failed(
     facts["failed_undos"] = visible[:REJECTED_SHOWN]
     id, type_, state_name = visible[0]
     others = f" ({len(failed) - 1} more did not complete)" if len(failed) > 1 else ""
-    return f"; the compensation {type_!r} (task {id.hex()}) is {state_name}, so {_name_step(txn, task, numbers[id])} is not undone{others}"
+    return f"; the compensation {type_!r} (task {id.hex()}) is {state_name}, so {_name_step(txn, task, step_numbers[id])} is not undone{others}"
 
 
 def _name_step(txn: ReadTxn, task: Task, number: int) -> str:
@@ -84,6 +88,7 @@ def _name_step(txn: ReadTxn, task: Task, number: int) -> str:
 
     The broker stores the records that workers send without validating them, so a record can be malformed.
     """
+    # A byte budget of 0 reads exactly one row, which is `[log time, encoded record]`.
     rows, _cursor, _size = step_log.read_page(txn, task.id, keys.U32.pack(number), 0)
     try:
         _kind, _key, name, *_ = cbor.loads(rows[0][1])

@@ -145,7 +145,10 @@ def queue_waits_ms(txn: ReadTxn, grants: list[Any]) -> list[int]:
 
 
 def filter_to_command(fields: dict[str, Any]) -> list[object]:
-    """Convert a filter from its wire form to its command form. Raise InvalidRequest for an invalid field."""
+    """Convert a task filter from the map that a client sends to the list that a log command stores.
+
+    Raises InvalidRequest for an invalid field.
+    """
     return Filter.from_map(fields).to_command()
 
 
@@ -224,8 +227,9 @@ def session_record(txn: ReadTxn, session: bytes) -> SessionRecord | None:
 
 
 def _decode_session(raw: bytes) -> SessionRecord:
-    name, types, queues, *key = cbor.loads(raw)
-    return name, types, queues, key[0] if key else None
+    """Decode a stored worker session into its name, task types, queues and API key ID, which may be None."""
+    name, types, queues, *optional_key_id = cbor.loads(raw)
+    return name, types, queues, optional_key_id[0] if optional_key_id else None
 
 
 def last_seq(txn: ReadTxn, session: bytes) -> int:
@@ -243,10 +247,11 @@ def leases_of_claim(txn: ReadTxn, session: bytes, seq: int) -> list[tuple[bytes,
     Only the session's last successful claim is stored, so the result is empty for any other claim.
     """
     raw = txn.get(Table.SESSIONS, session + keys.LAST_CLAIM_MARK)
-    last, first, count = (-1, 0, 0) if raw is None else keys.LAST_CLAIM.unpack(raw)
-    if last != seq:
+    last_claim_seq, first_fence, lease_count = (-1, 0, 0) if raw is None else keys.LAST_CLAIM.unpack(raw)
+    if last_claim_seq != seq:
         return []
-    return [(id, fence) for id, fence in read_leases(txn, session) if first <= fence < first + count]
+    # The leases of one claim have consecutive fencing tokens.
+    return [(id, fence) for id, fence in read_leases(txn, session) if first_fence <= fence < first_fence + lease_count]
 
 
 def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
@@ -275,7 +280,7 @@ def count_tasks(txn: ReadTxn) -> dict[str, int]:
     """Count the tasks in every state. A state machine has these counts in memory, which is faster."""
     counts = {state.name.lower(): 0 for state in State}
     for key, value in scan(txn, Table.COUNTS, b"s"):  # The prefix of the counters by queue and state.
-        _prefix, _queue, state, _band = keys.COUNT_STATE.unpack(key)
+        _prefix, _queue, state, _priority_range = keys.COUNT_STATE.unpack(key)
         counts[State(state).name.lower()] += keys.unpack_u64(value)
     return counts
 
@@ -293,6 +298,7 @@ def queue_pages(
     entries may be applied meanwhile, so each summary reflects the moment it was read. Queues are not sorted by name.
     """
     page: list[tuple[int, QueueView]] = []
+    # This estimates the store reads for the current list, which is yielded when they reach PAGE_READS.
     reads = 0
     for number in _iter_queue_numbers(txn) if numbers is None else numbers:
         reads += QUEUE_COST
@@ -301,6 +307,7 @@ def queue_pages(
         row = _read_queue(txn, number)
         oldest_ms = None
         types: dict[int, str] = {}
+        # Scan the queue's ready tasks, reading only the oldest one of each type and priority.
         start: bytes | None = keys.U32.pack(number)
         stop = keys.U32.pack(number + 1)
         while start is not None:
@@ -336,6 +343,7 @@ def _iter_queue_numbers(txn: ReadTxn) -> Iterator[int]:
 def _next_queue(txn: ReadTxn, start: int) -> int | None:
     """Return the lowest queue number from ``start`` that has tasks or settings."""
     # The task counters' keys start with "s" and are sorted by queue, so "t" is the end of their range.
+    # The two zeros are the lowest state and priority range, so the search starts at the queue's first counter.
     count_row = txn.first(Table.COUNTS, keys.count_state(start, 0, 0), b"t")
     settings_row = txn.first(Table.META, keys.QUEUE_SETTINGS + keys.U32.pack(start), _SETTINGS_RANGE_END)
     candidates = []
@@ -384,7 +392,9 @@ def _read_first_ready(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | No
     assert raw is not None, f"ready task {id.hex()} is missing from the store"
     _queue, lane = keys.READY_PAIR.unpack_from(key)  # A lane is a type number plus bits for required worker features.
     type_ = feature_queues.type_of(lane)
+    # In the key, one byte for the priority follows the queue and the lane.
     same_priority_prefix = key[: keys.READY_PAIR.size + 1]
+    # A pending task's `due_ms` is when it became ready. Reading only that field avoids unpacking the task.
     return keys.U64.unpack_from(raw, t.DUE_OFFSET)[0], type_, keys.prefix_end(same_priority_prefix)
 
 

@@ -59,6 +59,7 @@ class SkipCause(NamedTuple):
 def read_edges(txn: ReadTxn, id: bytes) -> Edges:
     """Return a task's dependencies as ``(parent ID, condition)`` pairs."""
     raw = txn.get(Table.KEYS, keys.parents(id))
+    # The row starts with the task's delays and time limits (TIMES), which are skipped here.
     return () if raw is None else tuple(EDGE.iter_unpack(raw[TIMES.size :]))
 
 
@@ -76,6 +77,7 @@ class RootCauseFinder:
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
+        # The ID of the root cause of each task that was already examined.
         self._cache: dict[bytes, bytes] = {}
         self._failed_members: dict[bytes, bytes | None] = {}  # The failed member of each group.
 
@@ -95,6 +97,7 @@ class RootCauseFinder:
     def _direct_cause(self, id: bytes) -> bytes | None:
         """Return the parent whose failure made this task be skipped, or None. For a group, return its failed member."""
         raw = self._txn.get(Table.TASKS, id)
+        # UNMET means that a parent had to succeed but did not.
         if raw is None or t.state_of(raw) is not State.SKIPPED or t.reason_of(raw) != Reason.UNMET:
             return None
         cause = read_skip_cause(self._txn, id)
@@ -102,6 +105,7 @@ class RootCauseFinder:
             return None
         if self._txn.get(Table.TASKS, cause.parent) is not None:
             return cause.parent
+        # The parent is not a stored task, so treat it as a group.
         if cause.parent not in self._failed_members:
             self._failed_members[cause.parent] = self._find_failed_member(cause.parent)
         return self._failed_members[cause.parent]
@@ -116,6 +120,7 @@ class RootCauseFinder:
         for row in group.read_members(self._txn, group_id, b"", _CAUSES_MAX):
             raw = self._txn.get(Table.TASKS, row.id)
             if raw is None:
+                # The member is not a stored task, so it may be a nested group.
                 inner = group.read(self._txn, row.id)
                 failed = (
                     self._find_failed_member(row.id)
@@ -139,12 +144,14 @@ def unresolved_edges(txn: ReadTxn, task: Task) -> list[tuple[bytes, int]]:
     For a suspended durable task, the candidates are the items that it awaits. For a task that delegated its result, the
     candidate is its delegate. For any other task, the candidates are its dependencies.
     """
+    # The task's log position is part of the key of each row that records one of its waits.
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     edges: Iterable[tuple[bytes, int]]
     if suspension_record.is_suspended(task):
         suspension = suspension_record.read(txn, task.id)
         edges = [] if suspension is None else [(id, ON_DONE) for id in suspension.ids]
     else:
+        # A task delegates by returning another task as its result. The first item of `delegated` is that task's ID.
         delegated = inputs.read_delegate(txn, task.id)
         edges = read_edges(txn, task.id) if delegated is None else ((delegated[0], ON_DONE),)
     # A waiting task has a row under each candidate. The row is deleted once the candidate has finished and the task has
@@ -157,7 +164,8 @@ def unresolved_edges(txn: ReadTxn, task: Task) -> list[tuple[bytes, int]]:
 
 
 def iter_children(txn: ReadTxn, parent: bytes, max_count: int) -> Iterator[Task]:
-    """Yield the children that wait for ``parent`` or were skipped because of it, up to ``max_count`` of each."""
+    """Yield the tasks that wait for ``parent`` or were skipped because of it, up to ``max_count`` of each."""
+    # A waiting task is registered for the parent's end, and a skipped task for the parent's retry.
     for kind, state in ((PARENT_ENDED, State.WAITING), (PARENT_RETRIED, State.SKIPPED)):
         for child, _condition in _scan_children(txn, parent, kind, state, max_count):
             yield child
@@ -165,6 +173,7 @@ def iter_children(txn: ReadTxn, parent: bytes, max_count: int) -> Iterator[Task]
 
 def is_awaited(txn: ReadTxn, parent: bytes) -> bool:
     """Return whether another task is waiting for the task ``parent``. Tasks that run only if it fails do not count."""
+    # PARENT_ENDED selects the tasks that wait for the parent to finish. Only the first `_CAUSES_MAX` are examined.
     return any(
         condition != ON_FAILURE
         for _, condition in _scan_children(txn, parent, PARENT_ENDED, State.WAITING, max_count=_CAUSES_MAX)
@@ -202,7 +211,10 @@ def has_workflows(txn: ReadTxn) -> bool:
 
 
 def has_workflow_work(txn: ReadTxn) -> bool:
-    """Return whether notifications or group work are waiting."""
+    """Return whether any workflow updates are queued for processing.
+
+    These are notifications that a parent task has finished or was retried, and actions such as cancelling a group.
+    """
     return txn.first(Table.KEYS, keys.PROPAGATION_PREFIX, NOTIFICATIONS_END) is not None or group.has_work(txn)
 
 
@@ -214,6 +226,7 @@ def count_edges_ahead(txn: ReadTxn, task: Task, max_count: int) -> int | None:
 
     Counting stops at ``max_count``. Return None if one of the task's parents has not finished.
     """
+    # `remaining` holds the keys of the rows that list this task as waiting, one under each of its parents.
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     remaining = {
         keys.child(parent, PARENT_ENDED, position, task.id, condition)
@@ -240,8 +253,10 @@ def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
     """
     if undo_error := undo.validate_retry(txn, task):
         return undo_error
+    # Dependencies that were all met once are not checked again.
     if not has_open_dependencies(txn, task):
         return None
+    # If debouncing has replaced a parent with a newer task, check the newer task.
     edges = with_replacements(txn, read_edges(txn, task.id))
     result = evaluate(txn, edges)
     # ``evaluate`` returns a tuple only for a dependency that cannot be met.
@@ -270,7 +285,10 @@ def notification_range(key: bytes, notification: list[Any]) -> tuple[bytes, byte
 
 
 def has_open_dependencies(txn: ReadTxn, task: Task) -> bool:
-    """Return whether the task has dependencies that have never all been met. An empty skip cause means they were."""
+    """Return whether the task has dependencies that still have to be checked before it can run.
+
+    Once all its dependencies have been met, an empty value is stored under ``keys.skip_cause`` to record that.
+    """
     return bool(task.flags & t.HAS_PARENTS) and txn.get(Table.KEYS, keys.skip_cause(task.id)) != b""
 
 

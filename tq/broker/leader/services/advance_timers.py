@@ -43,6 +43,7 @@ class TimerService:
         self._random = random
         self._propose = propose
         self._applied_index = applied_index
+        # The kinds of timers whose command has been proposed but not applied yet.
         self._in_flight: set[Timer] = set()
         self._checked_index = -1  # The applied index for which ``_due_ms`` is valid, or -1.
         self._due_ms: float = 0  # The time of the earliest timer of any kind.
@@ -89,6 +90,8 @@ class TimerService:
         """
         command = Advance(int(kind), limits.ADVANCE_SLICE_TASKS, self._random.below(1 << 32))
         try:
+            # After the command come its cost in operations, its approximate size in bytes, and the callback for its
+            # result.
             self._propose(
                 command, limits.ADVANCE_SLICE_TASKS, COMMAND_BYTES, lambda result, _: self._on_applied(kind, result)
             )
