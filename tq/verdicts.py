@@ -126,11 +126,15 @@ def deciding(error: BaseException) -> BaseException:
     for part in parts:
         if isinstance(part, Fatal):
             return part
+    # ``Verdict`` is the base class of ``Snooze``, ``RetryAfter`` and ``Fatal``.
     return parts[0] if len(parts) == 1 or all(isinstance(part, Verdict) for part in parts) else error
 
 
 def _again(kind: type[Verdict], args: tuple[Any, ...]) -> Verdict:
-    """Recreate an unpickled verdict. Pickles contain this function's name."""
+    """Recreate a ``RetryAfter``, ``Snooze`` or ``Fatal`` during unpickling, without calling its ``__init__``.
+
+    Pickles contain this function's name, so it must not be renamed.
+    """
     return kind.__new__(kind, *args)
 
 

@@ -60,7 +60,11 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
             warn_if_self_duplicate(submitted.raw_id)
 
     def __reduce__(self) -> Any:
-        """Pickle the handle with its task, which knows the result type, or else with its app."""
+        """Pickle the handle as its submission and the object that can recreate it.
+
+        That object is the owner (``__self__``) of the method that decodes the result, normally the declared task, which
+        has the result type. If ``_decode`` is a plain function, the app is used.
+        """
         return _handle_of, (getattr(self._decode, "__self__", self._app), self._submitted)
 
     @property
@@ -122,6 +126,8 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         """
         from tq.app.durable import await_tasks
 
+        # A calling task that has a step history can be suspended during the wait. Any other caller has no such context,
+        # and blocks its thread (``result_here``). So does a call on an event loop.
         context = None if current_loop_library() else await_tasks.current_durable_context()
         if context is None:
             try:
@@ -378,10 +384,15 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     @property
     def definition(self) -> Definition | None:
         """The definition of the task's function or promise, or None if the handle was created without one."""
+        # ``_decode`` is a bound method, so ``__self__`` is its owner: a task or promise, or else the app, which has no
+        # definition.
         return getattr(getattr(self._decode, "__self__", None), "definition", None)
 
     def submitted_as(self, submitted: Submitted) -> TaskHandle[T]:
-        """Return a copy of this handle with the given submission outcome."""
+        """Return a copy of this handle that reports another submission response, such as the outcome "duplicate".
+
+        Unpickling uses this to restore the outcome, which a handle that is created from an ID lacks.
+        """
         return TaskHandle(self._app, submitted, self._decode)
 
     def _add_explanation(self, error: WaitTimeout, timeout: float | None) -> Effects[None]:
@@ -399,7 +410,10 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         error.args = (error.message,)
 
     def _encode_result(self, result: T) -> tuple[bytes, str]:
-        """Serialize a promise's value, and return ``(data, content type)``."""
+        """Serialize the value with which a promise is completed, and return ``(data, content type)``.
+
+        The promise's definition supplies the codec and the value's type. A handle without one uses the app's codec.
+        """
         definition = self.definition
         codec, hint = (self._app.codec, Any) if definition is None else (definition.codec, definition.result_hint)
         content_type, data = codec.encode(result, hint)
@@ -410,6 +424,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         error = outcome_error(info)
         if error is not None:
             raise error from error.remote
+        # Only a group has members.
         if info.members is not None:
             raise InvalidRequest(
                 f"{info.id} is a group, not a task. Use `app.group(id)` to get its results.", detail={"id": info.id}
@@ -476,6 +491,7 @@ def outcome_error(info: TaskInfo) -> TaskFailed | TaskCancelled | TaskExpired | 
 
 def remote_error(info: TaskInfo) -> RemoteError:
     """Return the error of a task that did not complete, or a description of its final state if it raised none."""
+    # An error can have fewer than three fields, so it is padded with empty strings.
     type_, message, trace = (*(info.error or final_error(info.state, info.reason)), "", "", "")[:3]
     return RemoteError(type_, message, trace)
 
@@ -497,7 +513,8 @@ def _task_failed_error(info: TaskInfo, name: str, detail: dict[str, object]) -> 
     Its message includes the remote traceback, for logs that do not print an exception's cause.
     """
     reason_suffix = f": {_DEAD_REASONS.get(info.reason, info.reason)}" if info.reason else ""
-    is_failed_promise = info.reason == "permanent" and info.attempt == 0  # Only a promise fails without an attempt.
+    # Only a promise, which no worker runs, fails without an attempt.
+    is_failed_promise = info.reason == "permanent" and info.attempt == 0
     message = (
         f"{name} is a promise that was marked as failed"
         if is_failed_promise

@@ -64,7 +64,10 @@ class WorkflowFailed(Fatal):
 
 
 def make_handler(definition: Definition, app: App | None = None, *, is_durable: bool = False) -> Callable[..., Any]:
-    """Return the worker handler for a task: a coroutine function if the task is ``async def``, otherwise a function."""
+    """Return the worker handler for a task: a coroutine function if the task is ``async def``, otherwise a function.
+
+    ``is_durable`` means that the task was declared with ``@app.durable_task``, so it must replay every recorded step.
+    """
     invoker = _TaskInvoker(definition, app, is_durable=is_durable)
     return invoker.arun if definition.is_async else invoker.run
 
@@ -73,6 +76,7 @@ class _TaskInvoker:
     """Calls one task's function on behalf of the worker."""
 
     def __init__(self, definition: Definition, app: App | None, *, is_durable: bool) -> None:
+        # Whether the function was declared with ``@app.durable_task`` rather than ``@app.task``.
         self._is_durable = is_durable
         self._definition = definition
         self._app = app
@@ -88,11 +92,14 @@ class _TaskInvoker:
         if _is_delegation_finished(context.inputs):
             fetch_all_inputs(context)
             return self._delegated_result(context.inputs)
+        # A task that has no step history, and is not an ``@app.durable_task``, has nothing to replay.
         if context.step_log is None and not self._is_durable:
             return self._call(payload, context, resources)
         step_log, call = context.ensure_step_log(), partial(self._call, payload, context, resources)
+        # Register this thread as the function's own, and whether every recorded step must be replayed (``is_durable``).
         step_log.enter_function(is_durable=self._is_durable)
-        check_failed_attempts(step_log, call)  # Before a retry, verify that the code still matches failed attempts.
+        # If this is a retry, first replay the failed attempts, to verify that the code has not changed.
+        check_failed_attempts(step_log, call)
         with step_log.checking_end():  # Pause the task if the function ends without making all the recorded calls.
             return call()
 
@@ -108,6 +115,7 @@ class _TaskInvoker:
         except InvalidRequest as error:
             raise BadArguments(error) from error
         args, kwargs = self._decode_arguments(payload, context, parent_results)
+        # The function's steps and its ``current().stream`` calls take the codec and the publisher from the context.
         context.codec, context.stream_publisher = self._definition.codec, self._publisher
         try:
             value = self._definition.function(*args, **kwargs, **resources)
@@ -141,11 +149,16 @@ class _TaskInvoker:
         if _is_delegation_finished(context.inputs):
             await afetch_all_inputs(context)
             return self._delegated_result(context.inputs)
+        # A task that has no step history, and is not an ``@app.durable_task``, has nothing to replay.
         if context.step_log is None and not self._is_durable:
             return await self._acall(payload, context, resources)
         step_log, call = context.ensure_step_log(), partial(self._acall, payload, context, resources)
+        # Register this coroutine as the function's own, and whether every recorded step must be replayed
+        # (``is_durable``).
         step_log.enter_function(is_durable=self._is_durable)
+        # If this is a retry, first replay the failed attempts, to verify that the code has not changed.
         await acheck_failed_attempts(step_log, call)
+        # Pause the task if the function ends without making all the recorded calls.
         with step_log.checking_end():
             return await call()
 
@@ -161,11 +174,14 @@ class _TaskInvoker:
         except InvalidRequest as error:
             raise BadArguments(error) from error
         args, kwargs = self._decode_arguments(payload, context, parent_results)
+        # The function's steps and its ``current().stream`` calls take the codec and the publisher from the context.
         context.codec, context.stream_publisher = self._definition.codec, self._publisher
         # A compensation task can read the result of the step that it undoes. Fetch that step now, because fetching it
         # on demand would block the event loop.
         if self._app is not None and is_undo(context):
             context.compensated_steps = await arun_effects(find_compensated_step(self._app, context))
+        # While the function runs, a blocking client wait raises an error, because it would stall the worker's event
+        # loop.
         enter_async_handler()
         try:
             value = await self._definition.function(*args, **kwargs, **resources)
@@ -241,6 +257,7 @@ class _TaskInvoker:
 
     @cached_property
     def _parent_results(self) -> ParentResults:
+        """The helper that passes the results of earlier tasks in a workflow to this function's parameters."""
         return ParentResults(self._result_converter, self._definition.hints, is_async=self._definition.is_async)
 
     def _decode_arguments(
@@ -283,7 +300,11 @@ class _TaskInvoker:
 
 
 def _is_delegation_finished(inputs: Inputs | None) -> TypeGuard[Inputs]:
-    """Return whether this assignment only reports the result of a workflow that the task returned earlier."""
+    """Return whether the task's function has already returned a workflow in an earlier attempt, which has now finished.
+
+    ``inputs`` normally maps the results of other tasks to parameter names. The result of a returned workflow has a name
+    that starts with ``DELEGATED_MARKER`` instead.
+    """
     return inputs is not None and inputs.parameters[0][:1] == DELEGATED_MARKER
 
 
@@ -306,6 +327,7 @@ def _check_order_key(workflow: Workflow[Any], context: Context) -> None:
     if context.order_key is None:
         return
     for node in workflow.nodes:
+        # A group has no order key, an error handler runs only after a failure, and another queue has its own keys.
         if isinstance(node, GroupNode) or node.role is Role.ERROR_HANDLER or node.task.queue != context.queue:
             continue
         if node.order_key == context.order_key:

@@ -25,7 +25,8 @@ ErrorMatcher = type[BaseException] | Callable[[BaseException], bool]
 class Undo(Protocol):
     """A task that is used as a compensation."""
 
-    def spec(self, /, *args: Any, **kwargs: Any) -> TaskSpec: ...
+    def spec(self, /, *args: Any, **kwargs: Any) -> TaskSpec:
+        """Return the task that calls the compensation with these arguments, without submitting it."""
 
 
 class ComputedOptions(TypedDict, total=False):

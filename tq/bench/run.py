@@ -52,6 +52,7 @@ def main(arguments: list[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="tq-bench-") as folder:
         host = host_info.gather(Path(folder))
     print("\n".join(host.format_lines()), file=sys.stderr, flush=True)
+    # The scale holds the sizes and durations of the scenarios.
     scale = attrs.evolve(QUICK if options.quick else FULL, nodes=options.nodes)
     if options.seconds is not None:
         scale = attrs.evolve(scale, seconds=options.seconds, work_seconds=3 * options.seconds)

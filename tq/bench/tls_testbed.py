@@ -24,6 +24,8 @@ def can_make_certificates() -> bool:
 
 
 class TlsBenchCluster(BenchCluster):
+    """A local cluster for benchmarks, with freshly created certificates and TLS on every connection."""
+
     def __init__(self, nodes: int, folder: Path) -> None:
         """Create the certificates in ``folder`` and configure the brokers. Raises ``ProcessFailed``."""
         _run_certs("ca", "--folder", str(folder))
@@ -42,6 +44,7 @@ class TlsBenchCluster(BenchCluster):
         file = self.sandbox.folder / "bench.key"
         file.touch(0o600)
         file.write_text(key, "ascii")
+        # The processes that the benchmark starts, such as workers, take their credentials from these variables.
         self.environ = {"TQ_CA_FILE": str(self._ca_file), "TQ_API_KEY_FILE": str(file)}
         return Client(self.addresses, ca_file=self._ca_file, api_key=file)
 

@@ -108,6 +108,7 @@ def main() -> None:
     prepare_streams()
     warnings.showwarning = lambda message, *_where: print_message(f"tq: {message}")
     try:
+        # The first argument is the command's name, so that only that command's module is imported.
         new_app(*sys.argv[1:2])(prog_name="tq")
     except SystemExit as end:
         argument = next((text for text in sys.argv[1:] if text.startswith(TYPOGRAPHIC_DASHES)), None)

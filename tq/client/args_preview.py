@@ -18,6 +18,8 @@ def preview_arguments(payload: bytes, key: str | None = None) -> str:
 
     Other payloads are shown as text, and binary ones as an empty string. ``key`` is a promise's key, which is shown
     first.
+
+    A promise is a task that a client completes, such as an approval. Its key is the name by which the client finds it.
     """
     prefix = payload[: limits.LIST_PAYLOAD_BYTES_MAX]
     # The payload of a Celery task has headers that describe its arguments. For other payloads, this is None.
@@ -38,6 +40,8 @@ def _format_call(prefix: bytes) -> str:
         value = json.loads(prefix)
     except (RecursionError, ValueError):  # The payload is truncated or is not JSON.
         text = prefix.decode(errors="ignore")
+        # The data is text if it has no NUL, and if decoding dropped bytes only at its end, where a character may be
+        # cut.
         return text if text.encode() == prefix[: len(text.encode())] and "\0" not in text else ""
     if isinstance(value, dict):
         return ", ".join([f"{name}={item!r}" for name, item in value.items()])

@@ -94,6 +94,8 @@ class MiddlewareChain:
         for instance in instances:
             if not isinstance(instance, ClientMiddleware):
                 raise InvalidRequest.of("middleware", instance, "must be an instance of a ClientMiddleware subclass")
+        # The first middleware is the outermost. Its ``before_submit`` runs first, its ``after_submit`` runs last, and
+        # its ``around`` is applied last, so that it wraps the others. The last two lists are therefore reversed.
         self._before_hooks = [
             instance for instance in instances if type(instance).before_submit is not ClientMiddleware.before_submit
         ]
@@ -112,6 +114,7 @@ class MiddlewareChain:
 
     @property
     def has_request_hooks(self) -> bool:
+        """Whether any middleware overrides ``around``, the hook that wraps every request."""
         return bool(self._around_hooks)
 
     def before(self, spec: TaskSpec) -> TaskSpec:

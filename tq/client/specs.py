@@ -74,6 +74,8 @@ def _simple_envelope(spec: TaskSpec, options: tuple[Any, ...]) -> Envelope | Non
 
     This works for tasks that have no options except a JSON content type, as most tasks do. Return None if the task has
     other options or an invalid field.
+
+    ``options`` holds the values of all of the task's optional fields, so that they can be compared in one step.
     """
     name, queue, priority = spec.type, spec.queue, spec.priority
     if not (name.__class__ is queue.__class__ is str and priority.__class__ is int and -1 < priority < 256):
@@ -124,11 +126,17 @@ class SpecTemplate:
     """
 
     def __init__(self, spec: TaskSpec) -> None:
+        """Copy the fields of ``spec``, and encode them once with an empty payload and a placeholder ID.
+
+        The encoded bytes around the ID and the payload (the envelope) are stored with the fields, so that ``encode``
+        can reuse them for each task.
+        """
         raw = encode(attrs.evolve(spec, payload=b"", id=None), bytes(limits.ID_BYTES))
         self._fields = {**vars(spec), _ENVELOPE_KEY: _split_envelope(raw, spec.type)}
 
     def spec(self, payload: bytes) -> TaskSpec:
         """Return a ``TaskSpec`` with the template's fields and this payload, bypassing the constructor for speed."""
+        # ``_new`` is ``object.__new__``.
         spec = _new(TaskSpec)
         spec.__dict__.update(self._fields, payload=payload)
         return spec
@@ -171,6 +179,7 @@ def _encode_options(spec: TaskSpec) -> dict[int, Any]:
         encoded_dependencies = [_encode_dependency(after) for after in dependencies]
         if encoded_dependencies:
             options[Option.DEPENDS_ON] = encoded_dependencies
+        # These dependencies pass their results to this task, as ``[dependency's ID, parameter name]``.
         inputs = [
             [edge[0], check_text("depends_on.result_to", after.result_to)]
             for after, edge in zip(dependencies, encoded_dependencies, strict=True)
@@ -190,6 +199,7 @@ def _encode_options(spec: TaskSpec) -> dict[int, Any]:
     _add_limit_key(options, Option.RATE_KEY, "rate_key", spec.rate_key, "rate", rate)
     if spec.promise is not False and check_bool("promise", spec.promise):
         options[Option.PROMISE] = True
+    # This is the ID of another task that needs this task's result, which is then retained until that task finishes.
     if spec.kept_for is not None:
         options[Option.KEPT_FOR] = to_bytes("kept_for", spec.kept_for)
     return {int(option): value for option, value in options.items()}

@@ -108,6 +108,10 @@ class CeleryEmulation:
     _celery_name = "Celery"
 
     def __getattr__(self, name: str) -> NoReturn:
+        """Explain that this part of Celery's API is unsupported, and suggest an alternative.
+
+        Private names get a plain ``AttributeError``, because libraries test for them.
+        """
         if name.startswith("_"):
             raise AttributeError(name)
         raise NotHere(f"tq.contrib.celery does not support `{self._celery_name}.{name}`. {_suggest_alternative(name)}")
@@ -186,6 +190,7 @@ class Celery(CeleryEmulation, CopiedByReference):
         if backend is not None:
             raise ConfigError(f"backend={backend!r} is not supported, because tq's brokers store results. Remove it")
         self.main = main  # The app's name, which is kept only for compatibility with Celery.
+        # How much tq's priority changes for each step of Celery's. It is negative if Celery's 0 runs first.
         self.priority_step = PRIORITY_STEP[priorities]
         self.stands_as = ""  # The name of the module-level variable that holds this app, once pickling has found it.
         self.tq = _InnerApp(self, broker)  # The tq app that does the actual work.
@@ -205,6 +210,7 @@ class Celery(CeleryEmulation, CopiedByReference):
 
     @property
     def handlers(self) -> Handlers:
+        """The underlying app's task handlers, which ``tq worker`` runs."""
         return self.tq.handlers
 
     @property
@@ -213,10 +219,12 @@ class Celery(CeleryEmulation, CopiedByReference):
 
     @property
     def resources(self) -> Mapping[str, Any]:
+        """The factories of the underlying app's resources (dependency injection), which ``tq worker`` reads."""
         return self.tq.resources
 
     @property
     def queues(self) -> list[str]:
+        """The queues of the underlying app's tasks, which ``tq worker`` reads."""
         return self.tq.queues
 
     @property
@@ -239,7 +247,7 @@ class Celery(CeleryEmulation, CopiedByReference):
 
     @property
     def has_stand_in(self) -> bool:
-        """Whether ``use`` has replaced the app's client."""
+        """Whether ``use`` has replaced the app's client with another, such as that of an in-memory broker in a test."""
         return self.tq.has_stand_in
 
     # ---- Celery's interface --------------------------------------------------------------------------
@@ -316,6 +324,7 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
 
     def __reduce__(self) -> str:
         """Pickle the task as a reference to its qualified name, like a function."""
+        # ``find_import_path`` returns the module and the name. Pickle needs only the name.
         return find_import_path(self, (self.__module__, self.__qualname__))[1]
 
     @property
@@ -419,6 +428,7 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
     @property
     def request(self) -> Request:
         """The current attempt's ``Request``. In a direct call, ``called_directly`` is true and ``id`` is None."""
+        # ``depth`` is above 0 while this thread is calling the task directly, as in ``add(1, 2)``.
         if not getattr(self._direct_calls, "depth", 0):
             try:
                 return Request(current())
@@ -454,6 +464,7 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
             MaxRetriesExceededError: No retries are left, and ``exc`` is None.
             Unsupported: You passed new arguments, ``throw=False`` or a higher ``max_retries``.
         """
+        # In the positional form ``retry(exc, countdown)``, the two values arrive as ``args`` and ``kwargs``.
         if isinstance(args, BaseException):
             args, exc = None, args
         if isinstance(kwargs, (int, float)):
@@ -583,6 +594,7 @@ class AsyncResult(CeleryEmulation):
         info = self._fetch_info()
         if info is None:
             return PENDING
+        # A scheduled task that has already had an attempt is waiting for its retry.
         if info.state == "scheduled" and info.attempt:
             return RETRY
         return _STATES[info.state]
@@ -650,6 +662,7 @@ class AsyncResult(CeleryEmulation):
 def _translate_task_options(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
     """Translate Celery's task decorator options to tq's. Raises ``Unsupported`` for an option that tq lacks."""
     remaining = dict(options)
+    # The caller handles these options, except ``retry_kwargs``, which is read from ``options`` below.
     for handled in ("name", "bind", "autoretry_for", "dont_autoretry_for", "retry_kwargs"):
         remaining.pop(handled, None)
     settings = _pop_shared_options(remaining, priority_step)
@@ -663,7 +676,10 @@ def _translate_task_options(options: Mapping[str, Any], priority_step: int) -> d
 
 
 def translate_submit_options(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
-    """Translate options of ``apply_async`` to those of tq. Raises Unsupported for an option that tq lacks."""
+    """Translate options of ``apply_async`` to those of tq. Raises Unsupported for an option that tq lacks.
+
+    ``priority_step`` is the difference in tq's priority between two consecutive Celery priorities.
+    """
     remaining = {name: value for name, value in options.items() if value is not None}
     settings = _pop_shared_options(remaining, priority_step)
     for celery_name, tq_name in (
@@ -691,6 +707,7 @@ def _pop_shared_options(remaining: dict[str, Any], priority_step: int) -> dict[s
         settings["priority"] = _translate_priority(remaining.pop("priority"), priority_step)
     if remaining.pop("ignore_result", False):
         settings["result_ttl"] = 0
+    # tq always behaves as if these options had one value. Any other value is left in ``remaining`` and rejected later.
     for name, value in _FIXED_OPTIONS.items():
         if name in remaining and remaining[name] == value:
             del remaining[name]
@@ -698,7 +715,10 @@ def _pop_shared_options(remaining: dict[str, Any], priority_step: int) -> dict[s
 
 
 def _translate_priority(priority: Any, step: int) -> Any:
-    """Translate a Celery priority (0 to 9). Higher values are tq priorities already."""
+    """Translate a Celery priority (0 to 9) to tq's scale. Any other value is taken to be a tq priority already.
+
+    ``step`` is the difference on tq's scale between two consecutive Celery priorities. It is negative if 0 runs first.
+    """
     return PRIORITY_BASE + step * priority if isinstance(priority, int) and 0 <= priority <= 9 else priority
 
 
@@ -709,6 +729,7 @@ def _pop_retry_policy(remaining: dict[str, Any], retry_kwargs: Mapping[str, Any]
     it the delay is constant. Celery counts retries and tq counts attempts, so the limit is one higher in tq.
     """
     retries = retry_kwargs.get("max_retries", remaining.pop("max_retries", RETRIES_DEFAULT))
+    # Any option that stayed in ``remaining`` would be rejected as unsupported.
     remaining.pop("max_retries", None)
     if retries is None:
         raise Unsupported("max_retries=None (unlimited retries) is not supported. Use a number such as 1000")

@@ -143,7 +143,11 @@ def encode_resolution(action: Action, position: int, name: str, by: str) -> byte
 
 
 def is_durable_row(row: bytes) -> bool:
-    """Return whether a step record has a kind that workers before 0.4.0 cannot replay. Only two bytes are read."""
+    """Return whether an encoded step record has a kind that workers before 0.4.0 cannot replay.
+
+    A record is a short CBOR array. Its first byte is the array's header and its second is the kind, so the record need
+    not be decoded.
+    """
     return len(row) > 1 and row[0] in _SHORT_ARRAY_HEADERS and row[1] in _DURABLE_KINDS
 
 

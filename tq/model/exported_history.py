@@ -38,6 +38,11 @@ class ExportedHistory:
     rows: list[list[Any]] = attrs.field(repr=False)
 
     def to_json(self) -> dict[str, Any]:
+        """Return the history as a JSON document, with all binary fields in Base64.
+
+        ``rows`` are the step records with their times. ``inputs``, the results of the task's dependencies, are first
+        encoded as CBOR.
+        """
         rows = [[time_ms, b64encode(row).decode()] for time_ms, row in self.rows]
         payload, inputs = b64encode(self.payload).decode(), b64encode(cbor.dumps(self.inputs)).decode()
         return {"format": FORMAT, **attrs.asdict(self), "payload": payload, "inputs": inputs, "rows": rows}

@@ -16,7 +16,12 @@ _NUMBER_MAX: Final = (1 << 63) - 1
 
 
 def encode(key: bytes, name: str, ms: int, content_type: str, data: bytes, signal: str, number: int) -> bytes:
-    """Encode the step record of a received signal. ``number`` is the signal's number in the task's mailbox."""
+    """Encode the step record that shows that a task received a signal.
+
+    ``key``, ``name`` and ``ms`` are the identity, display name and duration of the wait, as in every step record.
+    ``content_type`` and ``data`` are the signal's value. ``signal`` is its name, and ``number`` is its number in the
+    task's mailbox.
+    """
     return cbor.dumps([SIGNAL_KIND, key, name, ms, content_type, data, signal, number])
 
 

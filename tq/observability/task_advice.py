@@ -104,6 +104,8 @@ def _describe_blocking_limit(facts: ExplainFacts) -> Suggestion | None:
         case "rate":
             text = "when the queue's rate limit allows, or when you raise that limit"
             return Suggestion(text, command("tq queues set {} --rate RATE", queue))
-    if "ahead" not in facts:  # Only a task that has passed its key limits has a position in the queue.
+    # ``ahead`` is the number of tasks before this one in the queue. It is missing while the task is still waiting
+    # behind others with the same concurrency, rate or order key.
+    if "ahead" not in facts:
         return Suggestion("after the earlier tasks with the same keys")
     return None

@@ -194,6 +194,8 @@ def _is_entries(value: object) -> bool:
         term, payload = value[position], value[position + 1]
         if type(term) is not int or not 0 <= term <= INT_MAX or type(payload) is not bytes:
             return False
+        # Each payload starts with the type byte that PySyncObj requires (``ENTRY_FIRST_BYTE``), which does not count
+        # toward the size limit. PySyncObj would unpickle an entry with any other type.
         if not 1 <= len(payload) <= limits.ENTRY_BYTES_MAX + 1 or payload[0] != ENTRY_FIRST_BYTE:
             return False
     return True
@@ -242,7 +244,9 @@ def _describe_kind(number: int, cls: type[Any]) -> _MessageKind:
     field_types = [(field.name, str(field.type)) for field in attrs.fields(cls)]
     validators = tuple((name, _VALIDATORS[kind]) for name, kind in field_types)
     getter = attrgetter(*(name for name, _ in field_types))
+    # ``attrgetter`` returns a tuple only if it has several names.
     fields = getter if len(field_types) > 1 else (lambda message: (getter(message),))
+    # Count the fields of type ``int`` at the start, which are validated on a fast path.
     leading_int_count = len(list(takewhile(lambda name: name[1] == "int", field_types)))
     return _MessageKind(number, cls, fields, validators, leading_int_count)
 
@@ -301,6 +305,7 @@ def decode(data: bytes) -> Message:
             f"the field {invalid_field} of the Raft message {name} is out of range or has the wrong type"
         )
     if kind.message_class is Append:
+        # The entries are sent as one flat list of alternating terms and payloads. Restore the pairs.
         flat = values[-1]
         values[-1] = tuple((flat[position], flat[position + 1]) for position in range(0, len(flat), 2))
     elif kind.message_class is SnapshotPart and values[_VOTERS_POSITION]:

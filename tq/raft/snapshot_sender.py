@@ -44,6 +44,7 @@ class SnapshotSender:
     @property
     def missing_bytes(self) -> int:
         """The number of bytes that the peer has not acknowledged."""
+        # ``source.id`` describes the snapshot, including its total size.
         return self.source.id.size - (self._acked_bytes or 0)
 
     def handle_ack(self, snapshot_id: SnapshotId, offset: int, now_s: float) -> None:
@@ -64,6 +65,7 @@ class SnapshotSender:
             self._next_offset = max(self._next_offset, offset)
             self._window_parts = limits.SNAPSHOT_PARTS_MAX
         elif offset != self._acked_bytes:
+            # A peer that falls back to offset 0 has lost what it had received. Count that as a restart.
             self.restarts += int(bool(self._acked_bytes) and offset == 0)
             self._next_offset = offset
         elif self._is_probing:
@@ -80,6 +82,7 @@ class SnapshotSender:
         Data is sent while the limit on unacknowledged parts allows it. After ``resend_s`` without sending, the result
         is a probe: an empty part that asks the peer how many bytes it has. Raises OSError.
         """
+        # This describes the snapshot: its last index and term, its size and its digest.
         snapshot = self.source.id
         acked_bytes, offset, data = self._acked_bytes, self._next_offset, b""
         if acked_bytes is not None and offset < min(snapshot.size, acked_bytes + self._window_parts * part_bytes):

@@ -46,15 +46,21 @@ class DelayedSync:
             self.wake()
 
     def take(self) -> SyncResult | None:
+        """Return the outcome of the finished sync and forget it. Return None if no sync has finished since the last
+        call.
+        """
         done, self._result = self._result, None
         return done
 
     @property
     def in_flight(self) -> bool:
+        """Whether a sync was started whose outcome has not been collected with ``take`` yet."""
         return self._job is not None or self._result is not None
 
     def statistics(self) -> SyncStatistics:
+        """Return the number of syncs, under the mode name "late". Nothing is timed, so the durations are 0."""
         return SyncStatistics("late", self._sync_count, 0.0, 0.0, 0.0)
 
     def close(self) -> None:
+        """Run any job that is still stored, as a real sync thread would before it exits."""
         self.run()

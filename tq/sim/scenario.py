@@ -67,6 +67,7 @@ class Scenario:
         self.seed = seed
         self.duration_ms = story_ms
         self.random = SeededRandom(seed)
+        # Injected disk faults may stop a node with ``StorageFailed``. Any other error fails the run.
         self.cluster = SimCluster(seed, size, expected=(StorageFailed,))
         self.faults = FaultInjector(self.cluster, self.random.fork())
         self.workload = Workload(AnyNode(self.cluster), self.random.fork(), has_timeouts=self.random.below(2) == 0)
@@ -109,6 +110,7 @@ class Scenario:
         """Record a task that the schedule created as a submission. The checker would otherwise report that nobody
         submitted it.
         """
+        # The task is exempt from the check that tasks start in the order in which clients submitted them.
         row = submission_row(TASK._replace(id=id), "", is_order_exempt=True)
         self.workload.recorder.call(SCHEDULE_ACTOR, "submit", tasks=[row])
         self.workload.ids.append(id)
@@ -219,6 +221,7 @@ class Scenario:
                 *find_orphaned_history(host.broker.txn),
             ]
             assert not violations, violations
+            # This raises if another node has reported a different hash of its state at the same log index.
             self.cluster.effects.compare(host.process_name, host.broker.applied_index, state_digest(host.broker.txn))
 
     def _read_final_states(self) -> None:
@@ -229,6 +232,7 @@ class Scenario:
         """
         cluster = self.cluster
         client = cluster.hosts[cluster.followers()[0]].connect()
+        # The handshake has the lowest and highest protocol version, and the client's name.
         client.ask(m.Hello, 1, 1, "the end")
         cluster.run_until(lambda: bool(client.answers), 5_000, "the handshake response")
         client.answers.clear()
@@ -248,9 +252,11 @@ class Scenario:
         history = parse([self.workload.recorder.lines])
         committed = self.cluster.committed.entries
         entries = [committed[index] for index in sorted(committed)]
+        # The log is replayed with the nodes' settings, which any node can supply.
         host = next(iter(self.cluster.hosts.values()))
         settings = host.broker.replica.applier.machine.settings  # type: ignore[union-attr]
         return [
+            # ``drained`` tells the checker that the run has ended, so every task must have finished.
             *check(history, drained=True),
             *check_permissions(entries),
             *check_replay(entries, settings, history.reads, self.cluster.effects.digests),

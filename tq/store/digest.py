@@ -30,7 +30,11 @@ _ROW: Final = struct.Struct(">HI")
 
 
 def is_replicated_row(table: Table, key: bytes) -> bool:
-    """Return whether the row is the same on every node that has applied the same entries."""
+    """Return whether the row is the same on every node that has applied the same entries.
+
+    Only the META table has rows that can differ: the node's applied index, its storage format, and the keys that start
+    with ``LOCAL_PREFIX``.
+    """
     return table is not Table.META or not (key in (APPLIED_INDEX, STORE_FORMAT_KEY) or key.startswith(LOCAL_PREFIX))
 
 

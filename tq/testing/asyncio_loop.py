@@ -20,7 +20,9 @@ class AsyncioLoop(HandoffLoop):
     """The ``HandoffLoop`` for handlers with ``runtime="asyncio"``."""
 
     def __init__(self, runtime: SimRuntime) -> None:
+        # These are set first, because the base class starts the loop's thread. Each running attempt has one task.
         self._tasks: dict[RunningAttempt, asyncio.Task[None]] = {}
+        # The tasks that ``_spawn`` has started, which are stored to protect them from garbage collection.
         self._background_tasks: set[asyncio.Task[None]] = set()
         super().__init__(runtime, "tq-testing-asyncio")
 
@@ -44,6 +46,9 @@ class AsyncioLoop(HandoffLoop):
         return loop.external_work if isinstance(loop, VirtualEventLoop) else 0
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run the coroutine as an asyncio task. The task is stored until it ends, because the loop holds it only
+        weakly.
+        """
         task = self._loop.create_task(coroutine)
         self._background_tasks.add(task)
         task.add_done_callback(self._background_tasks.discard)
@@ -62,6 +67,7 @@ class AsyncioLoop(HandoffLoop):
         outcome = STOPPED_OUTCOME
         try:
             if not attempt.context.cancelled:
+                # ``ainvoke`` turns every exception into an outcome, except the cancellation class that is passed to it.
                 outcome = await ainvoke(attempt.handler, attempt.payload, attempt.context, asyncio.CancelledError)
         except asyncio.CancelledError:
             outcome = STOPPED_OUTCOME
@@ -91,6 +97,7 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
         self._thread_job_count = 0  # The number of `run_in_executor` calls that have not finished.
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
+        """Log an unhandled error, unless it is the ``Stopped`` with which tq ended a suspended task's coroutine."""
         if not is_stopped_branch(context):
             super().default_exception_handler(context)
 

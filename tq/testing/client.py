@@ -65,10 +65,14 @@ class SimulatedDriver(Runner):
         self.clock = runtime.clock
         self._core = core
         self._runtime = runtime
+        # Records every request and response, so that the simulation can check tq's guarantees.
         self._history = history
         self._connection: SimulatedConnection | None = None
+        # The monotonic time at which the client's protocol logic next has to run, or None.
         self._wake_ms: int | None = None
-        self._submitted_by_thread: dict[int, list[m.Message]] = {}  # By thread ID.
+        # By thread ID: the requests that have not been passed to ``on_work_submitted`` yet.
+        self._submitted_by_thread: dict[int, list[m.Message]] = {}
+        # The coroutines of async task handlers that are waiting for this client.
         self._sleepers: dict[SleepingHandler, None] = {}
         runtime.actors.append(self)
 
@@ -106,9 +110,11 @@ class SimulatedDriver(Runner):
         return super()._perform(effect, started_calls)
 
     def _pause(self, wait_ms: int) -> None:
+        """Advance the simulation by ``wait_ms`` of virtual time, with no condition that could end the pause early."""
         self._runtime.drive(lambda: False, wait_ms / 1000)
 
     def _give_up(self, calls: list[Call]) -> None:
+        """Fail each of these requests with a timeout error, unless it already has a reply."""
         for call in calls:
             self.end_call(call)
 
@@ -176,6 +182,7 @@ class SimulatedDriver(Runner):
             self._history.record_response(call)
 
     def subscribe(self, subscription: Subscription, deadline_ms: int) -> Call:
+        """Start an event subscription, while this thread has exclusive access to the simulation (``driving``)."""
         with self._runtime.driving():
             return self._core.subscribe(subscription, deadline_ms)
 
@@ -187,6 +194,7 @@ class SimulatedDriver(Runner):
     _start_call = begin
 
     def unsubscribe(self, subscription: Subscription) -> None:
+        """End an event subscription, while this thread has exclusive access to the simulation (``driving``)."""
         with self._runtime.driving():
             self._core.unsubscribe(subscription)
 
@@ -195,7 +203,7 @@ class SimulatedDriver(Runner):
         return bool(self._quiescence_reason(started_ms))
 
     def check_quiescence(self, started_ms: int) -> None:
-        """Raise ``WaitTimeout`` if a wait that began at ``started_ms`` would never end."""
+        """Raise ``WaitTimeout`` if no task can progress, so a wait that began at ``started_ms`` would never end."""
         if reason := self._quiescence_reason(started_ms):
             waited_s = (self._runtime.now_ms - started_ms) / 1000
             raise WaitTimeout(
@@ -224,6 +232,7 @@ class SimulatedDriver(Runner):
 
     @property
     def is_quiescent(self) -> bool:
+        """Whether nothing in the simulation can make progress, so that its unfinished tasks will never finish."""
         return is_quiescent(self._runtime)
 
     def waiting(self, timeout: float | None) -> AbstractContextManager[None]:
@@ -251,7 +260,9 @@ class SimulatedDriver(Runner):
         return rows.get_nowait()
 
     def close(self) -> None:
+        """Close the client, disconnect from the simulated broker, and leave the simulation."""
         self._core.close()
+        # Closing ends the open requests. Add their outcomes to the history that the simulation checks.
         self._record_finished_calls()
         self._disconnect()
         if self in self._runtime.actors:
@@ -261,14 +272,17 @@ class SimulatedDriver(Runner):
 
     @property
     def sleeping(self) -> int:
+        """The number of task handlers' coroutines that are waiting for this client. Deadlock detection counts them."""
         return len(self._sleepers)
 
     @property
     def sessions(self) -> dict[bytes, int]:
+        """The worker sessions that this actor keeps alive automatically, with their lease counts. A client has none."""
         return {}  # The test sends the heartbeats of its own sessions.
 
     def due_ms(self) -> int | None:
         """Return the virtual time at which this client next has something to do, or None."""
+        # ``_wake_ms`` is on the client's monotonic clock, which is ``MONOTONIC_START_MS`` ahead of the virtual time.
         now_ms = self._runtime.now_ms + MONOTONIC_START_MS
         wake_ms = self._wake_ms
         # On a working connection, a distant wakeup is only a keepalive. A single node needs none, so time can skip it.
@@ -340,7 +354,10 @@ class SimulatedDriver(Runner):
 
 
 def virtual_deadline_ms(call: Call) -> int | None:
-    """Return the call's deadline in the simulation's time, or None."""
+    """Return a request's deadline in virtual time, or None if it has no deadline.
+
+    The request stores its deadline on the client's monotonic clock, which is ``MONOTONIC_START_MS`` ahead of that time.
+    """
     return None if call.deadline_ms is None else call.deadline_ms - MONOTONIC_START_MS
 
 
@@ -397,7 +414,10 @@ class SimulatedClient(Client):
         return self.driver.run(time_skip.wait_with_skips(self.driver, self._runtime, effects, id, timeout))
 
     def hand_out(self, id: bytes, part: bytes, source: Source | None = None) -> None:
-        """Store a partial result from ``current().stream``."""
+        """Store a partial result that task ``id`` sent with ``current().stream``.
+
+        ``source`` identifies the execution of the step that sent it, so that readers can be told when a step restarts.
+        """
         self._runtime.streamed_parts[id].append(part, source)
 
     def handed_out(self, id: bytes, after: int) -> tuple[list[StreamEntry], bool]:
@@ -449,8 +469,14 @@ class SimulatedEvents(Events):
         timeout: float | None,
         only: EventFilters,
     ) -> None:
+        """Subscribe to the events of task ``id``, or of all tasks, that match the filters in ``only``.
+
+        ``after`` is the position of the last event that was received. ``timeout`` limits the wait for each event.
+        """
         super().__init__(driver, operations, id, after, timeout, only)  # type: ignore[arg-type]
+        # The base class stores the same driver, but with the type of the real one.
         self._simulated_driver = driver
 
     def _wait_for_row(self) -> Any:
+        """Advance the simulation until the subscription has an event, and return that event, still undecoded."""
         return self._simulated_driver.next_event(self._rows, self._timeout)

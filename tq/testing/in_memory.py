@@ -71,11 +71,13 @@ class Inline(Simulation):
         # Waiting for all work to finish would then deadlock. Run only the work that is ready now, and wait only for the
         # handlers of the submitted tasks.
         if runtime.scheduler.is_secondary_caller:
+            # A time limit of 0 runs whatever is ready without advancing the virtual clock.
             runtime.drive(lambda: False, 0)
             runtime.scheduler.sleep_until(
                 lambda: not any(attempt.id in submitted_ids for attempt in runtime.sync_handlers.stack)
             )
             return
+        # Stop after ``INLINE_RUNS_MAX`` more task runs, because tasks might submit further tasks forever.
         runs_max = self._worker.stats["claimed"] + INLINE_RUNS_MAX
         self._scanned_report_count = len(self._history.records.reports)  # Earlier failures are not this call's concern.
 
@@ -113,6 +115,7 @@ class Inline(Simulation):
         if self._runtime.count_tasks(State.RUNNING) or not self._worker.is_idle:
             return True
         leader = self._runtime.leader()
+        # Without a leader, the ready tasks cannot be read. Assume that there is work, so that the simulation continues.
         return leader is None or self._worker.could_take(self._runtime.broker(leader).replica.applier.machine)
 
     def _has_scheduled(self, ids: list[bytes], end_ms: float) -> bool:
@@ -121,6 +124,7 @@ class Inline(Simulation):
         IDs that do not qualify are popped from the end of ``ids``, so that later calls skip them.
         """
         leader = self._runtime.leader()
+        # Without a leader, the tasks cannot be read, so all IDs are kept and count as due.
         txn = None if leader is None else self._runtime.broker(leader).txn
         while ids and txn is not None and not _is_due_by(txn, ids[-1], end_ms):
             ids.pop()

@@ -76,12 +76,14 @@ class HandoffLoop(ABC):
         self._failure: BaseException | None = None
         # "External" work is a real socket or thread that a coroutine awaits. Virtual time stands still for it.
         self._external_wait_s = 0.0  # The real time that was spent waiting for such work without progress.
-        self._awaited_external_count = 0  # The real sockets and threads for which virtual time is still held back.
+        # The real sockets and threads that must finish before virtual time may advance.
+        self._awaited_external_count = 0
         self._unknown_thread_wait_s = 0.0  # The real time spent waiting for threads that the simulation does not know.
         self._may_have_external_event = (
             False  # Whether a socket or thread may have left an event that the loop has not polled.
         )
-        # Whether a coroutine awaits a real socket or thread, even one that no longer holds back virtual time.
+        # Whether a coroutine awaits a real socket or thread, even one that is so slow that virtual time no longer
+        # waits.
         self._has_external_work = False
         self.has_run = False  # Whether a coroutine has run since ``poll_external`` last reset this flag.
         self._thread = threading.Thread(target=self._main, name=name, daemon=True)
@@ -99,6 +101,7 @@ class HandoffLoop(ABC):
         self._pending_calls.append(lambda: self._start(attempt))
 
     def stop(self, attempt: RunningAttempt) -> None:
+        """Queue the cancellation of an attempt's handler, which happens when the loop next runs."""
         self._pending_calls.append(lambda: self._stop(attempt))
 
     def post(self, function: Callable[[], None]) -> None:
@@ -111,7 +114,11 @@ class HandoffLoop(ABC):
 
     @property
     def is_blocked(self) -> bool:
-        """Whether a handler is blocking the loop while other handlers need it."""
+        """Whether a handler is blocking the loop while other handlers need it.
+
+        The simulation is normally paused while the loop runs. If it finds the loop running, a handler has called it
+        through a blocking call, and the loop's other attempts cannot continue until that call returns.
+        """
         return self._is_loop_running and self.attempt_count > 1
 
     def create_resources(self, names: Iterable[str], factories: Mapping[str, Factory]) -> LoopResources:
@@ -124,6 +131,7 @@ class HandoffLoop(ABC):
         return resources
 
     def close_resources(self, resources: LoopResources) -> None:
+        """Make the coroutine that keeps these resources open close them, and run the loop until it is idle."""
         self._pending_calls.append(resources.close_event.set)
         self._run_until_idle()
 
@@ -174,6 +182,7 @@ class HandoffLoop(ABC):
         self._run_until_idle()
         self._deliver_finished()
         if self.has_run:
+            # There was progress, so restart the time limit on waiting for threads that the simulation does not know.
             self._unknown_thread_wait_s = 0.0
         return self.has_run
 
@@ -185,6 +194,7 @@ class HandoffLoop(ABC):
             self._callbacks.pop(attempt)(attempt, outcome)
 
     def due_ms(self) -> int | None:
+        """Return the virtual time of the paused loop's next timer, or None if it has no timer or is running now."""
         return None if self._is_loop_running else self._deadline_ms
 
     def close(self) -> None:
@@ -200,10 +210,15 @@ class HandoffLoop(ABC):
                 return
 
     def _has_exited(self) -> bool:
-        """Return ``is_exited``, which the loop's thread may have set since the caller last checked it."""
+        """Return whether the loop's thread has exited.
+
+        A caller that has already tested ``is_exited`` uses this method, because a type checker would assume that the
+        attribute cannot have changed since.
+        """
         return self.is_exited
 
     def _is_due(self) -> bool:
+        """Return whether the virtual time has reached the paused loop's next timer."""
         return self._deadline_ms is not None and self._deadline_ms <= self.runtime.now_ms
 
     def _can_have_external_events(self) -> bool:
@@ -283,6 +298,7 @@ class HandoffLoop(ABC):
     # ---- in the loop's thread ---------------------------------------------------------------------------
 
     def time_s(self) -> float:
+        """Return the loop's monotonic time in seconds: the virtual time, plus the value at which all clocks start."""
         return (MONOTONIC_START_MS + self.runtime.now_ms) / 1000
 
     def on_idle(self, deadline_s: float) -> float:
@@ -302,14 +318,17 @@ class HandoffLoop(ABC):
         )
         if self._is_waiting_for_external():
             self._external_wait_s += EXTERNAL_POLL_S
+            # Show that the simulation is still in use, so that other threads do not take control of it meanwhile.
             self.runtime.scheduler.record_activity()
             return EXTERNAL_POLL_S
         self._sleeps_until_s = deadline_s
+        # Convert the timer's time from the loop's monotonic clock to virtual time.
         self._deadline_ms = None if deadline_s == math.inf else ceil_ms(deadline_s) - MONOTONIC_START_MS
         self._simulation_may_run.release()
         self._loop_may_run.acquire()  # This blocks until the simulation lets the loop run again.
         self._deadline_ms = None
         while self._pending_calls:
+            # A new call is progress, so it restarts the time limit on waiting for real sockets and threads.
             self._external_wait_s = 0.0
             self.call_soon(self._pending_calls.popleft())
         return 0
@@ -324,6 +343,8 @@ class HandoffLoop(ABC):
         )
 
     def on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        """Queue a finished attempt's outcome, which is passed to its callback once the simulation has control again."""
+        # This is progress, so it restarts the time limit on waiting for real sockets and threads.
         self._external_wait_s = 0.0
         self._finished.append((attempt, outcome))
 
@@ -362,11 +383,16 @@ class HandoffLoop(ABC):
     @abstractmethod
     async def sleep(self, seconds: float) -> None: ...
     @abstractmethod
-    def _start(self, attempt: RunningAttempt) -> None: ...
+    def _start(self, attempt: RunningAttempt) -> None:
+        """Start the attempt's handler, and call ``on_finished`` when it ends. This is called on the loop's thread."""
+
     @abstractmethod
-    def _stop(self, attempt: RunningAttempt) -> None: ...
+    def _stop(self, attempt: RunningAttempt) -> None:
+        """Cancel the attempt's handler. This is called on the loop's thread."""
+
     @abstractmethod
-    def _shut_down(self) -> None: ...
+    def _shut_down(self) -> None:
+        """Make ``run`` return. This is called on the loop's thread."""
 
 
 def ceil_ms(moment_s: float) -> int:

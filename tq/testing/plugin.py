@@ -45,6 +45,7 @@ def tq_memory_broker(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) 
     """An in-memory broker that ``tq_app`` submits to, with one worker. See ``tq.testing.memory_broker``."""
     from tq.testing import memory_broker
 
+    # ``_run_simulation`` yields once. The loop resumes it after the test, so that it can end the simulation.
     for broker in _run_simulation(request, memory_broker(seed=tq_seed)):
         broker.run(tq_app)
         yield broker
@@ -55,6 +56,7 @@ def tq_cluster(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Ite
     """A simulated three-node cluster that ``tq_app`` submits to, with one worker. See ``tq.testing.cluster``."""
     from tq.testing import cluster
 
+    # ``_run_simulation`` yields once. The loop resumes it after the test, so that it can end the simulation.
     for nodes in _run_simulation(request, cluster(seed=tq_seed)):
         nodes.run(tq_app)
         yield nodes

@@ -36,7 +36,10 @@ class StreamWait:
 
     @property
     def next_check_ms(self) -> int:
-        """When to next call ``check_quiescence``."""
+        """The virtual time at which to check next whether this wait would never end.
+
+        That check applies only to a wait that has lasted longer than ``QUIESCENCE_MS``, which is why 1 is added.
+        """
         return self._runtime.now_ms + QUIESCENCE_MS + 1
 
     def check_quiescence(self) -> None:

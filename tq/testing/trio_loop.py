@@ -23,6 +23,8 @@ class TrioLoop(HandoffLoop):
         super().__init__(runtime, "tq-testing-trio")
 
     def run(self) -> None:
+        """Run trio on the virtual clock until the loop is shut down."""
+        # Trio normally runs ready tasks in a random order. A fixed order makes the simulation repeatable.
         with fifo_scheduling():
             trio.run(self._serve, clock=TrioClock(self), instruments=[ActivityTracker(self)])
 

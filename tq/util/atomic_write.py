@@ -61,6 +61,7 @@ def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterato
             if has_right_permissions and _try_rename(draft, draft_path, target):
                 return
             _overwrite(draft, target)
+            # Windows cannot remove an open file, so this closes it there.
             portability.prepare_to_rename_or_remove(draft)
             os.unlink(draft_path)
         except BaseException:
@@ -77,8 +78,12 @@ def replace(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -> Non
 
 
 def _try_rename(draft: IO[bytes], draft_path: str, target: str) -> bool:
-    """Durably rename the draft to the target. Return False if the target is a mount point, as in Docker."""
+    """Sync the temporary file ``draft`` and rename it to ``target``, so that the change survives a power loss.
+
+    Return False if the target cannot be replaced because it is a mount point, like a file that Docker has mounted.
+    """
     portability.sync_file(draft.fileno())
+    # Windows cannot rename an open file, so this closes it there.
     portability.prepare_to_rename_or_remove(draft)
     try:
         os.replace(draft_path, target)

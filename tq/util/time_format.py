@@ -14,6 +14,7 @@ def format_timestamp(epoch: float) -> str:
 def format_duration(length_s: float) -> str:
     """Format a duration in its two largest units: 3d4h, 5h10m, 7m2s, 9.5s, 20ms."""
     seconds = int(length_s)
+    # A larger value would round up to "1000ms".
     if 0 < length_s < 0.9995:
         return f"{max(1, round(length_s * 1000))}ms"
     if seconds < 10:
@@ -24,11 +25,13 @@ def format_duration(length_s: float) -> str:
         count, seconds = divmod(seconds, size)
         if count or parts:
             parts.append(f"{count}{unit}")
+    # Omit the second unit if its count is 0, as in "5h" instead of "5h0m".
     return parts[0] + (parts[1] if len(parts) > 1 and parts[1][0] != "0" else "")
 
 
 def format_rough_duration(length_s: float) -> str:
     """Format a rounded duration with non-breaking spaces: 40 ms, 2.5 s, 42 s, 9 min, 1 h 5 min, 14 h, 3 days."""
+    # The thresholds are the values that would round up to "1000 ms" and to "10.0 s".
     if length_s < 0.9995:
         return f"{round(length_s * 1000)}\xa0ms" if length_s >= 0.0005 else "0\xa0s"
     if length_s < 9.95:

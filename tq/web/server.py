@@ -105,8 +105,10 @@ def create_client_factory(settings: Settings) -> ClientFactory:
             ca_file=settings.ca_file,
             insecure=settings.insecure,
             pins=pins,
+            # ``reach`` is how long calls keep trying while no broker is reachable at all.
             reach=CONNECT_TIMEOUT_S,
             timeout=REQUEST_TIMEOUT_S,
+            # If the address is empty, nothing is appended.
             name=f"tq-web/{os.getpid()}{address and FORWARDED_FOR + address}",
         )
 
@@ -131,6 +133,7 @@ def create_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
             pages = Pages(api, Renderer(clock, settings.path_prefix, settings.log_url))
             app.router.routes.extend([*api.build_routes(), *pages.build_routes()])
             app.state.pages = pages
+            # This limits the memory that partly received request bodies use together, by pausing their senders.
             app.state.uploads = uploads = ReceiveBudget(anyio.Event, anyio.current_time)
             tasks.start_soon(uploads.watch, anyio.sleep)
             app.state.cancel_background_tasks = tasks.cancel_scope.cancel
@@ -293,6 +296,7 @@ def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
         app, log_config=None, access_log=False, server_header=False, ws="none", http=create_protocol_factory(), loop="asyncio",
         timeout_graceful_shutdown=SHUTDOWN_GRACE_S, timeout_keep_alive=KEEP_ALIVE_S, proxy_headers=False,
     )  # fmt: skip
+    # Loading sets ``config.ssl``, so it must precede the replacement with a context that reloads renewed certificates.
     config.load()
     if settings.cert_file is not None and settings.key_file is not None:
         config.ssl = create_reloading_context(settings.cert_file, settings.key_file)

@@ -95,12 +95,15 @@ def _choose_locations(name: str, factory: Factory, requesters: list[Handler], ha
     """
     if not is_async_factory(factory):
         executors = {requester.executor for requester in requesters}
+        # The executor named "process" runs handlers in child processes. The location of that name is the main process.
         if "process" in executors:
             yield "child"
         if executors != {"process"}:  # This includes a resource that no handler requests.
             yield "process"
         return
     for requester in requesters:
+        # ``RUNTIMES`` maps the executors of ``async def`` handlers to their event loops. The executor "async" means
+        # trio.
         if requester.executor not in RUNTIMES:
             raise ConfigError(
                 f"the `def` task {requester.type!r} cannot use resource {name!r}, whose factory is `async def`. Define the "
@@ -179,6 +182,7 @@ async def create_async_resources(
 
 
 def _close(name: str, close: Callable[[None, None, None], object]) -> None:
+    """Close a resource by calling its context manager's ``__exit__`` method, ``close``. Errors are only logged."""
     try:
         close(None, None, None)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - the other resources must still be closed
@@ -186,6 +190,7 @@ def _close(name: str, close: Callable[[None, None, None], object]) -> None:
 
 
 async def _close_async(name: str, close: Callable[[None, None, None], Awaitable[object]]) -> None:
+    """Close a resource by awaiting its context manager's ``__aexit__`` method, ``close``. Errors are only logged."""
     try:
         await close(None, None, None)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - the other resources must still be closed

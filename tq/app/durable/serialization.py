@@ -43,6 +43,7 @@ def encode(codec: Codec, value: Any, hint: Any = Any) -> tuple[str, bytes]:
     except InvalidRequest:
         cls = type(value)
         class_path = _class_path(cls)
+        # The class can serve as the hint only if a replay will be able to find it again by its path.
         if hint is not Any or find_class(class_path) is not cls:
             raise
         content_type, data = codec.encode(value, cls)
@@ -66,6 +67,7 @@ def find_class(class_path: str) -> Any:
     """Return the class at ``module:qualname``, or None if it does not exist or its module is not imported."""
     module, _colon, qualname = class_path.partition(":")
     try:
+        # ``current_path`` translates the names of tq's modules that have moved since the path was stored.
         candidate = attrgetter(qualname)(sys.modules[current_path(module)])
     except (KeyError, AttributeError):
         return None
@@ -73,7 +75,10 @@ def find_class(class_path: str) -> Any:
 
 
 def _class_path(cls: type) -> str:
-    """Return ``module:qualname`` in the form that step records store."""
+    """Return ``module:qualname`` in the form that step records store.
+
+    Some of tq's own modules are stored under their names from release 0.3.0, so that old workers can import them.
+    """
     return f"{stored_path(cls.__module__)}:{cls.__qualname__}"
 
 
@@ -84,6 +89,7 @@ class NotStored:
     """Replaces an attribute of a replayed error whose value could not be serialized. It can only be printed."""
 
     def __init__(self, label: str, text: str) -> None:
+        """``label`` names the attribute, such as ``HTTPError.response``, and ``text`` is its value's stored text."""
         self._label = label
         self._text = text
 
@@ -93,6 +99,7 @@ class NotStored:
     __repr__ = __str__
 
     def _reject(self, *_args: object) -> NoReturn:
+        """Raise ``NotStoredError``. This also implements operations such as indexing and iterating the placeholder."""
         raise NotStoredError(
             f"`{self._label}` was not stored with the step's error, because its value cannot be serialized. Read it "
             "inside the step, and return the data or raise an error with serializable attributes."
@@ -177,6 +184,7 @@ class _ErrorPacker:
         """Serialize the shortened text of a value, as a substitute for a value that cannot be stored itself."""
         content_type, data = self._codec.encode(error_message(value)[:_SHORTENED_VALUE_BYTES_MAX], Any)
         self.total_bytes += len(data)
+        # The tag ``_VALUE`` marks an ordinary value, as opposed to a nested exception.
         return [_VALUE, content_type, data]
 
 
@@ -185,6 +193,7 @@ def restore_error(codec: Codec, record: StepRecord) -> BaseException:
 
     If the exception cannot be rebuilt, return just the ``RemoteError``.
     """
+    # ``record.error`` has the type, message and traceback as text. ``record.raises`` has the serialized exception.
     remote = RemoteError(*(record.error or ("Exception", "", "")))
     try:
         error = _unpack_error(codec, record.raises)
@@ -208,6 +217,7 @@ def _unpack_error(codec: Codec, packed: list[Any]) -> BaseException | None:
     args = [_unpack_value(codec, value) for value in values]
     error = _create_error(cls, args)
     restored = {name: _unpack_value(codec, value) for name, value in attributes.items()}
+    # The extra attribute ``_NOT_STORED`` lists the names of the text-only attributes, separated by spaces.
     for name in restored.pop(_NOT_STORED, "").split():
         restored[name] = NotStored(f"{cls.__name__}.{name}", restored.get(name, ""))
     for name, value in restored.items():
@@ -221,6 +231,7 @@ def _create_error(cls: type[BaseException], args: list[Any]) -> BaseException:
     The class's own constructor is bypassed, because its parameters may differ from the stored arguments.
     """
     if is_validation_error(cls):
+        # Pydantic's ``ValidationError`` cannot be created in the ordinary way, so it has its own loader.
         return load_validation_error(*args)
     base = _builtin_base(cls)
     try:
@@ -254,6 +265,7 @@ def _args_and_attributes(error: BaseException) -> tuple[tuple[Any, ...], dict[st
     reduced: Any = _builtin_base(type(error)).__reduce__(error)
     _cls, args, *state = reduced
     if is_validation_error(type(error)):
+        # Pydantic's ``ValidationError`` does not keep its details in ``args``.
         args = dump_validation_error(error)
     elif isinstance(error, BaseExceptionGroup) and not (len(args) == 2 and args[0] is error.message):
         args = error.message, error.exceptions  # A subclass has other parameters than a plain group.

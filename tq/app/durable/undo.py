@@ -37,7 +37,10 @@ _lock: Final = threading.Lock()
 
 
 def is_undo(context: Context) -> bool:
-    """Return whether the running task is the compensation of a step."""
+    """Return whether the running task is the compensation of a step.
+
+    Such a task has a header with the step's ID, and depends on the task that ran the step (``context.inputs``).
+    """
     return context.inputs is not None and STEP_HEADER in context.headers
 
 
@@ -64,6 +67,7 @@ def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]
             and sum(len(step.result or b"") for step in steps.values()) <= CACHED_BYTES_MAX
         ):
             with _lock:
+                # Remove any old entry first, so that the new one is last in the dict. The first entry is evicted.
                 _cached_steps.pop(parent_id, None)
                 _cached_steps[parent_id] = _CachedSteps(app.client, now_ms + CACHED_MS, steps)
                 if len(_cached_steps) > CACHED_TASKS_MAX:
@@ -98,6 +102,7 @@ def _find_undo_ids(app: App, context: Context) -> Effects[set[str]]:
 
     ``run_again`` gives a compensation a new ID, but the step's record still names the original one.
     """
+    # A task that ``run_again`` created has the ID of the task that it reruns in this header.
     ids, previous_id = {context.id}, context.headers.get(RUN_AGAIN_HEADER)
     while previous_id is not None and previous_id not in ids:
         ids.add(previous_id)

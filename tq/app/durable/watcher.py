@@ -70,6 +70,8 @@ def watch(
             watchers[key] = watcher
     watcher.add(wait)
     try:
+        # ``awaiting`` allows the task to be suspended. ``waiting_for_tasks`` lets the worker warn if all of its slots
+        # are taken by tasks that wait for other tasks.
         with step_log.waits.awaiting(wait.active), waiting_for_tasks() if wait.active.ids else nullcontext():
             yield from watcher.wait_until_next(wait)
         with step_log.waits.working():
@@ -94,13 +96,15 @@ class _Wait:
         # The worker needs this description to suspend the task: what must wake the task again, and whether the wait is
         # inside an event loop timeout, such as `trio.move_on_after`.
         self.active = ActiveWait({}, until_ms, has_scope_deadline(), signals)
+        # This fills in the awaited task IDs, which start as an empty dict above.
         self.update_awaited_ids()
 
     def update_awaited_ids(self) -> None:
-        """Refresh ``active.ids``, the IDs of the awaited tasks. If the waiting task is suspended, these tasks wake it.
+        """Refresh the IDs of the awaited tasks in ``active``, the description that the worker uses to suspend the task.
 
-        Each ID maps to whether the waiting task submitted that task itself, in which case both are cancelled together.
-        The IDs change if a newer submission replaces an awaited task (debouncing).
+        A suspended task is woken when one of these tasks finishes. Each ID maps to whether the waiting task submitted
+        that task itself, in which case both are cancelled together. The IDs change if a newer submission replaces an
+        awaited task (debouncing).
         """
         self.active.ids.clear()
         self.active.ids.update({task.id: task.is_own for task in self.sources if isinstance(task, TaskSource)})
@@ -126,9 +130,11 @@ class _Watcher:
         # of the source, wait). It can include removed waits.
         self._end_candidates: list[tuple[int, bool, int, int, _Wait]] = []
         self._order: dict[_Wait, int] = {}  # The order of registration, which breaks ties.
+        # Generates the values of ``_order``.
         self._numbers = count()
         self._polling_wait: _Wait | None = None  # It queries the broker for all waits.
         self._ending_wait: _Wait | None = None  # No other wait ends until this one is removed.
+        # Whether ``_polling_wait`` is in a request that the broker holds open.
         self._is_long_polling = False
         self._has_just_checked = False  # The previous polling round got a response from the broker.
         self._is_offline = False  # The last request failed with a retryable error.
@@ -222,9 +228,11 @@ class _Watcher:
         if may_end_wait and (yield from self._end_earliest_wait()):
             return
         deadline_ms = self._earliest_ms()
+        # The time until the earliest wait can end. It is 0 or less if a deadline has passed.
         until_earliest_ms = POLL_MS_MAX if deadline_ms is None else deadline_ms - self._step_log.log_ms
         if self._is_offline or (not self._unchecked_waits and until_earliest_ms > 0):
             self._step_log.waits.suspend_if_idle()
+        # Poll less often the longer the task has been idle, but never sleep past a deadline or a due suspension.
         interval_ms = min(max(POLL_MS_MIN, self._step_log.waits.idle_ms), POLL_MS_MAX)
         wait_ms = max(0, min(until_earliest_ms, self._step_log.waits.next_check_ms(interval_ms)))
         if not self._waits_with_pending_sources:
@@ -284,6 +292,7 @@ class _Watcher:
                 self._waits_with_pending_sources[wait] = self._unchecked_waits[wait] = None
                 return True
         heapq.heappop(self._end_candidates)
+        # Tell the wait which task or signal ended it, give it the turn to deliver its result, and wake it.
         wait.winner = None if is_deadline else index
         self._ending_wait, self._polling_wait = wait, None
         wait.alarm.ring()
@@ -328,6 +337,8 @@ class _Watcher:
         """
         started_ms, waits = self._step_log.log_ms, list(self._waits_with_pending_sources)
         if is_linearizable:
+            # Only the freshness of this read matters, so it requests the running task itself without any details
+            # (``parts=0``).
             for app in {id(source.app): source.app for wait in waits for source in wait.sources}.values():
                 with suppress(NotFound):  # A client's later reads are at least as recent as this one.
                     yield client_call(app, "get", self._step_log.context.id, parts=0, linearizable=True)
@@ -346,6 +357,7 @@ class _Watcher:
         unfinished = yield from _find_unfinished(source for _wait, _index, source in pending)
         for wait, index, source in pending:
             if source not in unfinished and wait in self._waits:
+                # ``peek(0)`` returns the time at which the source became ready, or None, without waiting.
                 self._store_ready_time(wait, index, (yield from source.peek(0)))
         self._mark_checked(waits)
 

@@ -34,6 +34,7 @@ def is_model(cls: Any) -> bool:
         and isinstance(cls, type)
         and issubclass(cls, base)
         and cls is not base
+        # Models of Pydantic 1 lack this method.
         and hasattr(cls, "model_dump")
     )
 
@@ -66,6 +67,7 @@ def load_model(cls: Any, data: Any) -> Any:
     """Build a model from a JSON value. Raises Pydantic's ``ValidationError``, which is a ``ValueError``."""
     text = json.dumps(data)
     if "by_name" in cls.model_validate_json.__kwdefaults__:  # Pydantic 2.11 added this parameter.
+        # Accept each field under its alias or its own name, because the data may have been written with either.
         return cls.model_validate_json(text, by_alias=True, by_name=True)
     return cls.model_validate_json(text)
 

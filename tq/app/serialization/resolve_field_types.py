@@ -37,6 +37,7 @@ def evaluate_annotation(annotation: Any, names: dict[str, Any]) -> Any:
     """
     # ``get_type_hints`` evaluates only an object's annotations, so attach this one to a temporary class.
     holder = type("Holder", (), {"__annotations__": {"hint": annotation}})
+    # A recursive alias still has quoted names afterwards, so ``names`` is attached to resolve them later.
     return _attach_namespace(typing.get_type_hints(holder, names, names, include_extras=True)["hint"], names)
 
 
@@ -116,6 +117,7 @@ def substitute_variables(hint: Any, variables: TypeVariables) -> Any:
     if isinstance(hint, typing.TypeVar):
         return variables.get(hint, hint)
     parameters = getattr(hint, "__parameters__", ())
+    # A bare generic class, such as ``Box``, also has ``__parameters__``, but those are its own variables.
     if not parameters or isinstance(hint, type):
         return hint
     return hint[tuple(variables.get(parameter, parameter) for parameter in parameters)]
@@ -131,6 +133,7 @@ def is_type_checking_only(module: ModuleType, name: str) -> bool:
     except (OSError, TypeError):  # The source is unavailable, as in an interactive session.
         return False
     pattern = re.escape(name)
+    # This matches a line that defines the name: a class statement, an assignment or an import.
     binding_pattern = rf"^\s*(?:class {pattern}\b|{pattern}\s*(?:[=:,]|$)|.*\bimport\b.*\b{pattern}\b)"
     is_in_block = any(re.search(rf"\b{pattern}\b", block) for block in _TYPE_CHECKING_BLOCK.findall(source))
     return is_in_block and not re.search(binding_pattern, _TYPE_CHECKING_BLOCK.sub("", source), re.MULTILINE)

@@ -78,17 +78,24 @@ class RoundTripConverter(Converter):
     """A wrapper that rejects any value that would not deserialize to an equal value."""
 
     def __init__(self, converter: Converter, *, is_recursive: bool) -> None:
+        """Wrap ``converter``. ``is_recursive`` means that its type contains itself, so values can nest deeply."""
         self._inner = converter
         self._is_recursive = is_recursive
 
     def to_json(self, value: Any) -> Any:
+        """Convert a value to JSON. Raises ``ConversionError`` unless the result would read back unchanged."""
         return self._convert(self._to_verified_json, value)
 
     def from_json(self, data: Any) -> Any:
+        """Convert JSON to the declared type. Raises ``ConversionError`` if the data does not match that type."""
         return self._convert(self._inner.from_json, data)
 
     def _convert(self, convert: abc.Callable[[Any], Any], value: Any) -> Any:
-        """Run a conversion, with memoization for a recursive type. Raises only ``ConversionError``."""
+        """Return ``convert(value)``, and turn any error into a ``ConversionError``.
+
+        A union tries its member types in turn. In a recursive type, that would convert the same nested values again and
+        again, so the results are cached during the call.
+        """
         try:
             if not self._is_recursive:
                 return call_converter(convert, value)
@@ -113,8 +120,11 @@ class FlatContainerConverter(Converter):
     """A fast path for a list of scalars, or a dict of scalars with string keys. Other values go to the fallback."""
 
     def __init__(self, cls: type, scalar: ScalarConverter, fallback: Converter) -> None:
+        # The container's class, which is ``list`` or ``dict``.
         self._cls = cls
+        # The classes of the items that need neither conversion nor checking.
         self._item_types = scalar.passthrough_types
+        # Whether floats are allowed too. They must be checked, because JSON has no NaN or infinity.
         self._has_floats = scalar.has_floats
         self._fallback = fallback
 
@@ -128,6 +138,7 @@ class FlatContainerConverter(Converter):
                 return False
             items = items.values()
         item_types = set(map(type, items))
+        # Floats need an extra check, because JSON cannot represent NaN or infinity.
         if float in item_types and self._has_floats:
             item_types.remove(float)
             return item_types <= self._item_types and all(map(math.isfinite, items))
@@ -220,6 +231,7 @@ def _is_alias(hint: Any) -> bool:
 
 
 def _alias_parameters(alias: Any) -> tuple[Any, ...]:
+    """Return the type variables of a ``type`` alias, such as ``(T,)`` for ``type Pair[T] = tuple[T, T]``."""
     parameters: tuple[Any, ...] = getattr(get_origin(alias) or alias, "__type_params__", ())
     return parameters
 
@@ -232,8 +244,10 @@ class _ConverterBuilder:
     """
 
     def __init__(self) -> None:
+        # Becomes true when a type turns out to contain itself.
         self.is_recursive = False
         self._self_type: Any = None  # The class that `Self` refers to.
+        # The names with which quoted types are resolved.
         self._namespace: dict[str, Any] = {}
         self._built: dict[tuple[int, str], Converter] = {}  # By class or alias, for types that may be recursive.
 
@@ -290,6 +304,8 @@ class _ConverterBuilder:
                 return ScalarConverter({cls})
             if cls in LEAF_CONVERTERS:
                 return LEAF_CONVERTERS[cls]
+            # ``_BUILDERS`` pairs a test for a kind of class, such as a dataclass or a mapping, with the method for that
+            # kind.
             build = next((build for matches, build in _BUILDERS if matches(cls)), None)
             if build is not None:
                 return self._build_once(hint, partial(build, self, hint, cls))
@@ -364,6 +380,7 @@ class _ConverterBuilder:
     def _build_fields(self, hint: Any, names: abc.Collection[str]) -> dict[str, Converter]:
         """Return a converter for each of the named fields that has a type hint."""
         converters = {}
+        # Within these fields, ``typing.Self`` means this class. The enclosing class is restored afterwards.
         outer_self_type, self._self_type = self._self_type, hint
         for name, type_ in field_types(hint).items():
             if name in names:
@@ -375,6 +392,7 @@ class _ConverterBuilder:
         return converters
 
     def build_named_tuple(self, hint: Any, cls: type) -> Converter:
+        """Return the converter for a named tuple, which is stored as an array. Untyped fields must be plain JSON."""
         names: tuple[str, ...] = cls._fields  # type: ignore[attr-defined]
         converters = self._build_fields(hint, names)
         args = [converters.get(name) or UntypedConverter() for name in names]
@@ -467,6 +485,8 @@ def _advice_for_type(cls: Any) -> str:
         for base, advice in _ADVICE_BY_CLASS:
             if issubclass(cls, base):
                 return advice
+        # ``model_dump`` identifies Pydantic's ``BaseModel``. Concrete enums and models are supported, and never get
+        # here.
         if issubclass(cls, enum.Enum) or inspect.isabstract(cls) or hasattr(cls, "model_dump"):
             return "It is a base class. Declare the possible concrete classes instead, as in `A | B`"
     return _DEFAULT_ADVICE

@@ -65,6 +65,7 @@ class WorkflowHandle(TaskHandle[R]):
         self._error_handlers = rescues  # The parameter is public, so it cannot be renamed to match.
 
     def __reduce__(self) -> Any:
+        """Pickle the handle like a task's handle, adding its class, its chain of tasks and its error handlers."""
         _factory, (owner, submitted) = super().__reduce__()
         return _handle_of, (type(self), owner, submitted, self.steps, self._error_handlers)
 
@@ -85,11 +86,13 @@ class WorkflowHandle(TaskHandle[R]):
             WaitTimeout: The last task did not finish within ``wait`` seconds.
         """
         self.app.client.cancel_many(self._ids_to_cancel(), grace=grace)
+        # The call above has cancelled the tasks. Repeating that for the last one is harmless, and waits for its state.
         return super().cancel(wait=wait, grace=grace)
 
     async def acancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
         """Cancel all of the workflow's unfinished tasks from a coroutine. See ``cancel``."""
         await self.app.ask("cancel_many", self._ids_to_cancel(), grace=grace)
+        # The call above has cancelled the tasks. Repeating that for the last one is harmless, and waits for its state.
         return await super().acancel(wait=wait, grace=grace)
 
     def _ids_to_cancel(self) -> list[str]:
@@ -127,6 +130,7 @@ class WorkflowHandle(TaskHandle[R]):
         self._raise_if_rejected()
         last_error: TqError | None = None
         is_retried = False
+        # A group's handle from ``app.group(id)`` has no chain, so the group itself is retried.
         for step in self.steps or [self]:
             try:
                 yield client_call(self.app, "retry", step.id, delay=0 if is_retried else delay)
@@ -153,15 +157,28 @@ class WorkflowHandle(TaskHandle[R]):
         return super().result(timeout)
 
     def result_here(self, timeout: float | None) -> R:
+        """Block the calling thread until the workflow has finished, and return its result.
+
+        Unlike ``result``, this never suspends a calling durable task, which therefore keeps its worker slot.
+        """
+        # This lets a worker warn if all of its slots are taken by tasks that wait for other tasks.
         with waiting_for_tasks():
             return run_effects(self._fetch_result(timeout))
 
     async def aresult_here(self, timeout: float | None) -> R:
+        """Wait in the calling coroutine until the workflow has finished, and return its result.
+
+        Unlike ``aresult``, this never suspends a calling durable task, which therefore keeps its worker slot.
+        """
+        # This lets a worker warn if all of its slots are taken by tasks that wait for other tasks.
         with waiting_for_tasks():
             return await arun_effects(self._fetch_result(timeout))
 
     def _fetch_result(self, timeout: float | None) -> Effects[R]:
-        """Wait for the last task or group, and return its result."""
+        """Wait for the workflow's last task or group, and return its result.
+
+        This generator yields its client calls, so that both blocking and async callers can perform them.
+        """
         self._raise_if_rejected()
         info = yield client_call(self.app, "wait", self.id, timeout)
         return (yield from self.result_from(info, timeout))
@@ -227,6 +244,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
         self.returns = returns
 
     def __reduce__(self) -> Any:
+        """Pickle the handle like a workflow's handle, but with its policy for failed members added."""
         factory, arguments = super().__reduce__()
         return factory, (*arguments, self._failed)
 
@@ -306,6 +324,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
 
     async def aretry_failed(self, *, delay: float = 0) -> str:
         """Retry the members that did not complete, from a coroutine. See ``retry_failed``."""
+        # Retrying a group retries only its failed members, so this is another name for ``aretry``.
         return await self.aretry(delay=delay)
 
     def result_from(self, info: TaskInfo, timeout: float | None = None) -> Effects[list[T]]:
@@ -334,6 +353,8 @@ class GroupHandle(WorkflowHandle[list[T]]):
         while True:
             page: Page = yield client_call(self.app, "group_members", group_id, limit=PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
+                # ``info.step`` marks a task that is not the last of a member's chain. An ``on_failure`` task ends with
+                # the reason ``UNNEEDED`` if nothing failed.
                 is_intermediate_task, is_unused_error_handler = info.step, info.reason == UNNEEDED
                 if is_intermediate_task or is_unused_error_handler:
                     continue
@@ -365,6 +386,8 @@ class GroupHandle(WorkflowHandle[list[T]]):
         while True:
             page: Page = yield client_call(self.app, "group_members", group or self.id, limit=PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
+                # A skipped member only reflects another failure. An unused ``on_failure`` task and a debounced task
+                # that a newer one replaced (``_NON_FAILURE_REASONS``) have not failed either.
                 if not info.ended or info.state in ("completed", "skipped") or info.reason in _NON_FAILURE_REASONS:
                     continue
                 if info.members is None:  # The failed member is a task.

@@ -52,6 +52,7 @@ class KeyExpiryMonitor:
             self._replica.log_time.now_ms() + limits.KEY_EXPIRY_WARNING_MS,
         )
         used_keys = [keys[id] for id in self._authenticator.last_used() if id in keys]
+        # ``ended_ms`` is set once a key has expired or was revoked.
         return [
             key
             for key in used_keys
@@ -74,7 +75,9 @@ class KeyExpiryMonitor:
         return warnings
 
     def statistics(self) -> dict[str, int]:
-        """Return whether API keys are required, how many clients have no key, and how many keys in use expire soon."""
+        """Return whether API keys are ``required``, how many clients are ``without`` a key, and how many keys in use
+        are ``ending`` soon.
+        """
         authenticator = self._authenticator
         return {
             "required": int(authenticator.is_required),

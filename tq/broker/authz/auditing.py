@@ -63,9 +63,11 @@ class Auditor:
     def record(
         self, requester: Requester, action: str, facts: Mapping[str, object], proceed: Callable[[], None]
     ) -> None:
-        """Record a change that is not a log command, then call ``proceed`` to start the change.
+        """Add an audit record for a change that is not itself a command in the Raft log, then call ``proceed`` to start
+        it.
 
         The record is written first because the change, such as a leadership transfer, may end this node's leadership.
+        If auditing is disabled, the change starts immediately.
         """
         if self._is_enabled():
             self._propose_note(requester, action, facts, proceed, error_code="")

@@ -32,7 +32,7 @@ def name_conflict() -> Conflict:
 
 
 def is_hidden_id(txn: ReadTxn, requester: Requester, id: bytes) -> bool:
-    """Return whether a task or group with this id exists in a hidden queue."""
+    """Return whether a task or group with this ID exists in a queue that the caller's API key may not see."""
     if requester.principal.queues.is_unrestricted:
         return False
     queues = queries.queues_of(txn, id)
@@ -42,10 +42,11 @@ def is_hidden_id(txn: ReadTxn, requester: Requester, id: bytes) -> bool:
 def find_conflicting_specs(
     txn: ReadTxn, requester: Requester, specs: Sequence[bytes], now_ms: int
 ) -> dict[int, TqError]:
-    """Return errors, by position, for the tasks whose id or unique key belongs to a hidden task.
+    """Return errors, by position, for the submitted tasks whose ID or unique key belongs to a hidden task.
 
-    Filtering the response is not enough. The state machine treats such a task as a duplicate, so its dependents in the
-    same request would depend on the hidden task and receive its result.
+    A task is hidden if it is in a queue that the caller's API key may not see. Removing it from the response is not
+    enough. The state machine treats the submitted task as a duplicate of the hidden one, so its dependents in the same
+    request would depend on the hidden task and receive its result.
     """
     return {
         position: name_conflict()
@@ -72,7 +73,8 @@ def find_orphans(
     unvisited = [tasks[position].id for position in rejected if position in tasks]
     while unvisited:
         parent = unvisited.pop()
-        # The error is None if a visible task with this ID already exists, which the dependents may then use.
+        # The result is a "not found" error for the parent's ID, or None if a task with that ID already exists and the
+        # caller may see it. The dependents may then depend on that task.
         error = next(iter(find_hidden_tasks(txn, requester, [parent]).values()), None)
         for position in dependents.pop(parent, ()):
             if error is not None and position not in rejected and position not in errors:

@@ -41,6 +41,7 @@ class AddressBook:
         # By member: the addresses that it announced, and those that the log had for it at that time.
         self._announced: dict[str, tuple[PeerEntry, tuple[str, ...]]] = {}
         self._subscribers: dict[Requester, None] = {}  # The clients that are notified when addresses change.
+        # Whether the cluster has ever had several voters. Clients receive this with the addresses.
         self._is_multi_node = False
         self.refresh()
 
@@ -64,6 +65,7 @@ class AddressBook:
         if self.own_entry is not None:  # This node's own addresses always come from its configuration.
             entries[self.own_entry.id] = self.own_entry
         previous_message = self._nodes_message()
+        # Update the lists in place, because other components hold references to them.
         self.nodes[:] = [entries[id] for id in ids if id in entries]
         self.peer_ids[:] = [id for id in ids if id != self._config.node.id]
         self.peer_voter_ids[:] = membership.peers
@@ -125,4 +127,5 @@ class AddressBook:
             requester.send(self._nodes_message())
 
     def _nodes_message(self) -> Nodes:
+        """Build the message that tells clients the nodes' addresses, and whether the cluster has several voters."""
         return Nodes([entry.client for entry in self.nodes], self._is_multi_node)

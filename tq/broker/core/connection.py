@@ -58,7 +58,11 @@ class ByteSink(Protocol):
 
 
 def _zero_clock() -> float:
-    """Return a constant time, for connections that need no time slice because their requests arrive one at a time."""
+    """Return a constant time. This is a connection's default clock for limiting how long its requests are handled in a
+    row.
+
+    With a constant time, that limit is never reached. It is not needed if requests arrive one at a time.
+    """
     return 0.0
 
 
@@ -74,7 +78,8 @@ class Connection:
     ) -> None:
         self.peer = peer
         self.origin = peer  # The socket's address. ``peer`` may become that of a proxied client.
-        self.principal = UNRESTRICTED  # Replaced during HELLO.
+        # The client's identity and permissions, which HELLO replaces with those of its API key.
+        self.principal = UNRESTRICTED
         self.protocol = protocol.BrokerConnection()
         self.is_closed = False
         self.is_handshaking = False  # Nothing can be sent until the TLS handshake has finished.
@@ -92,6 +97,7 @@ class Connection:
         self.admit: Callable[[], object] | None = None  # Called when HELLO succeeds. May raise Backpressure.
         self._sink = sink
         self._unflushed = unflushed  # The broker's ordered set of the connections that have output to write.
+        # Releases the leases of tasks whose reply never reached the worker.
         self._release_undelivered = release_undelivered
         self._unsent: deque[bytes | memoryview] = deque()
         self._unsent_bytes = 0
@@ -125,6 +131,7 @@ class Connection:
         if self.is_closed:
             return  # The client disconnected while its key was being checked.
         if self.admit is not None:
+            # The server sets this callback to enforce its connection limit.
             self.admit()
         self.send(reply)
 
@@ -147,6 +154,7 @@ class Connection:
 
         Large ``events`` are queued as a separate buffer, so that all subscribers share one copy.
         """
+        # ``LEAVING`` means that the connection is being shut down gracefully, during which events are still delivered.
         if self.protocol.state in (State.OPEN, State.LEAVING) and not self.is_closed:
             head = _EVENT_HEAD + cbor.dumps(subscription)
             if len(events) < SHARED_BUFFER_MIN_BYTES:
@@ -181,6 +189,8 @@ class Connection:
         """Reply to a worker's claim with the tasks that were leased to it (``grants``).
 
         The leases are tracked until the reply is written, so that they can be released if the connection closes first.
+
+        ``waits_ms`` tells how long each task had been ready, if the worker asked for that.
         """
         is_queued = self.send(ClaimReply(rid, index, grants, waits_ms))
         if grants and is_queued:

@@ -48,7 +48,8 @@ class Requester(Protocol):
         """Admit the client and send the reply to its HELLO. Raise Backpressure if the connection limit is reached."""
         ...
 
-    def send_error(self, rid: int | None, error: TqError) -> None: ...
+    def send_error(self, rid: int | None, error: TqError) -> None:
+        """Send an error in response to the request ``rid``. If that is None, it concerns the whole connection."""
 
     def close_with_error(self, error: TqError) -> None:
         """Send an error and close the connection."""
@@ -75,5 +76,7 @@ class Requester(Protocol):
 
         If the reply never leaves this node, for example because the connection closes, the leases are released so that
         other workers can claim the tasks.
+
+        ``waits_ms`` tells how long each task had been ready, if the worker asked for that.
         """
         ...

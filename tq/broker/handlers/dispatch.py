@@ -206,6 +206,7 @@ class Dispatcher:
             if self._router.is_removed and not isinstance(message, m.Hello):
                 # HELLO is exempt: older workers follow a redirect only after it.
                 raise self._router.not_leader_error()
+            # Reject a request whose text fields contain a secret, such as an API key.
             secret_scan.check_message(message)
             if requester.principal is not UNRESTRICTED:
                 self._authorizer.authorize(requester, message)

@@ -45,7 +45,9 @@ class KeyValueHandlers:
         self._replica = replica
         self._propose = propose
         self._deadlines = deadlines
+        # The reads that are waiting for a write to each key. The inner dicts are ordered sets.
         self._waiters_by_key: dict[str, dict[KeyWaiter, None]] = {}
+        # The number of waiting reads, and the total number of their keys. Both are limited.
         self._waiter_count = 0
         self._watched_key_count = 0
 
@@ -95,6 +97,7 @@ class KeyValueHandlers:
                 self._wake(waiter)
 
     def __len__(self) -> int:
+        """Return the number of reads that are waiting for a write."""
         return self._waiter_count
 
     # ---- waiting reads -----------------------------------------------------------------------------
@@ -187,16 +190,17 @@ class KeyValueHandlers:
         If the values exceed ``BATCH_BYTES_MAX``, only the first ones are sent. The reply carries the log index at which
         reading began. A value may be newer than that index, in which case the client's next read returns it again.
         """
-        index, size, cost = self._replica.applied_index, 0, 0
+        index, reply_bytes, bytes_since_yield = self._replica.applied_index, 0, 0
         values: list[bytes | None] = []
         for key in message.keys:
+            # This is ``(log index of the last write, value)``, or None if the key does not exist.
             stored = key_values.read(self._replica.txn, key)
             length = 0 if stored is None else len(stored[1])
-            size, cost = size + length, cost + length + KEY_COST_BYTES
-            if values and size > limits.BATCH_BYTES_MAX:
+            reply_bytes, bytes_since_yield = reply_bytes + length, bytes_since_yield + length + KEY_COST_BYTES
+            if values and reply_bytes > limits.BATCH_BYTES_MAX:
                 break
             values.append(None if stored is None else stored[1])
-            if cost >= CHUNK_BYTES:
-                cost = 0
+            if bytes_since_yield >= CHUNK_BYTES:
+                bytes_since_yield = 0
                 yield
         requester.send(m.ReadNotesReply(message.rid, index, values))

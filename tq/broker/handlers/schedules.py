@@ -56,6 +56,7 @@ class CronHandlers:
         change, arguments, name, rid = message.change, message.arguments, message.name, message.rid
         if change not in ARGUMENTS:
             raise Unsupported(f'this broker does not support the schedule operation "{change}"')
+        # Every operation accepts ``by``, which names the author of the change if the caller has no API key.
         if not arguments.keys() <= ARGUMENTS[change] | {"by"}:
             allowed = ", ".join(sorted(ARGUMENTS[change] | {"by"}))
             raise InvalidRequest.of("arguments", sorted(arguments), f"{change} accepts only {allowed}")
@@ -80,6 +81,7 @@ class CronHandlers:
 
     def declare(self, requester: Requester, message: m.DeclareCrons) -> None:
         """Declare a worker's schedules. An invalid schedule gets its own error and does not affect the others."""
+        # The generator runs in chunks, so that a long list does not block other clients.
         self._replica.chunked_replies.reply(requester, message.rid, self._validate_and_propose(requester, message))
 
     def _validate_and_propose(self, requester: Requester, message: m.DeclareCrons) -> Iterator[None]:
@@ -148,6 +150,8 @@ class CronHandlers:
                     del self._pending_queues[name]
             done(result, index)
 
+        # Propose first, so that nothing stays reserved if that raises. The result always arrives after this method
+        # returns.
         propose(on_applied)
         for name, queue in reservations:
             self._pending_queues.setdefault(name, []).append(queue)
@@ -169,6 +173,7 @@ class CronNameIndex:
         regularly during the rebuild, so that the broker can serve other clients.
         """
         machine = self._replica.machine
+        # ``cron_changes`` counts added and removed schedules. Installing a snapshot replaces the whole state machine.
         version = machine, machine.cron_changes
         if version != self._version:
             names: list[str] = []
@@ -216,6 +221,7 @@ def _validate_plan(fields: Mapping[str, Any], requester: Requester) -> ScheduleS
     """
     plan = ScheduleSpec.from_map(fields)
     _get_timetable(plan)  # Raises if the expression or the time zone is invalid.
+    # Reject a task that contains a secret, such as an API key, outside its payload.
     if secret_errors := secret_scan.check_specs([plan.task]):
         raise secret_errors[0]
     check_queues(requester, [parse(plan.task).queue])
@@ -236,6 +242,7 @@ def show_cron(txn: ReadTxn, schedule: Schedule, now_ms: int) -> dict[str, Any]:
 
 def _next_runs(schedule: Schedule, now_ms: int) -> Sequence[int]:
     """Return the next ``NEXT_RUNS_SHOWN`` run times. A paused or finished schedule has none."""
+    # After a change, ``is_next_known`` is false until the leader has computed ``next_ms``. None means no more runs.
     if schedule.paused is not None or (schedule.is_next_known and schedule.next_ms is None):
         return []
     try:

@@ -44,6 +44,7 @@ class MembershipManager:
         self._address_book = context.router.address_book
         self._reachable = context.router.reachable
         self._has_peer_listener = len(context.config.cluster.peers) > 1
+        # Wakes the broker's event loop.
         self._wake = context.wake
         self._log = context.log
         self._node_replacement = node_replacement
@@ -104,6 +105,7 @@ class MembershipManager:
             self._node_replacement.replace(name, incarnation, done)
             return
         self._check_no_change_pending()
+        # Only a limited number of such requests may be waiting to be committed.
         self._node_replacement.check_capacity()
         record = self._node.membership.records.get(name)
         if record is None:
@@ -136,11 +138,13 @@ class MembershipManager:
         self._check_no_change_pending()
         record = node.membership.records.get(name)
         if record is not None and record.state is not MemberState.LEAVING:
+            # Every node must run a version that supports membership changes.
             self._check_format()
             self._check_quorum_without(name)
             node.membership.plan([], [name], node.is_unavailable)  # Raises if the removal is not possible.
             _, index = node.remove_member(name)
             self._log.warning("removing node", peer=name, index=index)
+            # Wake the broker's event loop, so that it replicates the change without delay.
             self._wake()
         return {"members": node.membership.members}
 
@@ -211,6 +215,8 @@ class MembershipManager:
                 f"cluster.secret_file. Restart {self._node_id}, then run this command again"
             )
         request = self.join_requests.find(name)
+        # The node has not asked to join if its connections are rejected. Report a current rejection, or else an earlier
+        # one.
         if (rejection := self.rejections().get(name)) is not None and request is None:
             raise InvalidRequest(f"cannot add {name}: {rejection.text}")
         if (reason := self.last_rejection(name)) is not None and request is None:

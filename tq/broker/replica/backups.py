@@ -58,6 +58,7 @@ class BackupManager:
         self._random = context.random
         self._nodes = context.router.address_book.nodes
         self._applied_index = applied_index
+        # Creates a runner that executes a job outside the event loop.
         self._new_background = context.new_background
         self._free_bytes_min = context.config.limits.disk_free_min_bytes
         self._log = context.log
@@ -65,6 +66,7 @@ class BackupManager:
 
     @property
     def is_busy(self) -> bool:
+        """Whether any backup is being created or downloaded."""
         return bool(self._backups)
 
     def handle_request(self, requester: Requester, message: m.Backup) -> None:
@@ -88,7 +90,8 @@ class BackupManager:
         self._reply_not_ready(backup)
         backup.reader, backup.expires_ms = requester, now_ms + limits.BACKUP_KEEP_MS
         requester.on_close[backup] = lambda: self._on_reader_closed(backup, requester)
-        # The copy is not finished, so the request waits. The first request is answered now, to deliver the backup's ID.
+        # The file has no reader (``source``) until the copy is finished, so the request waits. The first request is
+        # answered now, to deliver the backup's ID.
         if backup.source is None:
             backup.pending_request = (message.rid, now_ms)
             if message.backup is None:
@@ -111,6 +114,8 @@ class BackupManager:
     def _create(self, index: int, *, includes_members: bool) -> Backup:
         """Register a new backup that must include the log up to ``index``. Raise Backpressure if too many are in
         progress.
+
+        ``includes_members`` means that the client also wants the list of the cluster's members.
         """
         if len(self._backups) >= limits.BACKUPS_MAX:
             raise Backpressure(
@@ -118,6 +123,7 @@ class BackupManager:
                 "limit. Try again later, or use another node",
                 retry_after=5,
             )
+        # Each backup gets its own runner, which copies the store without blocking the event loop.
         id, background = self._random.bytes(limits.ID_BYTES), self._new_background()
         backup = Backup(id, index, self._clock.monotonic_ms(), background, includes_members=includes_members)
         self._backups[backup.id] = backup
@@ -149,6 +155,8 @@ class BackupManager:
             elif self._store.checkpointed_index >= backup.index:
                 self._start_copy(backup)
             elif now_ms - backup.started_ms >= limits.CLAIM_WAIT_MS_MAX:
+                # The checkpoint has not reached the index. The time limit is the same as for a worker's request for
+                # tasks.
                 message = (
                     f"cannot create a backup: this node is lagging and did not apply log entry {backup.index} in "
                     "time. Use another node"
@@ -179,10 +187,13 @@ class BackupManager:
         """Tell a waiting reader that the backup is still being created, so that it asks again."""
         if backup.pending_request is not None and backup.reader is not None:
             (rid, _), backup.pending_request = backup.pending_request, None
+            # A size of None means "not ready", and the digest and the data are empty.
             backup.reader.send(m.BackupReply(rid, backup.index, backup.id, None, b"", b""))
 
     def _check_disk_space(self, extra_bytes: int) -> None:
-        """Raise LowDiskSpace if writing ``extra_bytes`` would take the disk below its watermark."""
+        """Raise LowDiskSpace if writing ``extra_bytes`` would leave less than the configured minimum of free disk
+        space.
+        """
         if self._disk.free_bytes() - extra_bytes < self._free_bytes_min:
             raise LowDiskSpace
 
@@ -214,6 +225,7 @@ class BackupManager:
             if not backup.background.poll():
                 return
         except CopyAborted:
+            # The copy took too long, or the store had to grow. The next tick starts another, up to a limit.
             self._remove_file(backup)
             if backup.copy_attempts >= COPY_ATTEMPTS_MAX:
                 error = BrokerUnavailable(
@@ -248,6 +260,7 @@ class BackupManager:
         members = None
         if backup.includes_members and not offset:
             members = [[node.id, node.peer, node.client] for node in self._nodes]
+        # ``source.id`` describes the whole file, so that the client can verify its download.
         backup.reader.send(m.BackupReply(rid, backup.index, backup.id, source.id.size, source.id.digest, data, members))
         if not data:
             backup.expires_ms = 0  # The reader has everything, so the next tick discards the backup.

@@ -82,6 +82,7 @@ class PubSub:
         self._with_backlog: OrderedDict[Subscriber, None] = OrderedDict()
         self._size = 0  # The total size of all buffered messages.
         self._publish_queues: dict[Requester, deque[m.Tell]] = {}  # Each publisher's unfinished requests.
+        # The total size of the messages in those requests.
         self._queued_bytes = 0
 
     def publish(self, requester: Requester, message: m.Tell) -> None:
@@ -131,6 +132,7 @@ class PubSub:
         if subscriber.messages or not message.wait_ms:
             self._reply(subscriber)
         else:
+            # The poll waits for a message. If the connection closes first, the subscriber has a while to poll again.
             requester.on_close[subscriber] = lambda: self._await_next_poll(subscriber)
             self._set_deadline(subscriber, message.wait_ms, self._reply)
 
@@ -171,7 +173,9 @@ class PubSub:
                 if target in self._by_topic:
                     positions_by_topic.setdefault(target, []).append(position)
         encoded = [(_message_size(item), cbor.dumps(item)) for item in items]
+        # ``chunk_cost`` estimates the work since the last yield, expressed in bytes.
         deliveries = chunk_cost = 0
+        # A subscriber may match several topics, but receives all of its messages the first time that it is met.
         served: set[bytes] = set()
         for target in positions_by_topic:
             for id in [subscriber.id for subscriber in self._by_topic.get(target, ())]:
@@ -205,6 +209,8 @@ class PubSub:
                 retry_after=1,
             )
         self._subscribers[subscriber.id] = subscriber
+        # A subscriber that is registered again with new topics still has buffered messages, which count toward the
+        # total.
         self._size += subscriber.size
         if subscriber.messages:
             self._with_backlog[subscriber] = None

@@ -72,16 +72,21 @@ class TaskStreams:
         following messages.
         """
         sources: dict[tuple[str, str], Source | None] = {}
-        keys: dict[tuple[str, str], StreamKey | None] = {}
+        tasks_by_message_key: dict[tuple[str, str], StreamKey | None] = {}
         for topic, message_key, data in message.words:  # ``words`` holds the published messages.
             if message_key.endswith(SOURCE_KEY_SUFFIX):
                 sources[topic, message_key.removesuffix(SOURCE_KEY_SUFFIX)] = Source.decode(data)
                 continue
-            if (topic, message_key) not in keys:
-                keys[topic, message_key] = self._find_task(topic, message_key)
-            if (key := keys[topic, message_key]) is not None:
-                self._append(key, data, sources.get((topic, message_key)))
-        reads = [read for key in keys.values() if key is not None for read in self._reads.get(key, ())]
+            if (topic, message_key) not in tasks_by_message_key:
+                tasks_by_message_key[topic, message_key] = self._find_task(topic, message_key)
+            if (stream_key := tasks_by_message_key[topic, message_key]) is not None:
+                self._append(stream_key, data, sources.get((topic, message_key)))
+        reads = [
+            read
+            for stream_key in tasks_by_message_key.values()
+            if stream_key is not None
+            for read in self._reads.get(stream_key, ())
+        ]
         if reads:
             self._chunked_replies.run_job(self._wake(reads))
 
@@ -93,6 +98,7 @@ class TaskStreams:
         """
         key = (message.queue, message.id)
         buffer = self._buffers.get(key)
+        # Wait only if the client's offset is exactly the newest one. Any other offset means new results or a gap.
         if not message.wait_ms or message.after != (0 if buffer is None else buffer.last):
             self._send(requester, message)
             return
@@ -133,6 +139,7 @@ class TaskStreams:
 
     def _append(self, key: StreamKey, data: bytes, source: Source | None) -> None:
         """Add a partial result to a task's buffer, and evict the oldest data if a size limit is exceeded."""
+        # The buffer is removed and inserted again, which keeps the buffers in the order of their last writes.
         buffer = self._buffers.pop(key, None)
         if buffer is None:
             # A listener may still have an offset from an evicted buffer or an earlier leader. New offsets start at the
@@ -149,6 +156,7 @@ class TaskStreams:
         while self._size > limits.STREAMS_TOTAL_BYTES_MAX:
             self._drop_oldest()
         if self._expiry is None:
+            # No timer for dropping idle buffers is running yet, so start it.
             self._expire()
 
     def _drop_oldest(self) -> None:
@@ -161,6 +169,7 @@ class TaskStreams:
         """Drop the streams that have been idle for too long, and schedule the next check."""
         self._expiry = None
         while self._buffers:
+            # The buffers are ordered by their last write, so the first one expires first.
             left_ms = self._written_ms[next(iter(self._buffers))] + limits.STREAM_KEEP_MS - self._clock.monotonic_ms()
             if left_ms > 0:
                 self._expiry = self._deadlines.call_later(left_ms, self._expire)
@@ -210,6 +219,7 @@ class TaskStreams:
         buffer = self._buffers.get((message.queue, message.id))
         if buffer is None:
             # A client that has an offset has seen a buffer that no longer exists, so report a gap.
+            # The reply's fields are the request ID, the last offset, "has a gap", "has more" and the entries.
             requester.send(m.ReadStreamReply(message.rid, 0, bool(message.after), False, []))
             return 0
         entries, last, has_gap = buffer.read(buffer.last if message.after is None else message.after)

@@ -69,6 +69,7 @@ class QueueSummaryCache:
         self._refresh_count = 0  # The number of refreshes that have started.
         # The latest summary. The initial one is empty, and counts as stale.
         self._summary = QueueSummary(generation=0, start_index=-1, created_ms=0, index=-1, rows=(), encoded_rows=())
+        # The generator of the refresh that is in progress, or None.
         self._refresh_job: Iterator[None] | None = None
 
     def get(self, min_index: int = 0) -> Generator[None, None, QueueSummary]:
@@ -137,6 +138,7 @@ class QueueSummaryCache:
         machine = self._machine
         for changed in changed_queues:
             self._queues.pop(self._names.pop(changed, None), None)
+        # With a current time of 0, each oldest task's age is computed as 0. The real ages are filled in below.
         for page in queries.queue_pages(self._applier.txn, 0, changed_queues):
             if self._applier.machine is not machine:
                 return  # The state machine was replaced during a yield, so the next refresh reads all queues.

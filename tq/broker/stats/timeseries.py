@@ -62,6 +62,7 @@ class _Ring:
 
     def __init__(self, first: int, steps: int) -> None:
         self.first = first
+        # One zeroed 4-byte counter for each series, such as "submitted", in each of the ``steps`` time steps.
         self.counts = array("I", bytes(4 * len(SERIES) * steps))
 
 
@@ -110,6 +111,7 @@ class _Resolution:
         return step % self.step_count * len(SERIES)
 
     def history_of(self, queue: int) -> NodeHistory | None:
+        """Return one queue's counts for each time step, or None if the queue has no ring buffer of its own."""
         ring = self.rings.get(queue)
         return None if ring is None else self._sum(ring.first, [ring])
 
@@ -194,6 +196,8 @@ class TimeSeries:
         A new queue gets its own ring buffers while fewer than ``QUEUES_MAX`` queues are tracked.
         """
         for (kind, queue), count in self._buffered.items():
+            # One of the ring buffers is that of the total. A new queue has missed no events, so it is tracked from time
+            # 0.
             if queue not in self._activity and len(self._resolutions[HOUR].rings) <= QUEUES_MAX:
                 self._track_queue(queue, 0)
             self._activity[queue] = self._activity.get(queue, 0) + count
@@ -209,6 +213,7 @@ class TimeSeries:
 
     def is_tracked(self, queue: int) -> bool:
         """Return whether a queue is one of the ``QUEUES_MAX`` queues that have their own time series."""
+        # A new queue gets its time series only when its buffered events are flushed.
         self._flush()
         return queue in self._resolutions[HOUR].rings
 
@@ -257,7 +262,8 @@ class TimeSeries:
         current_step = resolution.current_step
         if current_step is None:
             return {}
-        # The current step is unfinished, so add up the steps before it.
+        # The counts are kept per ten-second time step, in a ring buffer for each queue. The current step is unfinished,
+        # so add up the steps before it. A step's slot has one value for each series.
         offsets = [resolution.slot_offset(step) for step in range(current_step - LAST_MINUTE_STEPS, current_step)]
         reported_series = [SERIES.index(name) for name in ("submitted", "completed", "failed")]
         return {
@@ -274,6 +280,7 @@ class TimeSeries:
         It first halves the activity counts, so that recent events weigh more.
         """
         self._activity = {queue: count // 2 for queue, count in self._activity.items() if count > 1}
+        # Each queue with its own series has a ring buffer. ``TOTAL`` is the key of the buffer for all queues together.
         tracked = self._resolutions[DAY].rings.keys() - {TOTAL}
         untracked = self._activity.keys() - tracked
         if not untracked:
@@ -329,6 +336,7 @@ def _merge_last_minute(nodes: Sequence[NodeHistory]) -> dict[str, list[int]]:
     """Merge the last-minute counts by queue name, taking the highest value that any node reports."""
     merged: dict[str, list[int]] = {}
     for history in nodes:
+        # ``lately`` has each queue's submitted, completed and failed counts.
         for name, counts in history.get("lately", {}).items():
             merged[name] = [max(pair) for pair in zip(counts, merged.get(name, counts), strict=True)]
     return merged

@@ -113,6 +113,7 @@ def add(
 
         def is_done(plan: Plan, status: ClusterStatus) -> bool:
             is_listed = set(change.nodes) <= set(plan["members"]) and voters <= set(plan["voters"])
+            # ``plan["steps"]`` lists the changes of the voter set that are still to come.
             return is_listed and not plan["steps"] and all(_is_usable(plan, status, node) for node in must_run)
 
         plan, status = change.wait_until(is_done)
@@ -262,6 +263,7 @@ class MembershipCommand:
             fail("the cluster continues the change. `tq cluster-status` shows its progress", EXIT_INTERRUPTED)
 
     def _fetch_status(self) -> ClusterStatus:
+        """Fetch the cluster's status, and fill in any fields that older brokers omit."""
         return normalize_status(self._client.cluster_status())
 
     def _retry(self, request: Callable[[], Any]) -> Any:
@@ -308,6 +310,7 @@ def _is_usable(plan: Plan, status: ClusterStatus, name: str) -> bool:
 
 
 def _list_leaving(status: ClusterStatus) -> list[str]:
+    """Return the IDs of the members that are being removed. ``standing`` is a node's membership status."""
     return [node["id"] for node in status["nodes"] if node["standing"] == MembershipStatus.LEAVES]
 
 
@@ -328,6 +331,7 @@ def _list_future_voters(plan: Plan) -> list[str]:
 def _describe_progress(plan: Plan, status: ClusterStatus) -> str:
     """Describe what the change is waiting for, as in ``broker4: has 1.2 of 3.4 GiB, about 2 min left``."""
     nodes = [] if get_removed_responder(status) else status["nodes"]
+    # ``node["copy"]`` has the progress of a node that is still copying the cluster's data.
     obstacles = [f"{node['id']}: {describe_copy_progress(node)}" for node in nodes if node["copy"]]
     obstacles += [f"{node['id']} cannot be reached: {format_reason(node['reason'])}" for node in nodes if is_down(node)]
     if obstacles:

@@ -52,9 +52,11 @@ KeyFile = Annotated[
 
 
 def register(app: typer.Typer) -> None:
+    """Add ``tq keys`` with its subcommands, and ``tq audit``, to the application."""
     group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
     group.callback()(keys)
     group.command("list", hidden=True)(keys)
+    # ``create`` registers a key with the cluster, whereas ``new`` only writes an admin key to a file.
     group.command("create")(create)
     group.command("new")(new)
     group.command("rotate")(rotate)

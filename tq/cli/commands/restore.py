@@ -80,6 +80,7 @@ def restore(
             f"{non_directories[0]} is not a directory. Pass either one backup file, or one or more data directories",
             EXIT_USAGE,
         )
+    # A directory needs no stream. If this runs as root, the files are written as the data directory's owner.
     with nullcontext() if files[0].is_dir() else open_backup(files[0]) as stream, as_owner(data_dir):
         disk = open_disk(data_dir, may_be_remote=settings.storage.remote_disk == "allow")
         try:
@@ -89,6 +90,7 @@ def restore(
                 f"cannot access {error.filename or disk.root}: {error.strerror or error}. Nothing was restored"
             ) from error
         finally:
+            # Opening the data directory locked it against other processes.
             disk.unlock()
     _print_summary(restored, settings)
 

@@ -308,6 +308,7 @@ def _validate_against_app(app: str, type: str, payload: bytes, content_type: str
     task = tasks[type]
     definition = task.definition
     try:
+        # Decode the payload and match it to the function's parameters, as a worker would. Only errors matter here.
         definition.parameters.unbind(definition.codec.decode(payload, content_type, definition.hints))
     except InvalidRequest as error:
         # Drop the guess about the cause, which is meant for workers.

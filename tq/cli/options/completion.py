@@ -66,6 +66,7 @@ def describe_unknown_queue(client: Any, queue: str) -> str:
         if name == queue:
             return ""
         known_names.add(name)
+    # This can only be the default queue, which needs no warning even if it is unused.
     if queue in known_names:
         return ""
     similar = find_closest(queue, known_names)

@@ -123,6 +123,7 @@ def _describe_json_error(data: bytes) -> str:
     except UnicodeDecodeError as error:
         return f"is not valid UTF-8 (at byte {error.start + 1})"
     except json.JSONDecodeError as error:
+        # Name a character that only looks like ASCII, such as a typographic quote, because it is hard to spot.
         if character := find_confusable(data.decode()[error.pos : error.pos + 1]):
             return f"is not valid JSON (it contains {character})"
         return f"is not valid JSON ({error.msg}, line {error.lineno}, column {error.colno})"

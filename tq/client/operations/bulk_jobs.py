@@ -161,12 +161,14 @@ class BulkOperations(BaseOperations):
         # The preview of a cancellation also asks the broker to count the compensations (undos) that would run. Brokers
         # of 0.2.0 reject that option, so the request is then sent again without it.
         for counts_undos in [True, False] if verb == "cancel" else [False]:
+            # ``bind_request`` captures this iteration's ``counts_undos``, and passes it to the function as ``flag``.
             make = bind_request(counts_undos, lambda rid, flag: m.DryRun(rid, verb, wire_filter, max_tasks, flag))
             try:
                 reply = yield from self.request(make, m.DryRunReply, timeout)
             except Unsupported:
                 continue
             tasks = tuple([decode.task_info(row, reply.index) for row in reply.tasks])
+            # ``is_whole`` is false if the broker ran out of time, in which case the count is a lower bound.
             return DryRun(verb, reply.count, not reply.is_whole, tasks, reply.as_of_ms / 1000, reply.undos)
         # Brokers of 0.1.0 have no dry run at all, so the client counts the matching tasks itself.
         return (yield from legacy_jobs.count_matching(self, verb, wire_filter, max_tasks))
@@ -184,6 +186,8 @@ class BulkOperations(BaseOperations):
         while True:
 
             def make(rid: int, cursor: bytes | None = cursor) -> m.Message:
+                # None requests all jobs instead of one. The index makes the reply at least as recent as this client's
+                # last one.
                 return m.Jobs(rid, None, cursor, self.read_index())
 
             reply = yield from self.request(make, m.JobsReply, timeout)
@@ -252,6 +256,7 @@ class BulkOperations(BaseOperations):
                 f"{verb}_where({names}) would {verb} every task, because all of its filters are None. If you intend "
                 f"that, call `{verb}_where()` without filters."
             )
+        # ``as_of`` is a cutoff time, which excludes the tasks that came to match after a preview.
         as_of_ms = None if as_of is None else absolute_ms("as_of", as_of)
         job_id = self.new_id()
         deadline_ms = None if timeout is None else self.deadline_ms(timeout)

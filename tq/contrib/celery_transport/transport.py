@@ -61,7 +61,8 @@ _STATE: Final = virtual.BrokerState()
 """The exchanges and bindings that this process has declared on any connection."""
 
 
-def _do_nothing() -> None: ...
+def _do_nothing() -> None:
+    """Do nothing. A timer calls this function only to wake the event loop."""
 
 
 def _build_url(connection: Any) -> str:
@@ -105,6 +106,7 @@ class Transport(virtual.Transport):
         client.info = self._get_redacted_info  # kombu's own description of the connection would reveal the API key.
         self.priorities = options.get("priorities", "rabbitmq")
         self.state = _STATE  # All connections of this process share their declared exchanges and bindings.
+        # Background threads put received tasks, broadcast messages and errors here, for ``drain_events`` to deliver.
         self.inbox: Inbox[tuple[Channel, list[Delivery] | tuple[str, bytes] | TqError]] = Inbox()
         self.subscribers: dict[str, Subscriber] = {}
         # The transient queues that were closed most recently, which kombu may ask to delete again.
@@ -131,6 +133,7 @@ class Transport(virtual.Transport):
             self._process_state = (
                 pid,
                 tq_client,
+                # The publisher works on a background thread, and has its own ``Bindings`` object.
                 Publisher(tq_client, partial(self._copy_to_durable_queues, tq_client, Bindings(tq_client))),
                 Bindings(tq_client),
             )
@@ -143,6 +146,7 @@ class Transport(virtual.Transport):
         queue, such as an event archive, receives it as a tq task instead.
         """
         exchange, routing_key, data = message
+        # The default exchange, whose name is empty, has no stored bindings.
         for queue in bindings.find_queues(exchange, routing_key) if exchange else ():
             tq.submit_spec(self.build_task_spec(queue, decode_message(data)))
 
@@ -152,6 +156,7 @@ class Transport(virtual.Transport):
         If no broker is reachable, kombu reconnects next. The time of the failure is recorded so that
         ``establish_connection`` then uses a short timeout.
         """
+        # This property can return different clients, so keep the one whose failure is recorded below.
         tq_client = self.tq
         try:
             tq_client.submit_spec(task)
@@ -164,6 +169,7 @@ class Transport(virtual.Transport):
 
         ``is_id_taken`` means that another message already has Celery's ID, so the task gets a different one.
         """
+        # A queue that this process has not declared is treated as an ordinary durable queue.
         return DECLARED_QUEUES.get(queue, DURABLE_QUEUE).apply_ttl(
             build_task_spec(queue, message, self.priorities, is_id_taken=is_id_taken)
         )
@@ -181,6 +187,9 @@ class Transport(virtual.Transport):
         )
 
     def create_client(self) -> Client:
+        """Return a new tq client with this connection's URL, options and TLS settings. ``self.client`` is kombu's
+        object.
+        """
         return create_client(self._url, self.client.transport_options, self.client.ssl)
 
     @property
@@ -195,6 +204,7 @@ class Transport(virtual.Transport):
 
     def _get_redacted_info(self) -> dict[str, Any]:
         """Describe the connection without secrets, because anyone who may inspect a worker can read this."""
+        # This method replaces the connection's own ``info``, so the original is called through the class.
         info: dict[str, Any] = type(self.client).info(self.client)
         options = {name: value for name, value in self.client.transport_options.items() if name in PUBLIC_OPTIONS}
         info.update(hostname=redact_url(self._url), userid=None, password=None, alternates=[], ssl=bool(info["ssl"]))
@@ -287,7 +297,9 @@ class Transport(virtual.Transport):
         channel.deliver(item)
 
     def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
+        """Make Celery's event loop call ``on_readable`` whenever a received message is waiting in the inbox."""
         loop.add_reader(self.inbox.descriptor, self.on_readable, connection, loop)
+        # A loop that runs in a thread notices a stop request only when it wakes, so wake it regularly.
         self._wakeup_timer = loop.call_repeatedly(WAKEUP_INTERVAL_S, _do_nothing)
 
     def unregister_from_event_loop(self, connection: Transport, loop: Any) -> None:

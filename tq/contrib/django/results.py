@@ -31,6 +31,8 @@ def build_task_result(info: TaskInfo, alias: str) -> Any:
     """Build the ``TaskResult`` of a task.
 
     Raises TaskResultDoesNotExist if the task is not a Django task, or if its return value has expired.
+
+    ``alias`` is the name of the backend in Django's ``TASKS`` setting.
     """
     task = find_task(info.type)
     if task is None:
@@ -68,6 +70,7 @@ def build_task_result(info: TaskInfo, alias: str) -> Any:
         errors=_build_errors(info, status),
         worker_ids=workers,
     )
+    # ``TaskResult`` is frozen, and its constructor does not accept the return value.
     set_frozen_fields(result, _return_value=json.loads(info.result) if info.result else None)
     return result
 
@@ -78,6 +81,7 @@ def get_enqueue_time(id: str) -> datetime | None:
     Using the ID gives the submitter, the worker and later readers the same time.
     """
     number = uuid.UUID(id)
+    # The top 48 of the UUID's 128 bits are the Unix time in milliseconds.
     return to_datetime((number.int >> 80) / 1000) if number.version == 7 else None
 
 
@@ -92,6 +96,7 @@ def to_datetime(epoch: float | None) -> datetime | None:
 def _build_errors(info: TaskInfo, status: Any) -> list[Any]:
     """Return the errors of all attempts. A failed task that raised nothing gets an error for its final state."""
     errors = [_build_error(*attempt.error[:3]) for attempt in info.history if attempt.error]
+    # A cancelled, expired or skipped task (``ERRORS_BY_STATE``) always gets such an error, even after failed attempts.
     if status == Status.FAILED and (info.state in ERRORS_BY_STATE or not errors):
         description = f"{info.state}: {info.reason}" if info.reason else info.state
         errors.append(

@@ -53,6 +53,7 @@ def build_timeout_parameter(parameters: Mapping[str, Any]) -> dict[str, int]:
 
 
 def has_notify_trigger(database: Database) -> bool:
+    """Return whether the outbox table has the trigger that notifies the relay of new rows, and it is not disabled."""
     query = "SELECT 1 FROM pg_trigger WHERE tgrelid = 'tq_outbox'::regclass AND tgname = 'tq_outbox_notify'"
     return bool(database.run(f"{query} AND tgenabled <> 'D'"))
 
@@ -73,6 +74,7 @@ class Watchdog:
         self._lock = threading.Lock()
         # When the running statement times out, or None if none is running.
         self._deadline_ms: int | None = None
+        # Whether the socket was shut down because the current statement timed out.
         self._has_fired = False
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
@@ -157,6 +159,7 @@ def _parse(driver: Any, url: str) -> dict[str, str]:
     parameters: dict[str, str] | None = None
     with suppress(driver.Error, ValueError):  # These errors quote the address, so they must not even be chained.
         parameters = parse(url)
+    # An unescaped delimiter in the password can make libpq read part of it as another parameter (``is_misparsed``).
     if parameters is None or not url.startswith("postgresql://") or redact_urls.is_misparsed(parameters):
         raise ConfigError(
             "the PostgreSQL address is invalid (it is not shown, because it may contain a password). Use "
@@ -202,6 +205,7 @@ class Postgresql(Database):
         """
         if self._connection is None:
             self._connection = self._connect()
+        # The watchdog shuts down the socket if the statement takes too long.
         with self._watchdog.watching(self.errors), self._connection.cursor() as cursor:
             return execute(cursor, sql, values)
 
@@ -209,6 +213,7 @@ class Postgresql(Database):
         return isolated_transaction(self)
 
     def read_only(self) -> AbstractContextManager[None]:
+        """Return a transaction for reading. On PostgreSQL, it is the same as a transaction for writing."""
         return isolated_transaction(self)
 
     def redact(self, text: str) -> str:

@@ -41,9 +41,13 @@ class StepBackend(DurableOperationBackend[Any]):
         return _BoundOperation(operation, self._runs)
 
     def config_for_tool(self, operation: DurableOperation[Any, Any, Any], *, tool: object, tool_name: str) -> Any:
+        """Return an empty configuration, because tq's steps have no per-tool settings."""
         return {}
 
     def registrations(self) -> Sequence[Callable[..., object]]:
+        """Return nothing to register. Pydantic AI asks for this because other engines must declare their steps in
+        advance.
+        """
         return ()
 
 
@@ -83,7 +87,8 @@ class _BoundOperation:
         run = self._runs.get(ctx)
         step: AsyncStep[[], Any] = AsyncStep(request, key, name=name, second_key=run.position(ctx, "model"))
         stored = await step()
-        # If this was the run's first request, its step key identifies the run from now on, instead of the prompt.
+        # The step has just left its key in ``PREVIOUS_STEP_KEY``. If this was the run's first request, that key
+        # identifies the run from now on, instead of the prompt.
         run.anchor(PREVIOUS_STEP_KEY.get())
         return records.unpack_response(stored, is_streamed=is_streamed)
 
@@ -130,6 +135,7 @@ class _BoundOperation:
         step: AsyncStep[[], Any] = AsyncStep(call_as_durable_unit, lambda: key, name=name, second_key=position)
         stored = await (record_if_no_nested_operations(step, call) if is_output and is_ordinary_task else step())
         payload = records.unpack_tool_result(stored)
+        # If the tool has not run, the result was replayed, so add the token usage that was stored with it.
         if (usage := payload.pop("usage", None)) is not None and not has_run:
             ctx.usage.incr(records.CODEC.load(RunUsage, usage))
         return payload
@@ -138,8 +144,8 @@ class _BoundOperation:
         """Run an operation that is neither a model request nor a tool call as a durable step, or replay its result.
 
         This covers capability operations, workspace calls, token counts, compactions and cancellations. A replay looks
-        the step up by its position in the agent run and its arguments, and falls back to only the position
-        (``second_key``).
+        the step up by its main key, which is its position in the agent run plus its arguments. If the arguments have
+        changed, the replay falls back to only the position (``second_key``).
         """
         operation_id, ctx = self.operation.operation_id, params.run_context
         if isinstance(operation_id, CapabilityOperationId):

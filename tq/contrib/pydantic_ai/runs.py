@@ -46,8 +46,10 @@ def keep_previous_step() -> Iterator[None]:
     """Run the block's steps without letting them affect the keys of later steps.
 
     A replay finds a stored step by its key. The key of a sleep, or of a step without arguments, is derived from the key
-    of the previous step. tq 0.3.0 did not record some operations as steps. If they now counted as the previous step,
-    later keys would differ from those in histories that 0.3.0 wrote.
+    of the previous step, which each step leaves in ``PREVIOUS_STEP_KEY``. That variable is restored after the block.
+
+    This is for operations that tq 0.3.0 did not record as steps. If they now counted as the previous step, later keys
+    would differ from those in histories that 0.3.0 wrote.
     """
     previous = PREVIOUS_STEP_KEY.get()
     try:
@@ -57,7 +59,11 @@ def keep_previous_step() -> Iterator[None]:
 
 
 def describe(value: object) -> Any:
-    """Return a value as JSON for a step's key, without volatile fields. Unknown objects count as their class."""
+    """Convert a value to JSON for use in a step's key, by which a replay finds the stored step.
+
+    Fields that differ on each replay, such as timestamps, are removed. An object that Pydantic cannot serialize is
+    represented by its class name.
+    """
     return strip_volatile_fields(_ANY.dump_python(value, mode="json", fallback=lambda item: type(item).__qualname__))
 
 
@@ -114,11 +120,20 @@ class Run:
         return _hash_position(self.first_request_key or self.identity, ctx, kind)
 
     def unanchored_position(self, ctx: RunContext[Any], kind: str) -> bytes:
-        """Return a position that does not depend on whether the run's first model request has been answered."""
+        """Return a hash of this agent run and of the point that it has reached, for an operation of the given ``kind``.
+
+        Unlike ``position``, this always uses the run's original identity, so the result is the same before and after
+        the run's first model request is answered.
+        """
         return _hash_position(self.identity, ctx, kind)
 
 
 def _hash_position(run_key: bytes, ctx: RunContext[Any], kind: str) -> bytes:
+    """Return a hash that identifies one place in an agent run.
+
+    It combines the run's identity (``run_key``), the kind of operation, the number of the agent's step, and the ID of
+    the current tool call, if any.
+    """
     return digest(run_key, dump_canonical_json([kind, ctx.run_step, ctx.tool_call_id]))
 
 
@@ -126,7 +141,9 @@ class Runs:
     """The runs of the agents that share one ``Steps`` object."""
 
     def __init__(self, key: RunKey | None) -> None:
+        # The user's ``key`` option, which identifies a run instead of its prompt, or None.
         self._key = key
+        # The runs in progress, by the identity of their task's context and Pydantic AI's run ID.
         self._active: dict[tuple[int, str | None], Run] = {}
 
     @contextmanager
@@ -141,6 +158,7 @@ class Runs:
             yield
             return
         run = self._create(ctx)
+        # ``count_call`` returns how many runs with this identity the task has started before.
         run.identity = occurrence_key(run.identity, context.ensure_step_log().count_call(run.identity, None))
         key = (id(context), ctx.run_id)
         self._active[key] = run
@@ -174,5 +192,6 @@ class Runs:
         else:
             value = describe([item.data if isinstance(item, BinaryContent) else item for item in ctx.prompt])
         subject = digest(dump_canonical_json(value))
-        name = ctx.agent.name if ctx.agent is not None else None
-        return Run(subject, digest(b"agent\0", subject, dump_canonical_json(name)), self._key is not None)
+        agent_name = ctx.agent.name if ctx.agent is not None else None
+        # The arguments are the subject, the identity, and whether the user gave a key.
+        return Run(subject, digest(b"agent\0", subject, dump_canonical_json(agent_name)), self._key is not None)

@@ -90,6 +90,7 @@ def _reset_to_snapshot(disk: Disk, random: Random, index: int, term: int) -> Non
         terms.close()
     if is_log_past_snapshot(disk, paths, index, term):
         return
+    # Delete the newest segment first, so that a crash in between leaves a log without gaps.
     for name in reversed(names):
         if name.endswith((SEGMENT_SUFFIX, TEMPORARY_SUFFIX)):
             disk.remove(f"{DIRECTORY}/{name}")
@@ -131,6 +132,7 @@ def is_log_past_snapshot(disk: Disk, paths: list[str], index: int, term: int) ->
         return False
     finally:
         file.close()
+    # ``scan.terms`` has the first index of each term, so the last item of this list is the term of entry ``index``.
     terms = [scan.header.base_term, *(run_term for first_index, run_term in scan.terms if first_index <= index)]
     return scan.last_index >= index and terms[-1] == term
 
@@ -152,6 +154,7 @@ def _open(disk: Disk, random: Random, applied_index: int, segment_bytes: int, ta
         raise DataDamaged(
             describe_corruption(DIRECTORY, 0, "both files that store the term and vote are missing or corrupt")
         )
+    # Collect ``(first index, term)`` for each stretch of entries that have the same term.
     term_runs = [(scans[0].header.base_index, scans[0].header.base_term)]
     for scan in scans:
         term_runs += scan.terms
@@ -193,6 +196,7 @@ def _create(
         terms = TermStore.create(disk, DIRECTORY)
         disk.sync_directory(DIRECTORY)  # the term files must be durable before any segment exists
     segment = new_segment(disk, random, FIRST_BASE_INDEX, 0)
+    # The log's terms are kept as ``(first index, term)`` pairs. An empty log has only term 0.
     term_runs = [(FIRST_BASE_INDEX, 0)]
     journal = Journal(disk, random, terms, [segment], term_runs, FIRST_BASE_INDEX, segment_bytes, tail_bytes_max)
     journal.membership = MembershipHistory(disk, load_voter_lists(disk), [])  # an added node already has a list

@@ -38,7 +38,11 @@ class RejectedPeer:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the directory has no data. A restored directory has no cluster yet, but has a log index."""
+        """Whether the peer's data directory is empty.
+
+        A missing cluster ID does not prove that. A directory that was restored from a backup has none yet either, but
+        it has a log index (``admitted_index``).
+        """
         return self.ident.cluster_id is None and not self.ident.admitted_index
 
     @property
@@ -73,7 +77,9 @@ class RejectedPeers:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        # The recent rejections by node ID. They expire when the peer stops trying.
         self._by_node: dict[str, RejectedPeer] = {}
+        # The reason for each node's latest rejection. It does not expire, and is used only in messages.
         self._last_reasons: dict[str, str] = {}
 
     def current(self) -> dict[str, RejectedPeer]:
@@ -104,12 +110,14 @@ class RejectedPeers:
                 directory. None if there is no such connection.
         """
         self._last_reasons[ident.node_id] = reason
+        # Limit the memory that unknown peers can use, by forgetting the oldest reason.
         if len(self._last_reasons) > NODES_MAX:
             del self._last_reasons[next(iter(self._last_reasons))]
         rejections, now_ms = self.current(), self._clock.monotonic_ms()
         rejection = rejections.get(ident.node_id)
         if rejection is None and len(rejections) >= NODES_MAX:
             return
+        # An incarnation identifies one data directory. A different directory starts a new series of rejections.
         if rejection is None or rejection.ident.incarnation != ident.incarnation:
             rejection = rejections[ident.node_id] = RejectedPeer(ident, reason, now_ms, now_ms)
         rejection.ident, rejection.reason, rejection.last_ms = ident, reason, now_ms
@@ -121,9 +129,9 @@ class RejectedPeers:
         """Forget that a node was being rejected, now that a connection from it has been accepted."""
         self._last_reasons.pop(ident.node_id, None)
         rejection = self._by_node.get(ident.node_id)
-        # A peer that runs on an older copy of its data directory is accepted at first. It is rejected only when it
-        # sends its rollback tokens, which reveal the copy. So keep the rejection until the tokens have been checked,
-        # unless the peer now has a different directory (incarnation).
+        # A peer that runs on an older copy of its data directory is accepted at first. It then sends its rollback
+        # tokens, values stored in the directory that reveal an outdated copy, and is rejected only then. So keep the
+        # rejection until the tokens have been checked, unless the peer now has a different directory (incarnation).
         if rejection is not None and (
             ident.rollback_tokens is not None or ident.incarnation != rejection.ident.incarnation
         ):

@@ -65,6 +65,7 @@ class SocketStream:
     def send_now(self, data: bytes) -> int:
         """Send as much of ``data`` as possible without blocking, and return the number of bytes sent."""
         try:
+            # ``_channel`` is the TLS wrapper if the connection is encrypted, and otherwise the socket itself.
             return self._channel.send(data)
         except (BlockingIOError, InterruptedError):
             return 0
@@ -97,6 +98,7 @@ class SocketStream:
                 continue
 
     async def aclose(self) -> None:
+        """Close the socket unless it is already closed, and wake the trio tasks that are waiting on it."""
         if self._socket.fileno() >= 0:
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()

@@ -31,6 +31,7 @@ def check_replay(
     store = MemoryStore()
     machine = StateMachine(store.txn, settings)
     for entry in entries:
+        # Raft's own entries, such as a new leader's first one, have no commands for the state machine.
         if entry.data:
             machine.apply(entry.index, entry.data)
         for read in by_index.pop(entry.index, ()):
@@ -52,6 +53,7 @@ def check_replay(
 def _read_task(store: MemoryStore, id: bytes) -> StateAndFence:
     """Return a task's state and fencing token, or (None, 0) if the task does not exist."""
     try:
+        # The 0 requests none of the task's optional parts, such as its payload.
         task = queries.get_task(store.txn, id, 0)
     except NotFound:
         return None, 0

@@ -69,6 +69,7 @@ class WaitGenerator:
             promise = Spec(random.bytes(16), TYPES[random.below(3)], b"?", SCHEDULE_QUEUE, promise=True)
             workload.promises.append(promise)
             workload.ids.append(promise.id)
+        # No worker takes a promise, so it is exempt from the check that tasks start in queue order.
         row = submission_row(promise, "?", is_order_exempt=True)
         workload.recorder.call(self._worker.name, "submit", tasks=[row])
         workload.recorder.call(self._worker.name, "cancel", ids=[promise.id.hex()])
@@ -110,6 +111,8 @@ class PromiseCompleter(Actor):
         self._completion_count += 1
         text = f"{self.name}-{self._completion_count}"
         is_success = is_draining or self.chance(80)
+        # ``result`` is sent to the broker. ``item`` describes the same outcome for the checkers, like a worker's
+        # report, except that a promise has no fencing token.
         result = [COMPLETE, ["text/plain", text.encode()]] if is_success else [FAIL, ["E", text, ""]]
         item = [promise.id.hex(), NO_FENCE, "complete" if is_success else "fail", text if is_success else None]
         history_key = self.workload.recorder.call(self.name, "report", items=[item])

@@ -67,7 +67,8 @@ class Worker(Actor):
         self._session_count = 0
         self._session: bytes | None = None
         self._is_opening = False
-        self._accepts_all_types = False  # Whether the session accepts all task types, as the drain requires
+        # Whether the session accepts all task types, which it must at the end of the run
+        self._accepts_all_types = False
         self._claim_number = 0  # The sequence number of the session's latest request for tasks.
         self._claim: PendingClaim | None = None  # The request for tasks that has no successful reply yet.
         self._is_claim_in_flight = False
@@ -106,6 +107,7 @@ class Worker(Actor):
         if self.chance(6):
             self._send_checkpoint()
         if self.workload.uses_advanced_features and self.chance(25):
+            # Send random step records for the running attempts, as a durable task would.
             self._steps.add(self._session, list(self._held))
         if not self._is_claim_in_flight and (self._claim is not None or len(self._held) < self._slots):
             self._send_claim()
@@ -141,6 +143,7 @@ class Worker(Actor):
         self._is_opening = True
         self._session_count += 1
         session = self.random.bytes(16)
+        # A worker announces each optional capability (``Feature``) as if it were a task type.
         all_types = [*TYPES, *Feature] if self.workload.uses_advanced_features else [*TYPES]
         types = all_types if self.chance(70) else [TYPES[self.random.below(3)]]
         if self.workload.is_draining:
@@ -218,6 +221,7 @@ class Worker(Actor):
             if self.chance(40):
                 slots = self.random.below(n + 1)
                 n += self.random.below(2 * self._slots)
+            # Record the request in the history that the checkers verify. The key later links the response to it.
             history_key = self.workload.recorder.call(self.name, "claim")
             self._claim = PendingClaim(
                 history_key, self._claim_number, n, 0 if self.chance(20) else self.random.below(WAIT_MS_MAX), slots
@@ -262,7 +266,11 @@ class Worker(Actor):
     def _fetch_inputs(
         self, session: bytes, id: bytes, fence: int, fetched: list[Any], rows: list[Any], cursor: Any
     ) -> None:
-        """Add a page of input results and request the next page. Record all inputs after the last page."""
+        """Collect an attempt's inputs, which are the results of the tasks that it depends on, page by page.
+
+        ``fetched`` has the earlier pages, ``rows`` is the latest one, and ``cursor`` is the position of the next one.
+        After the last page, all inputs are recorded for the simulation's checkers.
+        """
         fetched = fetched + rows
         if cursor is None:
             recorded_rows = [
@@ -396,6 +404,7 @@ class Worker(Actor):
                 body = ["text/plain", text.encode()]
             elif outcome is Outcome.FAIL:
                 is_fatal = self.workload.uses_advanced_features and fence % 3 == 0
+                # The fields are the error (type, message and traceback), whether it is permanent, and a retry delay.
                 body = [["E", "asked to fail", ""], is_fatal, None]
             elif outcome is Outcome.SNOOZE:
                 body = SNOOZE_MS

@@ -59,7 +59,10 @@ def claim(ctx: ApplyContext, command: Claim) -> list[Grant] | TqError:
 
 
 def claim_ahead(ctx: ApplyContext, command: ClaimAhead) -> list[Grant] | TqError:
-    """Grant up to ``max_n`` tasks to a worker that can start only ``slots`` of them now."""
+    """Lease up to ``command.max_n`` tasks to a worker that can start only ``command.slots`` of them now.
+
+    The other tasks are prefetched, which means that they wait at the worker.
+    """
     return _claim(ctx, command, command.slots)
 
 
@@ -87,6 +90,7 @@ def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqErr
         return []
     if command.seq == session.seq:
         return _repeat_last_grants(ctx, session)
+    # The tasks that one session may hold, and the leases that one log entry may create, are limited too.
     max_count = min(
         command.max_n, limits.SESSION_TASKS_MAX - session.held_count, limits.ENTRY_GRANTS_MAX - ctx.grant_count
     )
@@ -96,6 +100,7 @@ def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqErr
     queue_names = dict.fromkeys(command.queues or session.queues)
     queues = [queue_numbers[name] for name in queue_names if name in queue_numbers]
     lanes = session.claimable_lanes(ctx.types)
+    # The cache remembers each lane's first task, to decide whether one has waited so long that it must go first.
     response, aging_cache = _ClaimResponse(), priority_aging.FirstTaskCache(lanes)
     batch_rows = max_count  # Later batches are small, because each grant may change which task is next.
     while (remaining := max_count - len(response.grants)) and _grant_batch(
@@ -150,7 +155,8 @@ def _grant_batch(
     slots = max(0, slots - earlier_grants)
     if settings.limited:
         ready_rows = queue_limits.limit_prefetch(ctx, ready_rows, slots)
-    # With a single queue, the selected rows include every candidate up to the last row's position.
+    # With a single queue, the selected rows include every candidate up to the last row's position. The position is the
+    # part of the row's key that follows the queue and lane numbers (``_PAIR_BYTES``).
     last_position = ready_rows[-1][0][_PAIR_BYTES:] if len(ranked_queues) == 1 and ready_rows else _LAST_POSITION
     is_limited = _grant_rows(ctx, session, seq, ready_rows, last_position, slots, response)
     granted_count = len(response.grants) - earlier_grants
@@ -229,6 +235,7 @@ def _merge_lanes(
     while heap and len(selected) < max_count:
         _, rank, _, lane_key, first_tasks = heapq.heappop(heap)
         queue = int.from_bytes(lane_key[:4], "big")
+        # This holds how many more tasks each queue's limits allow. It is empty if no queue is limited.
         if queue_capacity:
             if not queue_capacity[queue]:
                 continue
@@ -250,7 +257,10 @@ def _merge_lanes(
 
 
 def _scan_lane(txn: ReadTxn, lane_key: bytes, after_key: bytes, limit: int) -> list[Pair]:
-    """Return the READY rows of one lane that follow ``after_key``, or its first rows if that is empty."""
+    """Return up to ``limit`` rows of one lane in the index of ready tasks, after ``after_key`` unless that is empty.
+
+    A lane holds one queue's ready tasks that have the same type and need the same worker features.
+    """
     return txn.scan(Table.READY, after_key + b"\x00" if after_key else lane_key, keys.prefix_end(lane_key), limit)
 
 
@@ -320,6 +330,7 @@ def _grant_rows(
     ids = _limit_bytes(ids, headers, response)
     grants = response.grants
     specs = txn.get_many(Table.SPECS, ids)
+    # A fencing token is unique, because it combines the log index with the lease's number within this log entry.
     fence = first_fence = ctx.index * limits.FENCE_ORDINALS + ctx.grant_count
     header_suffix, session_id = session.header_suffix, session.id
     lease_ms = ctx.settings.lease_ms
@@ -344,6 +355,7 @@ def _grant_rows(
             task = t.unpack(id, raw)
             if task.limits is not None:
                 is_limited = True
+                # If the task's key has reached its limit, the task leaves READY to wait, and this batch ends before it.
                 if not key_limits.admit_or_block(ctx, id, task.limits, *_split_ready_key(ready_rows[index][0])):
                     ids = ids[:index]
                     break
@@ -363,6 +375,7 @@ def _grant_rows(
                 if not key_limits.admit_or_block(ctx, id, limit_ids, *key_parts):
                     ids = ids[:index]
                     break
+                # This makes the next task with the same keys claimable.
                 key_limits.leave_subqueue(ctx, id, limit_ids, *key_parts)
         attempt += 1
         ready_keys.append(ready_rows[index][0])
@@ -371,6 +384,7 @@ def _grant_rows(
         header_rows.append((id, front + raw[FRONT_BYTES : header_class.header_bytes] + header_suffix))
         lease_rows.append((session_id + id, u64(fence)))
         grants.append([specs[id], attempt, crashes, fence, lease_ms, None, None])
+        # Consecutive tasks of one class share a batch of "started" events, whose two lists this loop fills.
         if header_class is not current_class:
             current_class = header_class
             started_ids, fences = start_event_run(_STARTED, header_class.queue, header_class.type)
@@ -396,6 +410,7 @@ def _grant_rows(
             add_count(keys.count_state(header_class.queue, _RUNNING, header_class.band), header_class.count)
     ctx.grant_count += len(ids)
     session.held_count += len(ids)
+    # Remember the range of this claim's fencing tokens, so that a repeated claim can find the same tasks.
     if session.seq == seq:
         session.grant_count += len(ids)
     else:
@@ -414,11 +429,15 @@ def _parse_header_class(prefix: bytes, id: bytes) -> HeaderClass | None:
     """
     version, state, flags, _, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
     assert (version, state) == (RECORD_VERSION, _PENDING), f"task {id.hex()} is in the ready index but is not pending"
+    # The 0 is the task's reason code, which a running task does not have.
     return None if flags & _GENERAL_PATH_FLAGS else HeaderClass(_RUNNING, flags, 0, priority, queue, type_)
 
 
 def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
-    """Split a READY key into its lane key and its position."""
+    """Split a key in the index of ready tasks into the part that identifies the lane and the task's position in it.
+
+    A lane holds one queue's ready tasks that have the same type and need the same worker features.
+    """
     return key[:_PAIR_BYTES], key[_PAIR_BYTES:]
 
 

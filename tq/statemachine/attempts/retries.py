@@ -49,6 +49,7 @@ def fail(
     """
     history.record(ctx, task, history_kind, outcome, error)
     event_kind = EventKind.TIMED_OUT if history_kind == history.TIMED_OUT else EventKind.FAILED
+    # Errors that the broker generates, such as timeouts, are stored in a fixed old wording. Reword them for display.
     error_type, message, _traceback = stored_text.reword_error(error, task.timeout_ms)
     emit(ctx, event_kind, task, [error_type[:EVENT_TEXT_CHARS_MAX], message[:EVENT_TEXT_CHARS_MAX]])
     is_timed_out = history_kind == history.TIMED_OUT

@@ -52,6 +52,7 @@ def restart(ctx: ApplyContext, task: Task, body: list[Any]) -> list[str] | None:
         return ["InvalidRequest", stored_text.CONTINUE_TOO_LARGE, ""]
     # Keep the hash of the original submission, so that repeating that submission is still recognized as a duplicate.
     if original_content_hash(txn, task.id) is None:
+        # Dependencies and inputs are stored separately from the spec. Put them back, to hash what was submitted.
         submitted = spec._replace(depends_on=read_edges(txn, task.id), inputs=inputs.read_inputs(txn, task.id))
         txn.put(Table.KEYS, keys.original_content(task.id), content_hash(submitted))
     txn.put(Table.SPECS, task.id, raw)
@@ -64,7 +65,10 @@ def restart(ctx: ApplyContext, task: Task, body: list[Any]) -> list[str] | None:
 
 
 def _run_number(header: str) -> int:
-    """Return the number of the current run. The header is absent in the first run, unless a user has set it."""
+    """Return the number of the task's current run, given the value of its ``tq-run`` header.
+
+    The header is absent in the first run. A user may also have set it to any text, so an invalid value counts as 1.
+    """
     return int(header) if header.isascii() and header.isdigit() and len(header) <= _RUN_DIGITS_MAX else 1
 
 

@@ -69,7 +69,7 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
     if isinstance(task, TqError):
         return task
     # If the encoded task was not submitted, it is stored with the signal. It then starts a new task if the receiver
-    # completes without reading the signal.
+    # completes without reading the signal. The signal's number is 0 until the mailbox assigns one.
     message = Message(
         command.name, 0, ctx.time_ms, command.content_type, command.data, None if has_started else start_spec
     )
@@ -81,7 +81,11 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
 
 
 def parse_receiver(to: bytes | str) -> tuple[bytes | str, Spec | None]:
-    """Return the receiver's ID or unique key, and the task to start if ``to`` is a spec. Raises ``TqError``."""
+    """Parse the address of a signal, and return ``(receiver's ID or unique key, task to start or None)``.
+
+    ``to`` is a task ID, a unique (deduplication) key, or an encoded task (a spec) that is started if no task has its
+    unique key yet. Raises ``TqError`` if that task is invalid or cannot receive signals.
+    """
     if isinstance(to, str) or len(to) == limits.ID_BYTES:
         return to, None
     spec = parse(to)
@@ -121,6 +125,7 @@ def no_holder_error(key: str) -> NotFound:
     return NotFound(
         f"cannot send the signal: no unfinished task has the unique key {key!r}. Submit the task first, or start it "
         "together with the signal",
+        # Clients use this to tell a task that never existed from one that was recently deleted.
         detail={"purged": False},
     )
 
@@ -149,6 +154,7 @@ def forward_unread(ctx: ApplyContext, task: Task) -> None:
 
 
 def _digest(fields: list[object]) -> bytes:
+    """Return a hash of the fields that has the length of an ID."""
     return blake2b(cbor.dumps(fields), digest_size=limits.ID_BYTES).digest()
 
 

@@ -40,6 +40,7 @@ def submit_slice(ctx: ApplyContext, id: bytes, max_count: int) -> int:
     previous_undo = _find_previous_undo(ctx, id, header.undos_pending_below)
     is_blocked = False
     for number, raw in step_log.iter_undos_reversed(ctx.txn, id, header.undos_pending_below):
+        # One log entry may read only a limited number of bytes, which ``ctx.read_bytes`` counts.
         if attempted == max_count or ctx.is_read_budget_spent:
             break
         attempted += 1
@@ -67,6 +68,7 @@ def submit_slice(ctx: ApplyContext, id: bytes, max_count: int) -> int:
     else:
         step_log.write_header(ctx.txn, id, header)
         if header.undos_pending_below:
+            # Queue another call as background work. The last three fields apply only to work on groups.
             group.queue_work(ctx, [group.UNDO, id, b"", 0, 0])
     return max(1, attempted)
 

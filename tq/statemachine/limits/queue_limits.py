@@ -60,12 +60,12 @@ class QueueLimits:
 
 
 def running_keys(queue: int) -> list[bytes]:
-    """Return the keys in COUNTS that count a queue's running tasks, one per priority band."""
+    """Return the keys of the counters of a queue's running tasks, one for each priority range: low, normal and high."""
     return [keys.count_state(queue, State.RUNNING, band) for band in range(3)]
 
 
 def read_limiter_state_ns(txn: ReadTxn, queue: int) -> int:
-    """Return the state of a queue's rate limiter."""
+    """Return the state of a queue's rate limiter: the time at which all earlier starts are paid off, or 0 if none."""
     return _read_rate_state(txn, queue)[0]
 
 
@@ -159,6 +159,7 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
     ctx.changed_limit_queues.add(queue)
     limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
     ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, id))
+    # Keep the limiter's state, and store 0 as the timer's time to show that no timer is set.
     ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(limiter_state_ns, 0))
 
 
@@ -174,6 +175,8 @@ def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
     if rate is None:
         ctx.txn.delete(Table.KEYS, keys.queue_rate(queue))
     elif limiter_state_ns or timer_ms:
+        # The limiter's state is the time at which earlier starts are paid off. ``adopt`` caps that time, so that a slow
+        # old rate does not keep blocking tasks. The 0 means that no timer is set.
         ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(rate.adopt(limiter_state_ns, ctx.time_ms), 0))
 
 
@@ -200,6 +203,7 @@ def _consume_rate(ctx: ApplyContext, queue: int, count: int) -> None:
     settings = ctx.queue_settings.limited.get(queue)
     if settings is None or settings.rate is None:
         return
+    # The limiter's state is a timestamp that each start moves forward. The time of any timer is kept unchanged.
     limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
     limiter_state_ns = settings.rate.consume(limiter_state_ns, ctx.time_ms, count)
     ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(limiter_state_ns, timer_ms))

@@ -37,4 +37,5 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
 
 
 def _key_id(key: str) -> bytes:
+    """Return a 16-byte hash of a unique key, which identifies its reservation and its expiry timer."""
     return keys.hash_key(key)[:16]

@@ -39,7 +39,13 @@ def durable_status(txn: ReadTxn, task: t.Task) -> DurableStatus | None:
 
 
 def add_durable_fields(txn: ReadTxn, task: t.Task, view: TaskView) -> None:
-    """Add the ``durable_status`` and ``divergence`` fields to a task's view, omitting those that do not apply."""
+    """Add the ``durable_status`` and ``divergence`` fields to a task's view, omitting those that do not apply.
+
+    A task is paused if its code stops matching its step history. ``divergence`` then describes the mismatch.
+    ``recorded`` is the step that the history expected, ``held`` lists the calls that the code made instead, and
+    ``may_repeat`` lists those of them that could repeat finished work. ``tries`` counts the automatic tries since the
+    pause.
+    """
     status = durable_status(txn, task)
     if status is None:
         return

@@ -74,6 +74,7 @@ class _Cursor:
 
     @property
     def is_by_end_time(self) -> bool:
+        """Whether the tasks are sorted by end time rather than by ID, in either direction."""
         return self.order & ~OLDEST_FIRST == BY_END
 
     def remaining_range(self, prefix: bytes, start: bytes, stop: bytes | None) -> tuple[bytes, bytes | None]:
@@ -86,6 +87,7 @@ class _Cursor:
             return start, stop
         key = prefix + self.position
         if self.is_oldest_first:
+            # Appending a zero byte gives the smallest key that follows ``key``.
             return max(start, key + b"\x00"), stop
         return start, key if stop is None else min(stop, key)
 
@@ -107,6 +109,7 @@ def list_tasks(
     Raises:
         InvalidRequest: The filter or the cursor is invalid.
     """
+    # The third result tells whether the cursor points into a forbidden queue, which cannot happen with ``ALL_QUEUES``.
     tasks, cursor, _is_hidden = _read_page(txn, fields, limit, cursor, ALL_QUEUES, oldest_first, payload_bytes)
     return tasks, cursor
 
@@ -158,6 +161,7 @@ def _read_page(
     """
     if not 1 <= limit <= limits.LIST_TASKS_MAX:
         raise InvalidRequest.of("limit", limit, f"must be between 1 and {limits.LIST_TASKS_MAX}")
+    # If the filter has a condition on the end time, only finished tasks can match.
     task_filter = _restrict_to_final_states(Filter.from_map(fields))
     matcher = Matcher(txn, task_filter, scope)
     scan_cursor = _parse_cursor(task_filter, cursor, oldest_first)
@@ -168,6 +172,7 @@ def _read_page(
     for scanned_count, (position, id, raw) in enumerate(_choose_scan(txn, task_filter, matcher, scan_cursor), 1):
         if matcher.matches(id, raw):
             task = t.unpack(id, raw)
+            # ``parts=0`` leaves out the large optional parts, such as the result and the attempt history.
             tasks.append(task_view(txn, task, parts=0, payload_bytes=payload_bytes))
             read_bytes += task.spec_bytes + view_bytes(tasks[-1])
         # The work so far, measured in scanned task headers.
@@ -200,6 +205,7 @@ def _parse_cursor(task_filter: Filter, cursor: bytes | None, oldest_first: bool)
     order = (BY_END if by_end else BY_ID) + (OLDEST_FIRST if oldest_first else 0)
     if cursor is None:
         return _Cursor(order, b"")
+    # After the order byte, a cursor has the last task's ID. In end-time order, the 8-byte end time precedes that ID.
     if cursor[:1] != bytes((order,)) or len(cursor) != 1 + limits.ID_BYTES + (8 if by_end else 0):
         raise InvalidRequest.of(
             "cursor", cursor, "must come from the previous page of a list with the same filter and order"
@@ -227,6 +233,7 @@ def _scan_tasks(txn: ReadTxn, prefix: str, scan_cursor: _Cursor) -> Iterator[_Ro
 
     This listing is ordered by ID, so a task's position is its ID.
     """
+    # An ID has 32 hexadecimal digits. Padding the prefix gives the lowest and the highest matching ID.
     start = bytes.fromhex(prefix.ljust(32, "0"))
     stop = keys.prefix_end(bytes.fromhex(prefix.ljust(32, "f")))
     for id, raw in scan_range(
@@ -259,7 +266,10 @@ def _scan_ended(txn: ReadTxn, task_filter: Filter, states: Iterable[State], scan
 
 
 def _scan_ids(txn: ReadTxn, ids: set[bytes], scan_cursor: _Cursor) -> Iterator[_Row]:
-    """Yield ``(position, ID, header)`` for those of ``ids`` that come after the cursor, in its order."""
+    """Yield ``(position, ID, header)`` for those of ``ids`` that come after the cursor, in its order.
+
+    This listing is ordered by ID, so a task's position is its ID. A header is the task's packed state record.
+    """
     start, stop = scan_cursor.remaining_range(b"", b"", None)
     remaining = sorted(
         [id for id in ids if id >= start and (stop is None or id < stop)], reverse=not scan_cursor.is_oldest_first
@@ -294,6 +304,7 @@ def _gather_ids(txn: ReadTxn, task_filter: Filter, states: tuple[State, ...], ma
         if prefixes[0] and matcher.type is not None:
             prefixes = [prefixes[0] + keys.U32.pack(lane) for lane in feature_queues.lanes_of(matcher.type)]
         ids.update(id for prefix in prefixes for _, id in scan(txn, Table.READY, prefix))
+        # A pending task that waits for its concurrency, rate or order key may be missing from the index of ready tasks.
         limited = key_limits.list_limited_tasks(txn, GATHERED_MAX)
         if len(limited) == GATHERED_MAX:
             return None
@@ -338,6 +349,7 @@ def _count_index_rows(
     Only pending tasks are indexed by queue, so ``queue`` narrows only their count. With ``are_running_few``, the caller
     will read the running tasks of only a few workers, so running tasks are not counted.
     """
+    # The keys of the counters by state start with "s".
     rows = txn.scan(Table.COUNTS, b"s", keys.prefix_end(b"s"), COUNTS_MAX)
     if len(rows) == COUNTS_MAX:
         return None

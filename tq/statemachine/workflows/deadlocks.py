@@ -80,6 +80,7 @@ class DeadlockDetector:
                 continue
             if item.state is State.WAITING:
                 remaining += [parent for parent, _ in dependency_edges.unresolved_edges(self._txn, item)]
+            # Only a task with the flag ``LIMITED`` can have an order key, so the others need not be read and parsed.
             key = parse(self._txn.get(Table.SPECS, current) or b"").order_key if item.flags & t.LIMITED else None
             holder = None if key is None else self.find_holder(item.queue, key)
             if holder is not None:
@@ -97,17 +98,18 @@ class DeadlockDetector:
         these groups, is queued behind a key holder that would be waiting for it. Only the last tasks queued for each
         key are checked.
         """
-        for limit, holder in self.order_key_holders.items():
-            prefix = keys.limit_order(limit)
-            for _, other in self._txn.scan_back(Table.KEYS, prefix, keys.prefix_end(prefix), VISITS_MAX):
-                if other != holder and (other in ids or self._is_member_of(other, ids)):
-                    key = parse(self._txn.get(Table.SPECS, other) or b"").order_key
-                    return _order_key_held(other, key, holder)
+        for order_key_id, holder in self.order_key_holders.items():
+            prefix = keys.limit_order(order_key_id)
+            for _, queued_id in self._txn.scan_back(Table.KEYS, prefix, keys.prefix_end(prefix), VISITS_MAX):
+                if queued_id != holder and (queued_id in ids or self._is_member_of(queued_id, ids)):
+                    key = parse(self._txn.get(Table.SPECS, queued_id) or b"").order_key
+                    return _order_key_held(queued_id, key, holder)
         return None
 
     def _is_member_of(self, task: bytes, ids: set[bytes]) -> bool:
         """Return whether an unfinished task belongs to one of the groups ``ids``, directly or through nested groups."""
         item = _read_unfinished(self._txn, task)
+        # ``item.member`` describes the membership of a task or group in its enclosing group, if it has one.
         while item is not None and item.member is not None:
             if item.member.group in ids:
                 return True
@@ -120,6 +122,8 @@ class DeadlockDetector:
 
         The detector's own task counts too. Tasks with the same order key run one at a time, so the returned task blocks
         later tasks with that key.
+
+        ``order_key_holders`` is indexed by an ID that is derived from the queue and the key.
         """
         return (
             None

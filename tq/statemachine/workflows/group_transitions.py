@@ -51,6 +51,7 @@ def finish_entry(ctx: ApplyContext) -> None:
     budget = limits.DEPENDENTS_SLICE
     used_budget = 1  # The budget that the last round used. It is 0 when no work is left.
     while budget > 0 and used_budget:
+        # A group whose members have changed may finish now, which gives its dependent tasks something to react to.
         _settle_groups(ctx)
         used_budget = dependencies.deliver_notification(ctx, budget) or _run_work_slice(ctx, budget)
         budget -= used_budget
@@ -82,12 +83,14 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
     elif record.state in FINAL_STATES and inputs.find_consumer(ctx.txn, id) is not None:
         group.set_timer(ctx, record, max(ctx.settings.finished_keep_ms, limits.NEEDED_KEEP_MS_MIN))
     elif record.state in FINAL_STATES:
+        # The group is deleted at the end of the log entry, once it has no members left.
         record.is_purging = True
     # The group is still open. It counts as idle only once all its members have finished.
     elif record.unfinished_count:
         group.set_timer(ctx, record, record.open_ms)
     else:
         record.open_ms, record.is_abandoned = 0, True  # An `open_ms` of 0 closes the group.
+    # Have the group checked at the end of the log entry, because it may now have to finish or be deleted.
     group.mark_dirty(ctx, record)
 
 
@@ -154,6 +157,7 @@ def _to_final(ctx: ApplyContext, record: Group, state: State) -> None:
         group.set_timer(ctx, record, settings.dead_keep_ms if state is State.DEAD else settings.finished_keep_ms)
     _publish_state(ctx, record)
     group.emit(ctx, EventKind.GROUP_ENDED, record, state.name.lower())
+    # A group's children are the tasks that depend on it, not its members.
     if record.has_children:
         notify_children(ctx, record, PARENT_ENDED)
 
@@ -166,6 +170,7 @@ def _evict_groups(ctx: ApplyContext) -> None:
     it is dead, is nested in another group, or is still needed by another task or group (a referrer).
     """
     txn = ctx.txn
+    # Dead tasks are purged only by age, so they do not count toward the limit.
     excess = txn.count(Table.ENDED) - ctx.counts.by_state[State.DEAD] - ctx.settings.finished_keep_tasks
     if excess <= 0:
         return
@@ -173,6 +178,7 @@ def _evict_groups(ctx: ApplyContext) -> None:
     for key, _ in txn.scan(
         Table.TIMERS, bytes((Timer.GROUP_KEPT,)), bytes((Timer.GROUP_KEPT + 1,)), EVICTED_GROUPS_MAX
     ):
+        # A timer's key ends with the ID of its group.
         candidate = group.load(ctx, key[-limits.ID_BYTES :])
         is_finished_outermost = (
             candidate is not None
@@ -183,6 +189,7 @@ def _evict_groups(ctx: ApplyContext) -> None:
             candidate is None
             or excess <= 0
             or not is_finished_outermost
+            # With ``is_over_capacity``, only unfinished and dead referrers protect the group.
             or retention_refs.find_referrer(ctx, candidate, is_over_capacity=True) is not None
         ):
             continue
@@ -200,10 +207,12 @@ def _resume(ctx: ApplyContext, record: Group) -> None:
     group.clear_timer(ctx, record)
     record.state, record.reason, record.ended_ms = State.RUNNING, 0, 0
     record.is_cancelled = record.is_abandoned = record.is_purging = False
+    # The enclosing group resumes too, and it must not retry its own dependents either.
     if record.is_retried_alone and record.member is not None:
         group.mark_retried_alone(ctx, record.member)
     _publish_state(ctx, record)
     group.emit(ctx, EventKind.GROUP_RESUMED, record)
+    # A group's children are the tasks that depend on it, not its members.
     if record.has_children and not record.is_retried_alone:
         notify_children(ctx, record, PARENT_RETRIED)
 
@@ -245,6 +254,9 @@ def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
     - The other actions cancel, retry or purge the members of the group ``id`` from position ``after`` to ``until``.
 
     Unfinished work stays queued. ``-(-a // b)`` divides and rounds up.
+
+    One log entry may also read only a limited number of bytes. Once it has (``is_read_budget_spent``), the whole
+    ``budget`` is reported as used, so that the work continues in a later entry.
     """
     txn = ctx.txn
     first = txn.first(Table.KEYS, keys.GROUP_WORK, group.WORK_END)
@@ -284,12 +296,14 @@ def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
         group.queue_work(ctx, [action, id, after, until, argument])
     elif action in (group.RETRY, group.RETRY_ALONE):
         record = group.must_load(ctx, id)
+        # This retry has reached all members, so it no longer counts as in progress.
         record.pending_retries -= 1
         group.mark_dirty(ctx, record)
     return budget if ctx.is_read_budget_spent else max(1, limits.GROUP_WORK_COST * len(rows))
 
 
 def _exists(ctx: ApplyContext, id: bytes) -> bool:
+    """Return whether a task or a group with this ID is stored."""
     return ctx.txn.get(Table.TASKS, id) is not None or group.load(ctx, id) is not None
 
 

@@ -58,6 +58,7 @@ CONTENT_TYPE: Final = String(1, limits.CONTENT_TYPE_CHARS_MAX, "[ -~]+", "a medi
 
 
 def is_id(text: str) -> bool:
+    """Return whether the text is a UUID, with or without hyphens."""
     return re.fullmatch(UUID.pattern or "", text) is not None
 
 
@@ -90,6 +91,7 @@ def _build_spec(
     else:
         body, default_content_type = payload_base64 or b"", CONTENT_TYPE_DEFAULT
     if debounce is not None:
+        # The API has a separate field for debouncing, but a ``TaskSpec`` takes it as a kind of ``unique`` rule.
         fields["unique"] = debounce
     return TaskSpec(type, body, content_type=content_type or default_content_type, **fields)
 
@@ -277,10 +279,12 @@ async def list_tasks(
             limit=limit,
             cursor=decode_cursor(cursor),
             oldest_first=oldest_first,
+            # Include a short preview of each task's arguments.
             arguments=True,
             timeout=timeout,
             **filter,
         )
+    # The broker limits its work per page. If the page is not full, report the point in time that its scan has reached.
     looked_until = page.looked_until if len(page.tasks) < limit else None
     return Tasks(page.tasks, encode_cursor(page.cursor), page.index, looked_until)
 
@@ -454,7 +458,7 @@ async def follow_task(context: RequestContext, id: Id, after: LastEventId = None
 
 
 def parse_event_id(text: str | None) -> tuple[int, int] | None:
-    """Parse an event ID of the form ``index.ordinal``."""
+    """Parse an event ID of the form ``index.ordinal``: the index of a log entry, and the event's number within it."""
     if text is None:
         return None
     index, _, ordinal = text.partition(".")

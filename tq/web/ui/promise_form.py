@@ -80,6 +80,7 @@ def build_form(task: TaskInfo) -> PromiseForm | None:
     The form's text is the ``question`` in the promise's payload, and its fields follow the JSON Schema of the expected
     result. Returns None if the task is not a promise that is waiting to be completed.
     """
+    # A promise has the reason ``UNANSWERED`` for as long as it has no result.
     if task.reason != UNANSWERED:
         return None
     try:
@@ -102,6 +103,7 @@ def get_result_schema(task: TaskInfo) -> Schema:
 def build_fields(schema: Schema) -> list[Field]:
     """Return one field for each property of an object schema, or a single field for any other schema."""
     properties = schema.get("properties")
+    # An object without properties, or with too many for a form, also gets a single field, which takes JSON.
     if schema.get("type") != "object" or not isinstance(properties, dict) or not 0 < len(properties) <= FIELDS_MAX:
         return [_build_field(RESULT_FIELD, "", schema, is_required=True)]
     required = schema.get("required")

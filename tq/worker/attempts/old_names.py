@@ -44,12 +44,18 @@ class OldContextNames:
     word = alias("latest_progress")
 
     def remembering(self) -> Any:
+        """Return the task's step history, creating it if necessary. This is the old name of ``ensure_step_log``."""
         return cast("Context", self).ensure_step_log()
 
     def take_submitted(self) -> Any:
+        """Return and forget the submissions that the task made before its first step.
+
+        This is the old name of ``take_early_submissions``.
+        """
         return cast("Context", self).take_early_submissions()
 
     def wait_by(self, event: Any) -> None:
+        """Make ``wait_cancelled`` wait on ``event``. This is the old name of ``use_cancel_event``."""
         cast("Context", self).use_cancel_event(event)
 
 
@@ -62,18 +68,28 @@ class Channel(Protocol):
     def now_ms(self) -> int: ...
 
     def tell(self, context: Context) -> None:
+        """Send the task's latest progress report soon. This is the old name of ``report_progress``."""
         cast("CurrentChannel", self).report_progress(context)
 
     def save(self, context: Context, number: int, data: bytes | None, done: Any) -> None:
+        """Send a checkpoint to the broker, and then call ``done``. This is the old name of ``save_checkpoint``."""
         cast("CurrentChannel", self).save_checkpoint(context, number, data, done)
 
     def more(self, context: Context, number: int, cursor: bytes, got: Any, is_memory: bool = False) -> None:
+        """Request the next page of dependency results, or of the step history if ``is_memory`` is true.
+
+        This is the old name of ``fetch_page``. The callback ``got`` receives the page.
+        """
         cast("CurrentChannel", self).fetch_page(context, number, cursor, got, is_memory)
 
     def remember(self, context: Context, number: int, rows: list[Any], done: Any) -> None:
+        """Send step records to the broker, and call ``done`` with its response. This is the old name of
+        ``append_steps``.
+        """
         cast("CurrentChannel", self).append_steps(context, number, rows, done)
 
     def put_aside(self, context: Context) -> None:
+        """Suspend the running task. This is the old name of ``suspend``."""
         cast("CurrentChannel", self).suspend(context)
 
 
@@ -81,4 +97,5 @@ class Teller(Protocol):
     """A mixin that adds the old method name to an implementation of ``StreamPublisher``."""
 
     def tell(self, context: Context, part: Any) -> None:
+        """Stream a partial result of the running task. This is the old name of ``publish``."""
         cast("StreamPublisher", self).publish(context, part)

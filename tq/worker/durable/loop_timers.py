@@ -36,12 +36,13 @@ def has_asyncio_timeout(context: Context) -> bool:
     """Return whether this attempt's function has an active asyncio timeout outside its steps.
 
     Each timeout is attributed to an attempt by its context variables. If the loop's timers cannot be listed, the result
-    is True, which is the safe answer.
+    is True. That is safe, because it only prevents the task from being suspended.
     """
     if current_loop_library() != "asyncio":
         return False
     loop = sys.modules["asyncio"].get_running_loop()
     timeouts: Iterable[Variables]
+    # The standard loop lists its timers in this private attribute.
     if hasattr(loop, "_scheduled"):
         timeouts = (
             getattr(timer, "_context", Variables())
@@ -97,11 +98,11 @@ class _TrackedTimeouts:
     def prune(self) -> list[Variables]:
         """Forget the timeouts that were cancelled or have expired, and return the context variables of the others."""
         # Keep timeouts for one second after their expiry, because a timer that is due may not have run yet.
-        now_s = self._now_s() - 1
+        cutoff_s = self._now_s() - 1
         self._timeouts = [
             (timer, expires_s, variables)
             for timer, expires_s, variables in self._timeouts
-            if not timer.cancelled() and expires_s > now_s
+            if not timer.cancelled() and expires_s > cutoff_s
         ]
         # Prune again when the list has doubled, which keeps the average cost per timeout constant.
         self._prune_at = max(_PRUNE_AT_MIN, 2 * len(self._timeouts))

@@ -25,6 +25,8 @@ Callback = Callable[[], object]
 
 
 class Event(Protocol):
+    """The methods that ``trio.Event`` and ``asyncio.Event`` have in common."""
+
     def set(self) -> None: ...
 
     def wait(self) -> Awaitable[Any]: ...
@@ -37,12 +39,16 @@ class Loop(Protocol):
         """Return whether the caller is running on this loop."""
 
     def is_alone(self) -> bool:
-        """Return whether no other branch is ready. May return False if that is not known."""
+        """Return whether the caller is the only coroutine of the task function that is ready to run.
 
-    def create_event(self) -> Event: ...
+        An implementation may return False if it cannot tell.
+        """
+
+    def create_event(self) -> Event:
+        """Return a new event of this loop's library, which is trio or asyncio."""
 
     def when_blocked(self, callback: Callback) -> None:
-        """Call ``callback`` once the function is blocked."""
+        """Call ``callback`` once none of the task function's coroutines is ready to run, because all are waiting."""
 
     def set_timer(self, seconds: float, callback: Callback) -> None:
         """Call ``callback`` after a delay. This replaces the previous timer."""
@@ -50,7 +56,8 @@ class Loop(Protocol):
     def post(self, callback: Callback) -> None:
         """Schedule ``callback`` from any thread. Raises ``RuntimeError`` if the loop has closed."""
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Cancel the timer that ``set_timer`` set, and stop tracking the function's coroutines."""
 
 
 def open_loop(context: Context) -> Loop:
@@ -59,12 +66,17 @@ def open_loop(context: Context) -> Loop:
 
 
 def attempt_context_of(variables: Variables) -> object:
-    """Return the ``Context`` of the attempt that these context variables belong to, or None inside a step's body."""
+    """Return the ``Context`` of the task attempt to which a coroutine with these context variables belongs.
+
+    Return None if the coroutine is inside a step's body. A replay does not run that body, so it must not count as part
+    of the task function.
+    """
     return variables.get(_current_variable()) if variables.get(CURRENT_STEP) is None else None
 
 
 def _current_variable() -> Any:
-    return sys.modules["tq.worker.context"].CURRENT  # That module imports this one.
+    """Return the context variable that holds the running attempt's ``Context``."""
+    return sys.modules["tq.worker.context"].CURRENT  # An import would be circular.
 
 
 async def shielded(event: Event) -> None:
@@ -130,12 +142,15 @@ class _AsyncioLoop:
 
         A coroutine may never block, so ``callback`` is called anyway once ``iterations_left`` is used up.
         """
+        # ``is_alone`` is true if no coroutine of the function is waiting in the loop's queue of ready callbacks.
         if iterations_left <= 1 or self.is_alone():
             callback()
         else:
             self._loop.call_soon(self._check, callback, iterations_left - 1, context=self._variables)
 
     def set_timer(self, seconds: float, callback: Callback) -> None:
+        """Call ``callback`` after a delay. This replaces the previous timer."""
+        # Closing only cancels the previous timer.
         self.close()
         self._timer = self._loop.call_later(seconds, callback, context=self._variables)
 
@@ -202,6 +217,8 @@ class _TrioLoop:
         return event
 
     def when_blocked(self, callback: Callback) -> None:
+        """Call ``callback`` from a background trio task, once none of the function's trio tasks is ready to run."""
+        # ``_watch`` starts tracking the ready tasks if necessary, and returns whether it has only just done so.
         self._trio.lowlevel.spawn_system_task(self._wait_until_blocked, callback, self._watch())
 
     def _watch(self) -> bool:

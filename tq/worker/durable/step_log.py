@@ -150,23 +150,28 @@ class StepLog:
         steps. A task keeps the rule with which its history began, even if its decorator changes.
         """
         self._main_branch = (threading.get_ident(), current_loop_task())
-        # The history is still empty, so it can begin with the stricter rule. The first write stores a START row to
-        # record that.
+        # If no record exists yet (``next_number`` is 0), the history can begin with the stricter rule. The first write
+        # stores a START row to record that.
         if is_durable and not self.writer.next_number and not self.is_durable:
             self.history.is_durable = self._is_start_due = True
 
     @property
     def is_durable(self) -> bool:
-        """Whether the history follows the rules of ``@app.durable_task``."""
+        """Whether the history was begun by an ``@app.durable_task``, which must replay every recorded step."""
         return self.history.is_durable
 
     @property
     def requires_full_replay(self) -> bool:
-        """Whether the function must replay its whole history before a new step may start."""
+        """Whether the function must replay its whole history before a new step may start.
+
+        That applies to an ``@app.durable_task``, and to a dry run, which only checks that the code matches the history.
+        """
         return self.history.is_durable or self.is_dry_run
 
     def is_main_branch(self) -> bool:
-        """Return whether the caller is the task function itself, and not a branch that it started."""
+        """Return whether the caller is the task function's own thread or coroutine, and not another one that it
+        started.
+        """
         return self._main_branch == (threading.get_ident(), current_loop_task())
 
     def begin_replay(self, failed_attempt: AttemptHistory | None = None) -> Sequencer:
@@ -181,14 +186,17 @@ class StepLog:
             self, Matcher(self.history, attempt_history), is_verifying_code=failed_attempt is not None
         )
         self.errors = StepErrors()
+        # This compares the results of concurrent step calls that have the same name and arguments.
         self.ambiguous_calls = AmbiguousCallDetector()
-        self._call_counts: dict[bytes, int] = {}  # The number of equal step calls so far, by key.
+        # The number of step calls so far with each key, which is a hash of the name and the arguments.
+        self._call_counts: dict[bytes, int] = {}
         self._call_total = 0
         # The function or bound object that first used each step key.
         self._owners: dict[bytes, object] = {}
         if self.is_durable:
-            # A stored failure that no earlier attempt has caught counts as unhandled until this call of the function
-            # catches it and continues.
+            # A stored failure counts as unhandled, unless an earlier attempt has caught it (``is_final``). It stays so
+            # until this call of the function catches it and continues. If this attempt fails, the next one reruns those
+            # steps.
             for key, entry in attempt_history.required.items():
                 if entry.step.kind in FAILURE_KINDS and not entry.is_final:
                     self.errors.unhandled_keys[key] = None
@@ -230,11 +238,13 @@ class StepLog:
         """
         calls, matcher = self.sequencer.held_calls, self.sequencer.matcher
         self.held_calls = [(call.name, *call.arguments) for call in calls]
+        # A PATCH record comes from a ``patched(name)`` call rather than from a step, so the report shows that call.
         name = (
             f"patched({entry.first_record.name})" if entry.first_record.kind is Kind.PATCH else entry.first_record.name
         )
         names = [call.name for call in calls]
         unmatched_count = len(matcher.unmatched) or 1  # A failed attempt's result is not in `unmatched`, but counts.
+        # A held call with the name of an unmatched record may be the same step with other arguments (``may_repeat``).
         records = [unmatched.first_record for unmatched in (entry, *matcher.unmatched.values())]
         # A sleep has no effect that a new call could repeat.
         may_repeat = sorted({record.name for record in records if record.kind is not Kind.SLEEP}.intersection(names))
@@ -261,7 +271,11 @@ class StepLog:
             return count
 
     def has_other_owner(self, key: bytes, owner: object) -> bool:
-        """Return whether another function or bound object has used this key. The first ``owner`` is remembered."""
+        """Return whether a function or bound object other than ``owner`` has made a step call with this key in this
+        run.
+
+        ``key`` is a hash of the step's name and arguments. The first call with a key stores its owner.
+        """
         return self._owners.setdefault(key, owner) is not owner
 
     def match(self, call: Call) -> None:
@@ -281,6 +295,8 @@ class StepLog:
             if call.same_place is not None and not self.is_durable and self.is_main_branch():
                 matcher.match_same_place(call)
             if call.entry is not None:
+                # The replay has advanced. This restarts the timeout for a stalled replay, and lets waiting calls
+                # proceed.
                 self.sequencer.note_match()
 
     def look_up(self, key: bytes) -> Entry | None:
@@ -292,6 +308,8 @@ class StepLog:
         with self._lock:
             entry = self.sequencer.matcher.take(key)
             if entry is not None:
+                # The replay has advanced. This restarts the timeout for a stalled replay, and lets waiting calls
+                # proceed.
                 self.sequencer.note_match()
             return entry
 
@@ -302,6 +320,7 @@ class StepLog:
         wake-up time. If the key is not in the history, return the time at which the first recorded operation started.
         If the history is empty, return 0.
         """
+        # These are the records of the current attempt that a replay must match, by key and oldest first.
         entries = self.history.attempts[-1].required
         entry = entries.get(key)
         if entry is None:
@@ -314,7 +333,11 @@ class StepLog:
 
     @property
     def is_rerun(self) -> bool:
-        """Whether this run is still replaying the steps of earlier runs."""
+        """Whether this run is still replaying the steps of earlier runs.
+
+        It is while some recorded step has not been called again. It also is while a failed attempt is being replayed
+        before its retry, to verify that the code has not changed.
+        """
         return self.sequencer.is_verifying_code or bool(self.sequencer.matcher.unmatched)
 
     @property
@@ -336,6 +359,9 @@ class StepLog:
         return self._log_ms + self.now_ms - self._synced_at_ms
 
     def _on_stored(self, log_ms: int) -> None:
+        """Note the cluster time at which the broker stored a batch of records, and resynchronize the estimate of that
+        clock.
+        """
         self.stored_ms = self._log_ms = log_ms
         self._synced_at_ms = self.now_ms
 
@@ -369,6 +395,7 @@ class StepLog:
             # history, so that the retry, which follows in this run, finds it.
             if self.sequencer.is_verifying_code:
                 self.history.add(self.writer.next_unsent_number, self.log_ms, step_record.decode(record))
+            # The attempt count is reset at most once per run, and only after the replay of earlier runs has ended.
             is_first_progress = continues and not self._is_attempt_count_settled and not self.is_rerun
             self._is_attempt_count_settled |= is_first_progress
             self.has_progressed |= is_first_progress
@@ -394,17 +421,20 @@ class StepLog:
         with self._lock:
             self.check_open()
             self.running[call] = (call.key, call.name, self.now_ms)
+            # If a stored result with this name goes unused, the step is later reported as having probably run twice.
             self._started_names.add(call.name)
 
     def end_step(self, call: Call) -> None:
         """Count a step as finished, and wake the callers that are waiting until no step is running."""
         with self._lock:
             del self.running[call]
+            # The task's idle time, which decides when it is suspended, counts from this moment.
             self.waits.last_active_ms = self.now_ms
         self.writer.notify_waiters()
 
     @property
     def running_steps(self) -> int:
+        """The number of steps that are running now."""
         return len(self.running)
 
     def is_idle(self) -> bool:
@@ -419,7 +449,9 @@ class StepLog:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether the task is suspended or has diverged, so that its function is unwinding."""
+        """Whether the function is being stopped, because the task is suspended or its code no longer matches its
+        history.
+        """
         return self.waits.suspension is not None or self.divergence is not None
 
     def check_open(self) -> None:
@@ -443,11 +475,10 @@ class StepLog:
         handled.
 
         This is called when the branch starts a step or wait. If the result is True, the caller must next call
-        ``record_seen_errors``.
+        ``record_seen_errors``, which searches for those errors again.
 
-        Finding the errors that a branch has caught depends on whether this is its first step (``has_called_step``).
-        That flag is therefore set only after the last such search: here if there are no errors, and otherwise in
-        ``record_seen_errors``.
+        The search treats a branch's first step differently from its later ones, and ``has_called_step`` tells them
+        apart. Both searches must agree, so the flag is set here only if no second search follows.
         """
         with self._lock:
             has_seen = bool(self.errors.pending and self.errors.pending.seen_by(branch))
@@ -467,6 +498,7 @@ class StepLog:
             # An ordinary `@app.task` has not stored the error yet. If nothing remains to be stored, `record` is empty.
             if error.record:
                 self.append(error.record, **error.extras)
+        # This flag changes which errors the branch counts as having caught, so it is set only after the search above.
         branch.has_called_step = True
 
     def prepare_to_stop(self) -> bool:
@@ -481,7 +513,7 @@ class StepLog:
     # ---- the end of a run ----------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Mark the function as finished, so that no more steps can start."""
+        """Mark the function as finished, so that no more steps can start, and wake its calls that are still waiting."""
         with self._lock:
             self.is_closed = True
             self.sequencer.stop()
@@ -506,6 +538,7 @@ class StepLog:
                 unmatched.clear()
             # A run that has left out steps has not made progress, so it must not reset the attempt count.
             self._is_attempt_count_settled = True
+        # ``encode_passed`` builds the record that lists the keys of the skipped steps.
         if repeated:
             self.append(step_record.encode_passed(skipped), repeated=repeated)
         elif skipped:
@@ -544,7 +577,8 @@ def stall_timeout_doublings(tries: int) -> int:
     """
     if tries <= PATIENCE_DOUBLINGS_MAX:
         return tries
-    # Every `PATIENT_TRY_INTERVAL`-th try uses the longest wait, and the others use the shortest.
+    # Every `PATIENT_TRY_INTERVAL`-th try uses the longest wait, which is `PATIENCE_DOUBLINGS_MAX` doublings. The others
+    # use the shortest.
     return 0 if tries % PATIENT_TRY_INTERVAL else PATIENCE_DOUBLINGS_MAX
 
 

@@ -40,6 +40,7 @@ class NeedsUpgrade(Snooze):
     __module__ = "tq.worker.steps.writing"  # Task errors and step records store this path.
 
     def __init__(self, message: str, seconds: float) -> None:
+        """Postpone the task by ``seconds``. ``message`` replaces the standard text of the base class, ``Snooze``."""
         super().__init__(seconds)
         self.args = (message,)
 
@@ -95,7 +96,11 @@ class StepWriter:
         self._send()
 
     def prepend(self, record: bytes) -> None:
-        """Queue a record to be sent in the same batch as the next one. The caller must hold ``lock``."""
+        """Queue a record without sending it yet, so that it precedes the next written record in the same batch.
+
+        The caller must hold ``lock``.
+        """
+        # The record has no compensation task, and does not count as progress.
         self._unsent.append((record, None, False))
 
     @property
@@ -135,6 +140,7 @@ class StepWriter:
         if self._is_sending or not self._unsent:
             return
         count = size = 0
+        # Each queued item is a record, the encoded task that compensates its step or None, and a progress flag.
         for row, undo, _has_progressed in self._unsent[:BATCH_ROWS]:
             size += len(row) + len(undo or b"")
             if count and size > BATCH_BYTES:
@@ -142,6 +148,7 @@ class StepWriter:
             count += 1
         rows, self._unsent = self._unsent[:count], self._unsent[count:]
         self._is_sending = True
+        # Records are numbered consecutively across all runs. The request carries the number of its first record.
         number = self.next_number
         self.next_number += count
         channel = self._context.channel

@@ -41,6 +41,7 @@ class MetricsDirectory:
 
         It gets its final name only after it is locked, so that another worker never considers it abandoned.
         """
+        # The leading dot hides the directory from other workers' searches, and the rename below removes it.
         unlocked = Path(tempfile.mkdtemp(prefix=f".{PREFIX}"))
         self._lock = _lock_own_directory(unlocked)
         self.path = unlocked.rename(unlocked.with_name(unlocked.name.removeprefix(".")))
@@ -88,6 +89,8 @@ def multiprocess_directory() -> Iterator[MetricsDirectory]:
         os.environ[VARIABLE] = str(directory.path)
         values = sys.modules.get("prometheus_client.values")
         if values is not None:  # Automatic instrumentation has imported the library before tq started.
+            # The library chose how to store metrics when it was imported, before the variable was set. Make it choose
+            # again.
             vars(values)["ValueClass"] = values.get_value_class()
         yield directory
     finally:

@@ -37,6 +37,8 @@ def _guard(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(original)
     def call(*arguments: Any, **keywords: Any) -> Any:
+        # A process that a handler has forked may exit freely. So may code outside any handler, which has no ``CURRENT``
+        # task.
         if forks.is_forked() or CURRENT.get(None) is None:
             return original(*arguments, **keywords)
         raise SystemExit(

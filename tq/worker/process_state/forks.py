@@ -38,6 +38,8 @@ FORKED_LOOP_MESSAGE: Final = (
 
 
 class Closable(Protocol):
+    """An object, such as a socket, that a forked process must close."""
+
     def close(self) -> None: ...
 
 
@@ -74,7 +76,7 @@ def close_on_fork(closable: Closable) -> None:
 
 
 def register_asyncio_loop(loop: Any) -> None:
-    """Record that this thread runs the worker's asyncio loop."""
+    """Record that this thread runs the worker's asyncio loop, so that a fork from this thread can disable that loop."""
     _State.loops[threading.get_ident()] = loop
 
 
@@ -98,11 +100,16 @@ def exit_process(error: BaseException | None) -> None:
 
 
 def _block_signals() -> None:
-    """Block shutdown signals during a fork. One that arrived before the default handlers are restored would be lost."""
+    """Block shutdown signals in this thread until a fork is complete, and save the previous signal mask.
+
+    The child starts with the worker's signal handlers. A signal that reached it before it has restored the default
+    handlers would be lost.
+    """
     _State.signal_masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
 
 
 def _unblock_signals() -> None:
+    """Restore the signal mask that ``_block_signals`` saved for this thread before a fork."""
     signal.pthread_sigmask(signal.SIG_SETMASK, _State.signal_masks.pop(threading.get_ident(), ()))
 
 
@@ -154,6 +161,7 @@ def _exit_after_pool_job() -> None:
 
 
 def _exit_from_loop() -> None:
+    """Exit a forked process that has returned to the worker's event loop, where it would run other tasks."""
     _write_stderr(FORKED_LOOP_MESSAGE)
     os._exit(1)
 

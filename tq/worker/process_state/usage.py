@@ -86,6 +86,7 @@ class UsageReporter:
             "uptime_ms": self._clock.monotonic_ms() - self._started_ms,
             "slots": self._slots,
             **self._versions,
+            # A background thread looks up tq's source revision, so this waits briefly for the result.
             "revision": self._revision(REVISION_WAIT_S),
             "running": len(running),
             "stuck": sum(1 for attempt in running if attempt.is_abandoned),
@@ -93,12 +94,15 @@ class UsageReporter:
             "completed": statistics.completed,
             "failed": statistics.failed,
             "stopped": statistics.stopped,
+            # The number of outcomes that the broker rejected because their attempts had already ended.
             "stale": statistics.stale,
         }
 
     def _measure(self) -> tuple[float, int]:
         """Return the total CPU percentage and resident memory of the processes that can be measured."""
         cpu, rss = 0.0, 0
+        # psutil measures CPU usage since the last call on the same object, so the objects are reused. Rebuilding the
+        # dict drops the processes that have exited.
         previous, self._processes = self._processes, {}
         for pid in {os.getpid(), *self._child_pids()}:
             try:

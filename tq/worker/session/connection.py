@@ -40,6 +40,7 @@ class Connection:
         self.address = format_address(address)
         self._socket = connected.socket
         self._auth = connected.auth
+        # A process that a handler forks must not share the worker's connection.
         forks.close_on_fork(connected.socket)
         self._protocol = ClientConnection()
         self._early_messages: list[m.Message] = []  # Messages that arrived together with the HELLO reply.
@@ -48,6 +49,7 @@ class Connection:
 
     async def handshake(self, client_name: str) -> m.HelloReply:
         """Send HELLO and return the reply. Raises ``ConnectionLost``, or the broker's error."""
+        # The feature ``NODES`` asks the broker to send the addresses of all nodes whenever they change.
         self.send([build_hello(client_name, self._auth, [NODES])])
         with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
             reply, *self._early_messages = await self.read()
@@ -90,6 +92,7 @@ class Connection:
 
     async def read(self) -> list[m.Message]:
         """Wait for at least one message, and return all that have arrived. Raises ``ConnectionLost``."""
+        # Start with the messages that arrived together with the handshake's reply.
         messages, self._early_messages = self._early_messages, []
         while not messages:
             await trio.lowlevel.wait_readable(self._socket)
@@ -103,6 +106,8 @@ class Connection:
                 for message in receive_messages(self._protocol, data):
                     messages.append(message)
             except ConnectionLost as lost:
+                # ``lost.error`` is set if the broker violated the protocol, and is None if it only closed the
+                # connection.
                 if lost.error is not None or not messages:
                     raise  # Otherwise return the messages first. The next read detects the close again.
         return messages

@@ -28,15 +28,19 @@ class ScheduleDeclarer:
         self._crons = [[name, plan] for name, plan in crons]
         self._log_event = log_event
         self._due_ms: int | None = None  # When to send the request, or None if it is not needed.
+        # The ID of the request that is in flight, or None.
         self._rid: int | None = None
+        # Whether the worker has already logged that the brokers are too old for schedules.
         self._is_unsupported_logged = False
 
     def on_session_opened(self) -> None:
+        """Make the declaration due immediately if the app has schedules, because each session must declare them."""
         self._rid = None
         self._due_ms = 0 if self._crons else None
 
     def on_disconnected(self) -> None:
-        self._rid = None  # The request is idempotent, so it is sent again.
+        """Forget the ID of the request that was in flight, so that it is sent again after reconnecting."""
+        self._rid = None  # That is safe, because the request is idempotent.
 
     def wake_ms(self) -> int | None:
         """Return when the request is due, or None if it is in flight or not needed."""
@@ -66,6 +70,7 @@ class ScheduleDeclarer:
         if error.retryable:
             self._due_ms = now_ms + RETRY_MS
         elif isinstance(error, Unsupported):
+            # The brokers are too old for schedules. Keep trying, because they may be upgraded.
             self._due_ms = now_ms + UNSUPPORTED_RETRY_MS
             if not self._is_unsupported_logged:
                 self._is_unsupported_logged = True

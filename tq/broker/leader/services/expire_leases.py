@@ -48,6 +48,7 @@ class LeaseExpiryService:
             # A command's weight counts toward the limit on work per log entry. A session weighs as much as its leases.
             weight = sum(map(leases.session_weight, lost))
             self._propose(SessionsEnd(lost), weight, len(lost) * ITEM_BYTES, _ignore_result)
+            # This keeps the next tick from proposing the same sessions again before the entry is applied.
             leases.mark_ending(sessions=lost)
         for session in draining:
             self._propose(SessionClose(session), leases.session_weight(session), ITEM_BYTES, _ignore_result)
@@ -61,14 +62,15 @@ class LeaseExpiryService:
         """
         leases = self._leases
         lost: list[list[object]] = []
-        draining: dict[bytes, list[list[object]]] = {}
+        leases_by_draining_session: dict[bytes, list[list[object]]] = {}
         for lease in leases.expired_leases(LEASES_PER_COMMAND):
             session = leases.draining_session(lease)
-            (lost if session is None else draining.setdefault(session, [])).append(lease)
+            (lost if session is None else leases_by_draining_session.setdefault(session, [])).append(lease)
         if lost:
             self._propose(LeasesExpire(lost), len(lost), len(lost) * ITEM_BYTES, _ignore_result)
+            # This keeps the next tick from proposing the same leases again before the entry is applied.
             leases.mark_ending(lost)
-        for session, held in draining.items():
+        for session, held in leases_by_draining_session.items():
             self._propose(release_command(session, held), len(held), len(held) * ITEM_BYTES, _ignore_result)
             leases.mark_ending(held)
 

@@ -14,6 +14,8 @@ from tq.errors import TqError
 
 
 class Command(BaseCommand):  # type: ignore[misc]
+    """The ``tq_outbox`` command, which runs the outbox relay or manages the tasks that the brokers have rejected."""
+
     help = "Relay tasks from the outbox to the brokers. Runs until SIGTERM or Ctrl-C."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -43,6 +45,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         """Validate the options and perform the one action that they select. By default, run the relay until it is
         stopped.
         """
+        # Each option selects one rejected row of the outbox table, or all of them. It is None if it was not given.
         retry, drop = (
             admin.parse_row_option(f"--{name}", None if options[name] is None else str(options[name]))
             for name in ("retry", "drop")
