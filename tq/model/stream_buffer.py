@@ -37,6 +37,7 @@ class StreamEntry(NamedTuple):
 
     @property
     def size(self) -> int:
+        """The approximate memory that the entry uses, in bytes: its message plus a fixed overhead."""
         return limits.PUBSUB_MESSAGE_OVERHEAD_BYTES + len(self.message)
 
 
@@ -82,6 +83,7 @@ class StreamBuffer:
         latest = self._latest_executions.get(source.step_id)
         if latest is None:
             if len(self._latest_executions) < STEPS_MAX:
+                # Tracking one more step takes memory, which counts toward the buffer's size.
                 self.size += limits.PUBSUB_MESSAGE_OVERHEAD_BYTES
             else:
                 del self._latest_executions[next(iter(self._latest_executions))]
@@ -109,7 +111,9 @@ class StreamBuffer:
         start of the stream. If the entries after the offset were already dropped, or the offset does not belong to this
         buffer, reading starts at the oldest entry and the third value is true.
         """
+        # `last` is the offset of the newest entry, so this is the offset just before the oldest retained one.
         dropped_through = self.last - len(self._entries)
+        # `_start` is the offset just before the stream's first entry.
         position = after or self._start
         has_gap = not dropped_through <= position <= self.last
         if has_gap:

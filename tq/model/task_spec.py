@@ -73,6 +73,7 @@ def promise_id(queue: str, name: str, key: str) -> bytes:
     promise.
     """
     digest = blake2b(dumps(["promise", queue, name, key]), digest_size=limits.ID_BYTES - len(PROMISE_ID_PREFIX))
+    # All other IDs that tq generates start with a timestamp, so the prefix sets these apart.
     return PROMISE_ID_PREFIX + digest.digest()
 
 
@@ -82,10 +83,12 @@ def encode(spec: Spec) -> bytes:
     The first five fields are the ID, type, payload, queue and priority. The remaining fields are the options.
     """
     if spec[5:] == _DEFAULT_OPTIONS:
+        # The queue and priority have their defaults too.
         if spec[3:5] == _QUEUE_AND_PRIORITY:
             return dumps(spec[:3])
         return dumps(spec[:5])
     options = {
+        # Options are keyed by number. Some have a `pack` function, which converts the value to its stored form.
         number: value if pack is None else pack(value)
         for (number, _check, pack), value, default in zip(_OPTIONS, spec[5:], _DEFAULT_OPTIONS, strict=True)
         if value != default
@@ -242,6 +245,7 @@ def _plain_rows(encoded_tasks: Sequence[bytes]) -> list[list[Any]] | None:
 
 
 def _is_valid_name(text: object) -> bool:
+    """Return whether a value is a valid task type or queue name: a string of allowed length and allowed characters."""
     return text.__class__ is str and 0 < len(text) <= limits.NAME_CHARS_MAX and _is_name(text)
 
 
@@ -278,12 +282,14 @@ def format_of(encoded_tasks: Iterable[bytes], format_by_option: Mapping[int, int
 
 
 def later_options(spec: Spec) -> dict[int, Any]:
-    """Return the options that were added after format 1 and have a non-default value, by number."""
+    """Return the task's non-default options that are newer than the first Raft log format, by option number."""
+    # `_LATER` has each such option's number, its index in `Spec` and its default.
     return {int(number): spec[index] for number, index, default in _LATER if spec[index] != default}
 
 
 def opaque_options(spec: Spec) -> dict[str, Any]:
     """Return the options that the broker only stores and displays, by name."""
+    # `_CARRIED` has each such option's name, its index in `Spec`, and any function that packs its value.
     return {name: spec[index] if pack is None else pack(spec[index]) for name, index, pack in _CARRIED}
 
 
@@ -434,6 +440,7 @@ def _check_concurrency_key(value: Any) -> tuple[str, int]:
 
 
 def _check_rate_key(value: Any) -> tuple[str, str]:
+    """Validate a task's ``rate_key`` option, and return (key, rate limit). The limit is ``""`` if none was given."""
     key, rate = _split_key_and_limit("rate_key", value)
     return key, "" if rate is None else str(rates.parse("rate_key", rate))
 
@@ -457,6 +464,7 @@ def _check_debounce(value: Any) -> tuple[str, int, int]:
         raise InvalidRequest.of("debounce", value, "must be [key, wait_ms, at_most_ms]")
     key, wait_ms, at_most_ms = value
     checks = (
+        # These are the validators for `wait_ms` and `at_most_ms`.
         _integer_checker("debounce.wait_ms", 1, limits.DURATION_MS_MAX),
         _integer_checker("debounce.at_most_ms", 0, limits.DURATION_MS_MAX),
     )
@@ -770,6 +778,7 @@ def _split_options_fast(raw: bytes) -> tuple[list[Any], bytes] | None:
             end = offset + size
             fields.append(raw[offset:end] if major == _SHORT_BYTES else raw[offset:end].decode())
             offset = end
+        # The priority is a CBOR integer. A byte below 24 is the value itself, and 24 means that the next byte is.
         priority = raw[offset]
         offset += 1
         if priority >= 24:

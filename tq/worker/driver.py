@@ -99,8 +99,9 @@ class WorkerDriver:
     def _start_attempts(self) -> None:
         """Hand the attempts that are ready to their executors.
 
-        An attempt that fails to start finishes inside ``start``, which calls this method again. The nested call returns
-        at once and leaves the successor to the outer loop, to avoid deep recursion.
+        An attempt that fails to start finishes inside ``start``, which calls this method again. The nested call sees
+        ``_is_starting`` and returns immediately, to avoid deep recursion. The outer loop then starts any attempt that
+        has become ready in the meantime.
         """
         attempts = self._core.attempts
         if self._is_starting:
@@ -132,6 +133,7 @@ class WorkerDriver:
         return wake
 
     def drain(self) -> None:
+        """Begin a graceful shutdown: the worker claims no more tasks, and lets the running ones finish."""
         self._core.drain()
         self.wake()
 
@@ -154,6 +156,7 @@ class WorkerDriver:
         core = self._core
         task = trio.lowlevel.current_task()
 
+        # Trio calls this if the sleep is cancelled, which is how the timer ends it.
         def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
             self._sleeping_task = None
             return trio.lowlevel.Abort.SUCCEEDED
@@ -169,6 +172,7 @@ class WorkerDriver:
                         return
                     wake_ms = core.wake_ms()
                     self._wake_ms = math.inf if wake_ms is None else wake_ms
+                    # `wake` was called during the tick. Let other trio tasks run, and tick again without sleeping.
                     if self._is_woken:
                         await trio.lowlevel.checkpoint()
                         continue
@@ -258,10 +262,11 @@ class WorkerDriver:
             if failures == 1 or failures % LOG_EVERY_FAILURES == 0:
                 brokers = str(self._addresses)
                 self._log.warning("not connected", reason=reason, brokers=brokers, failures=failures)
-            # A broker may have reported the leader's address. Try that address next, but only once, because no other
-            # address would otherwise ever be tried.
+            # A broker may have reported the leader's address, so try that address next. The hint is then cleared. If it
+            # were kept and the leader had failed, no other address would ever be tried.
             hint, core.leader_hint = core.leader_hint, None
             self._addresses.prefer(hint, self._clock.monotonic_ms())
+            # The random number is the jitter of the backoff.
             await trio.sleep(backoff_ms(failures, self._random.below(1 << 16)) / 1000)
 
     async def _connect_once(self) -> str:
@@ -282,6 +287,8 @@ class WorkerDriver:
         try:
             return await self._serve_connection(connection)
         finally:
+            # `_connection` is set only after a successful handshake. The core never learned of a connection without
+            # one.
             if self._connection is connection:
                 self._connection = None
                 self._core.on_disconnected()
@@ -304,6 +311,7 @@ class WorkerDriver:
             return str(lost)
         except TqError as error:
             return self._on_rejected(error)
+        # The broker has accepted the worker, so restart the count of consecutive rejections.
         self._rejections = 0
         self._log.info("connected", broker=connection.address, node=hello.node, server=hello.server)
         self._connection = connection
@@ -311,6 +319,7 @@ class WorkerDriver:
         reason = "the worker closed the connection"
         try:
             async with trio.open_nursery() as nursery:
+                # Other methods close this connection by cancelling this scope.
                 self._connection_scope = nursery.cancel_scope
                 nursery.start_soon(connection.drain_output)
                 self._tick_now()

@@ -46,6 +46,7 @@ def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | N
     context = context_outside_step()
     if context is None:
         return to_text((yield from request(idempotency_key)))
+    # The step history shows the call under `name`. A replay finds its record by the hash `key`.
     name, key = f"send {signal.name}", digest(b"send\0", _receiver_key(to), task_key(signal.name, data))
     if context.step_log is None:
         id = yield from request(idempotency_key)
@@ -68,7 +69,10 @@ def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | N
 
 
 def _receiver_key(to: Receiver) -> bytes:
-    """Return the bytes that identify a signal's receiver (a call, a unique key or a task ID) across replays."""
+    """Return bytes that identify a signal's receiver, and that are the same in every replay of the sending task.
+
+    The receiver is given as a task specification, as a task's unique key, or as a task ID.
+    """
     if isinstance(to, TaskSpec):
         return task_key(to.type, to.payload)
     return digest(to.key.encode()) if isinstance(to, Unique) else to_bytes("to", to)

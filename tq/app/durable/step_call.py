@@ -95,7 +95,7 @@ class DurableOperation(Call):
         """Create the operation, and create the task's step log (its recorded history) if it does not exist yet.
 
         Args:
-            key: Identifies the operation in the step history. If one run makes equal calls, each gets a number too.
+            key: Identifies the operation in the step history. It is a hash, for example of a step's name and arguments.
             hint: The type of the result.
             owner: The function's module or instance, used to detect different functions with the same key.
             creator_branch: The coroutine or thread that created the step, if it was created inside a task.
@@ -122,18 +122,21 @@ class DurableOperation(Call):
         self._branch = current_branch(creator_branch)
         self.after = PREVIOUS_STEP_KEY.get()  # The key of the previous step in this coroutine or thread.
         self.same_place, self.same_call = same_place, same_call
-        self._first_key = key  # The key of the first of several equal calls.
+        # One run can make several calls with the same `key`. Each needs its own record, so the number of earlier such
+        # calls is mixed into `self.key`. `_first_key` is the key without that number.
+        self._first_key = key
         self.key = occurrence_key(key, step_log.count_call(key, owner))
         if second_key:
             self.second_key = occurrence_key(second_key, step_log.count_call(second_key, None))
 
     def step_id(self) -> bytes:
         """Return an ID that is unique to this operation in this task, and the same in every replay."""
+        # `id_seed` identifies the task, and `key` identifies the operation within the task's step history.
         return digest(self._context.id_seed, self.key)
 
     @staticmethod
     def previous_key() -> bytes:
-        """Return the key of the previous step in the current branch."""
+        """Return the hash that identifies the last step that the calling coroutine or thread has called."""
         return PREVIOUS_STEP_KEY.get()
 
     # ---- Replay --------------------------------------------------------------------------------------
@@ -151,6 +154,7 @@ class DurableOperation(Call):
             is_step: Whether the next step records this operation as its predecessor. Pass False for a plain submission,
                 which can happen before the task is known to be durable.
         """
+        # Find the history entry, unless the fast path (`begin_immediately`) has already looked for it.
         if not self._is_matched:
             self._match(is_step=is_step)
         try:
@@ -163,6 +167,7 @@ class DurableOperation(Call):
                 self.step_log.record_seen_errors(self._branch)
             yield from self._await_start(is_step=is_step)
         except BaseException as error:
+            # The sequencer makes concurrent operations take turns. It must no longer wait for this one.
             self._sequencer.abandon(self)
             if is_cancellation(error):
                 yield from self._cancel_start(error)
@@ -178,13 +183,15 @@ class DurableOperation(Call):
         self._match(is_step=True)
         if self.entry is not None or self._errors.pending or self._sequencer.must_hold_new_calls:
             return False
+        # tq checks this flag when it works out whether this coroutine or thread has caught another step's error.
         self._branch.has_called_step = True
         return True
 
     def _match(self, *, is_step: bool) -> None:
         """Find this operation's entry in the step history, if an earlier run recorded one, and set ``self.entry``.
 
-        Equal calls are told apart by a number in their key: the first call, the second call, and so on.
+        Entries are found by ``key``, a hash of the call. If a run makes the same call repeatedly, the hash also covers
+        how many such calls came before, so that each has its own entry.
 
         With ``is_step``, this operation's key is remembered for the current coroutine or thread, whose next step
         records that key as its predecessor.
@@ -207,8 +214,9 @@ class DurableOperation(Call):
         If an earlier run ended the operation (its history entry has an ``end_order``), wait until all outcomes that
         were recorded before it have been replayed.
 
-        Otherwise the operation may be held back until the replay ends. During that wait it can still be matched to a
-        history entry, and the loop then starts over with that entry.
+        Otherwise the operation has to run. An ``@app.durable_task`` first waits until its whole history has been
+        replayed, because changed code could otherwise repeat a step that is recorded under another key. If the call is
+        matched to such an entry during the wait, the loop starts over with that entry.
         """
         while True:
             entry = self.entry
@@ -218,9 +226,10 @@ class DurableOperation(Call):
                 if entry.step.kind is not Kind.CUT:
                     self.has_ended = True
                     return
-                # A `CUT` record means that an earlier run cancelled the call. Nothing has cancelled it this time, so
-                # continue from the entry that it had before the cancellation.
+                # A `CUT` record means that an earlier run cancelled the call. Nothing has cancelled it this time, so go
+                # back to the entry that the call had before that record (`before_failure`).
                 self.entry = entry.before_failure
+                # The recorded cancellation is not raised, so it no longer counts as an error that the task must handle.
                 self._errors.unhandled_keys.pop(self.key, None)
                 continue
             waiter = self._sequencer.hold(self)
@@ -228,15 +237,18 @@ class DurableOperation(Call):
                 return
             yield from self._wait(waiter)
             self._check_open()
+            # The wait ended without a new match, so the operation may run.
             if self.entry is entry:
                 return
-            if is_step:  # The call was matched to an entry during the wait, which can change its key.
+            # The match can change this call's key. The next step records that key as its predecessor, so update it.
+            if is_step:
                 PREVIOUS_STEP_KEY.set(self.key)
 
     def _cancel_start(self, error: BaseException) -> Effects[None]:
         """Handle a cancellation that arrived while the operation was waiting to start.
 
-        There are three cases:
+        ``entry`` is the operation's entry in the step history, and has an ``end_order`` if an earlier run ended the
+        operation. There are three cases:
 
         - An earlier run also cancelled this operation, and stored a ``CUT`` record. The cancellation is delayed until
           the outcomes before that record have been replayed, so that the replay keeps the original order.
@@ -254,11 +266,13 @@ class DurableOperation(Call):
             if self.step_log.is_durable and not entry.is_final:
                 self._add_pending(error)
         elif self._sequencer.is_replaying or (
+            # An earlier run ended the operation, and the entry is not merely left over from a failed attempt.
             entry is not None and entry.end_order is not None and entry.failed_attempt is None
         ):
             if self.step_log.is_durable:  # An earlier run crashed before it recorded this cancellation.
                 self._add_pending(error)
         else:
+            # If the history already has an outcome, the record of this cancellation is marked as coming after it.
             self._is_end_recorded = entry is not None and entry.end_order is not None
             yield from self.deliver_error(error)
 
@@ -283,6 +297,7 @@ class DurableOperation(Call):
         wait.
         """
         if waiter is not None:
+            # Tell the sequencer, which hands out the turns, that this call waits only to raise its cancellation.
             waiter.is_cancelled = True
             yield from self._wait(waiter)
 
@@ -294,12 +309,18 @@ class DurableOperation(Call):
         Before a retry, the function is also replayed once only to check that it still matches the failed attempt
         (``is_verifying_code``). That extra run is stopped as soon as the check is complete.
         """
+        # The check has stopped the replay. If the task is also being suspended or paused (`is_stopping`), leave it to
+        # `check_open` to raise the exception for that.
         if self._sequencer.is_verifying_code and self._sequencer.is_stopped and not self.step_log.is_stopping:
             raise create_stop_error()
         self.step_log.check_open()
 
     def until_blocked(self) -> Effects[None]:
-        """Wait until no other branch is ready and no outcome can be delivered. A thread does not wait."""
+        """Wait until the task's other coroutines can do nothing more: none is ready to run or has an outcome to
+        receive.
+
+        This is used before a sleep or wait is ended, or the task is suspended. In a thread, it returns immediately.
+        """
         yield from self._wait(self._sequencer.queue_until_blocked(self))
 
     @property
@@ -330,7 +351,7 @@ class DurableOperation(Call):
 
     @property
     def has_failed(self) -> bool:
-        """Whether the awaited task's failure caused an earlier run to fail."""
+        """Whether an earlier run failed because the tasks that this operation waits for did not complete."""
         return self.entry is not None and self.entry.step.has_failed
 
     @property
@@ -341,7 +362,9 @@ class DurableOperation(Call):
 
     @property
     def ends_ms(self) -> int | None:
-        """The log time at which the sleep ends or the wait times out, or None if there is no limit."""
+        """The time on the cluster's clock at which this sleep ends or this wait times out, or None if there is no
+        limit.
+        """
         return self.record.ends_ms(self.recorded_ms)
 
     def replay(self) -> Any:
@@ -365,6 +388,7 @@ class DurableOperation(Call):
         if is_retried and self._branch.task is None and not self.step_log.is_main_branch():
             self._sequencer.let_threads_catch_up()
         error = restore_error(self._codec, record)
+        # The task is an `@app.durable_task` and has not caught this error before, so track whether it does now.
         if self.step_log.is_durable and not self.entry.is_final:
             self._add_pending(error)
         else:
@@ -385,8 +409,9 @@ class DurableOperation(Call):
         except BaseException as error:
             yield from self.deliver_error(error)
             raise
-        # A sleep has no result record. A replay still needs to know when it ended relative to other operations, so its
-        # end is noted in the next record that the task writes.
+        # This is a sleep if this run (`_is_sleeping`) or an earlier one (`kind`) recorded it as one. A sleep has no
+        # result record, but a replay needs to know when it ended relative to other operations. Unless the history
+        # already shows its end, that is noted in the next record that the task writes.
         if not self._is_end_recorded and (self._is_sleeping or self.kind is Kind.SLEEP):
             self.step_log.note_end_in_next_record(self.key)
         yield from self.deliver()
@@ -398,7 +423,8 @@ class DurableOperation(Call):
         ``undo`` is an encoded compensation task to store with the record. A new record can count as progress, which
         resets the task's attempt count. Pass ``continues=False`` to prevent that. ``extras`` are further fields.
         """
-        # The second byte of an encoded record is its kind.
+        # The second byte of an encoded record is its kind. A sleep gets no record when it ends, so `perform` must know
+        # that this is one in order to note its end separately.
         self._is_sleeping = record[1] == Kind.SLEEP
         self.step_log.append(record, undo, continues=continues, **self._extras(), **extras)
 
@@ -413,6 +439,7 @@ class DurableOperation(Call):
         - ``is_late``: the call had finished, but was cancelled before the task function received its outcome.
         """
         extras: dict[str, Any] = {}
+        # Only an `@app.durable_task` stores these fields. A plain `@app.task` does not.
         if self.step_log.is_durable:
             extras = {"after": self.after, "ordinal": self.ordinal}
             if self.is_bare:
@@ -423,13 +450,18 @@ class DurableOperation(Call):
             extras["second_key"] = self.second_key
         if self._timeout_depth is not None:
             extras["timeout_depth"] = self._timeout_depth
+        # A cancellation (`_failure`) is being recorded although the history already has the call's outcome.
         if self._is_end_recorded and self._failure is not None:
             extras["is_late"] = True
         return extras
 
     @property
     def can_deliver_immediately(self) -> bool:
-        """Whether ``deliver`` would have nothing to do. This is the common case."""
+        """Whether the task function may receive this operation's outcome now, without waiting for its turn in
+        ``deliver``.
+
+        Concurrent operations return one at a time, so that a replay can repeat their order. Usually none is concurrent.
+        """
         return self._sequencer.can_deliver_now()
 
     def deliver(self) -> Effects[None]:
@@ -443,7 +475,8 @@ class DurableOperation(Call):
         except BaseException as error:
             if is_cancellation(error):  # The function never sees the outcome, so a replay must not deliver it either.
                 if self._failure is not None and self.step_log.is_durable:
-                    # An `@app.durable_task` has already stored the error, so the cancellation is a second outcome.
+                    # An `@app.durable_task` has already stored the error (`_failure`). This flag makes the record of
+                    # the cancellation show that it came after that outcome.
                     self._is_end_recorded = True
                 # Forget the error, so that `deliver_error` records the cancellation instead.
                 self._failure = None
@@ -460,8 +493,10 @@ class DurableOperation(Call):
         An exception that only interrupts the operation, such as the worker stopping the task, is not recorded and is
         returned immediately.
         """
+        # `_failure` is set if the error was already recorded.
         record = self._failure or self._record_failure(error)
         if record is None:
+            # The sequencer makes concurrent operations take turns. It must no longer wait for this one.
             self._sequencer.abandon(self)
             return error
         if is_cancellation(error):
@@ -472,7 +507,9 @@ class DurableOperation(Call):
             if self.is_step and self.step_log.is_durable:
                 original = error
                 error = restore_error(self._codec, step_record.decode(record)).with_traceback(error.__traceback__)
+                # The copy can lack attributes, so keep the original for retry predicates such as `retry_on`.
                 self._errors.add_original(error, original)
+        # An `@app.durable_task` (`is_durable`) has stored the record already, so it passes none.
         self._add_pending(error, b"" if self.step_log.is_durable else record)
         return error
 
@@ -497,6 +534,7 @@ class DurableOperation(Call):
         if any(isinstance(part, (Stopped, GeneratorExit)) for part in parts_of(error)):
             return None
         if is_cancellation(error):
+            # Note which enclosing timeout caused the cancellation. A `CUT` record stores a cancellation.
             self._timeout_depth = expired_timeout_depth()
             record = step_record.encode_cut(self.key, self.name, self.elapsed_ms)
         # The operation never started, so the error is not its outcome.
@@ -504,11 +542,15 @@ class DurableOperation(Call):
             return None
         else:
             _outcome, body = outcome_of_error(error)
+            # The error's type, message and traceback, as they would be reported for a failed attempt.
             fields = body[0] if body.__class__ is list else [type(error).__qualname__, str(error), ""]
+            # The exception object itself, from which a replay rebuilds it.
             packed = pack_error(self._codec, error)
             record = step_record.encode_error(self.key, self.name, self.elapsed_ms, fields, packed)
+        # Keep the record, so that `deliver_error` does not record the same error again.
         self._failure = record
         if step_log.is_durable:
+            # This is an `@app.durable_task`. Unless it handles the error, its next attempt runs this operation again.
             self._errors.unhandled_keys[self.key] = None
             # A failure is not progress, so it must not reset the task's attempt count.
             self.append(record, continues=False)
@@ -532,8 +574,10 @@ class DurableOperation(Call):
                     self.name,
                     self.is_step,
                     record,
+                    # The fields by which a replay matches `record` to this call.
                     self._extras(),
                     error,
+                    # The coroutine or thread in which the error is raised.
                     self._branch,
                     is_cancellation(error),
                     reachable_frames(error),
@@ -549,7 +593,9 @@ class DurableOperation(Call):
         """
         hint = self._hint
         try:
+            # Turn a generator or similar iterable into a list, which can be serialized.
             value = materialize(value, self._iterable_type)
+            # If the declared result type is None or `Any`, None is stored as no data at all.
             if value is None and hint in _NONE_HINTS:
                 content_type, data = "", None
             else:
@@ -561,6 +607,7 @@ class DurableOperation(Call):
         return stored_value
 
     def _write_result(self, content_type: str, data: bytes | None) -> None:
+        """Queue the record of this operation's serialized result for storage, and note that its outcome is recorded."""
         self.append(step_record.encode_result(self.key, self.name, self.elapsed_ms, content_type, data))
         self._is_end_recorded = True
 
@@ -577,7 +624,10 @@ class DurableOperation(Call):
         The compensation sees ``step_id`` as its ``current().step_id``.
         """
         headers = {**(undo.headers or {}), STEP_HEADER: step_id}
+        # Every replay computes the same ID for the compensation. The ID starts with the calling task's timestamp, so
+        # that listings show the two tasks together.
         undo_id = id_with_same_time(self._context.id_bytes, digest(self._context.id_seed, key, b"undo"))
+        # `self.key` identifies this operation. Any other `key` is that of a child task, whose parent this is.
         is_this_step = key == self.key
         parent_key = b"" if is_this_step else self.key
         # `self.append` adds the fields by which a replay matches a record to a call. A child's record needs none.
@@ -610,6 +660,8 @@ class StepCall(DurableOperation):
 
         ``creator_branch`` is the coroutine or thread that created the step, if it was created inside a task.
         """
+        # `key` is the hash by which the record is normally found. `second_key` is a fallback, which still matches after
+        # an argument's class has gained a field with a default.
         key, second_key, self.is_bare = identity.keys_for(args, kwargs, PREVIOUS_STEP_KEY.get())
         definition = identity.definition
         uses_json = context.codec is None or isinstance(context.codec, JsonCodec)
@@ -621,7 +673,8 @@ class StepCall(DurableOperation):
         if self.is_bare and identity.is_method:
             self._check_owner(identity)
         self._iterable_type = definition.result_iterable_type
-        # A replay could swap the results of equal calls that run concurrently, so calls are tracked to warn about that.
+        # Concurrent calls with the same key differ only in their order, so a replay could swap their results. Calls are
+        # tracked in order to warn about that.
         self._tracked_call = self.step_log.ambiguous_calls.record_call(key, self._branch)
 
     def _check_owner(self, identity: StepIdentity) -> None:
@@ -630,15 +683,20 @@ class StepCall(DurableOperation):
         Nothing but their order tells such calls apart, so a replay could swap their results. An ``@app.durable_task``
         raises an error. A plain ``@app.task`` only logs a warning, once per method.
         """
+        # `identity.owner` is the object on which the method is called.
         if not self.step_log.has_other_owner(identity.name.encode(), identity.owner):
             return
+        # `is_durable` is true for an `@app.durable_task`.
         if self.step_log.is_durable:
             raise ambiguous_owner_error()
         if self.step_log.ambiguous_calls.record_shared_method(self.name):
             warn_shared_method(self._context, self.name)
 
     def _write_result(self, content_type: str, data: bytes | None) -> None:
-        """Append the result, and warn if a replay could confuse it with the result of an equal concurrent call."""
+        """Append the step's result to the history, and warn if a replay could return it from the wrong call.
+
+        That can happen if concurrent calls have the same name and arguments, but different results.
+        """
         super()._write_result(content_type, data)
         if self.step_log.ambiguous_calls.record_result(self._tracked_call, self.name, data):
             from tq.worker.log import warn_ambiguous_calls  # Submit-only installations lack structlog.
@@ -658,8 +716,10 @@ class StepCall(DurableOperation):
         """Mark the step as running, and make its ID available as ``current().step_id`` while its function executes."""
         self.step_log.begin_step(self)
         self._started_ms = self.step_log.now_ms
-        # This flag is used to detect equal calls that run concurrently.
+        # tq warns if two calls with the same name and arguments overlap, because a replay could swap their results.
+        # This flag detects the overlap.
         self._tracked_call.is_running = True
+        # `__exit__` uses the token to restore the context variable.
         self._token = CURRENT_STEP.set(self.step_id)
 
     def __exit__(
@@ -672,6 +732,7 @@ class StepCall(DurableOperation):
                 self._record_failure(error)
         finally:
             CURRENT_STEP.reset(self._token)
+            # A later call with the same name and arguments no longer overlaps with this one, so it needs no warning.
             self._tracked_call.is_running = False
             self.step_log.end_step(self)
 
@@ -681,4 +742,5 @@ def id_with_same_time(task_id: bytes, key: bytes) -> bytes:
 
     Tasks are listed in ID order, so this keeps a derived task next to its parent.
     """
+    # The first 6 bytes of a task ID are its timestamp. `key` is a hash that makes the new ID unique.
     return task_id[:6] + key[6:]

@@ -16,12 +16,16 @@ _CANONICAL_JSON: Final = json.JSONEncoder(sort_keys=True, ensure_ascii=False, se
 
 
 def digest(*parts: bytes) -> bytes:
-    """Hash the concatenated parts into a step key."""
+    """Return a fixed-length hash of the concatenated parts. Such hashes identify calls in a step history."""
     return blake2b(b"".join(parts), digest_size=KEY_BYTES).digest()
 
 
 def occurrence_key(key: bytes, count: int) -> bytes:
-    """Return the key of a call that follows ``count`` equal calls in the same run."""
+    """Return a distinct key for each repetition of the same call, so that each has its own record in the history.
+
+    ``key`` is the hash of the call, for example of a step's name and arguments. ``count`` is the number of earlier
+    calls with that hash in this run of the task. The first call keeps ``key``.
+    """
     return digest(key, count.to_bytes(4)) if count else key
 
 

@@ -114,7 +114,9 @@ def _submit_durably(
     """
     operation = DurableOperation(context, workflow.name, submit_key(task_keys(workflow)))
     step_log = operation.step_log
+    # Look the submission up in the history. With `is_step=False`, the next step does not name it as its predecessor.
     is_recorded = yield from begin_submission(operation, workflow, is_step=False)
+    # A successful submission records only IDs, so an outcome is an error, which `replay` raises.
     if operation.has_outcome:
         return operation.replay()
     if is_recorded and (current_outbox() is None or step_log.is_dry_run):
@@ -139,6 +141,7 @@ def _write_to_outbox(
     joins the group of that running task.
     """
     ids = _stored_ids(operation, workflow) if is_recorded else _derive_ids(operation, workflow)
+    # Wait until the task's earlier records are stored, and write nothing if the run has been stopped meanwhile.
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
     handle = yield _send_workflow(workflow, ids, by)
@@ -179,9 +182,11 @@ def _perform_submission(operation: DurableOperation, effects: Effects[T]) -> Eff
     """
 
     def work() -> Effects[T]:
+        # This block prevents the task's suspension.
         with operation.step_log.waits.working():
             return (yield from effects)
 
+    # `is_durable` is true for an `@app.durable_task`.
     if operation.step_log.is_durable:
         return (yield from operation.perform(work()))
     value = yield from work()
@@ -242,9 +247,12 @@ def submit_and_record(
         is_awaited: Whether the record also starts a wait for the workflow, which times out after ``timeout_ms``.
     """
     ids = _derive_ids(operation, workflow)
+    # Wait until the task's earlier records are stored, and submit nothing if the run has been stopped meanwhile.
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
+    # If the broker reports a conflict, `_was_submitted_before` decides whether an earlier run caused it.
     handle = yield _send_workflow(workflow, ids, by, None, partial(_was_submitted_before, workflow, ids))
+    # A wait needs only the ID that it waits for. A handle needs those of the workflow's other tasks too.
     recorded_ids = [to_bytes("id", handle.id)] if is_awaited else _handle_ids(workflow, handle, ids)
     operation.append(
         step_record.encode_tasks(operation.key, workflow.name, recorded_ids, timeout_ms, is_open=is_awaited)
@@ -260,7 +268,7 @@ def _was_submitted_before(
     A replay submits the workflow under the same ``ids``, but its headers can differ. The broker rejects a known ID with
     different content as a conflict. The result depends on which existing task the error names:
 
-    - None. The conflict may be about a group, so the result is True if the first of ``new_group_ids`` exists or was
+    - No task. The conflict may be about a group, so the result is True if the first of ``new_group_ids`` exists or was
       recently purged.
     - A task outside this workflow, such as one with the same idempotency key. The result is False.
     - A promise, or a task or group whose ID tq computed for this call. The result is True.
@@ -299,6 +307,7 @@ def _record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_re
         undo = _get_undo(node)
         if undo is None or not isinstance(node, TaskNode):
             continue
+        # `result_to` names the parameter that receives the preceding task's result.
         if node.result_to:
             raise InvalidRequest(
                 f"{node.name} cannot both have an `undo` and take another task's result, because the compensation's "
@@ -309,12 +318,12 @@ def _record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_re
         if operation.step_log.look_up(key) is None and not is_recorded:
             task_id = _derive_ids(operation, workflow)[index]
             spec = undo.spec(*node.args, **node.kwargs)
-            operation.record_start(
-                key, node.name, task_id, attrs.evolve(spec, depends_on=[After(task_id, "done")])
-            )  # The task may outlive its parent, so the compensation waits for it.
+            # The compensation waits for its task, which may still be running after the submitting task has ended.
+            operation.record_start(key, node.name, task_id, attrs.evolve(spec, depends_on=[After(task_id, "done")]))
 
 
 def _undo_key(operation: DurableOperation, index: int) -> bytes:
+    """Return the hash under which the step history stores the compensation of a submission's task number ``index``."""
     return digest(operation.key, index.to_bytes(4), b"undo")
 
 
@@ -334,11 +343,12 @@ def _check_no_undo_in_step(workflow: Workflow[Any]) -> None:
 
 
 def _get_undo(node: TaskNode | GroupNode) -> Undo | None:
+    """Return the task that compensates for a workflow's task (its ``undo`` option), or None. A group never has one."""
     return node.task.chosen.get("undo") if isinstance(node, TaskNode) else None
 
 
 def restore_handle(operation: DurableOperation, workflow: Workflow[Any]) -> Any:
-    """Return the handle of a workflow that an earlier run submitted."""
+    """Return the handle of a workflow that an earlier run submitted, built from the IDs in the step history."""
     return workflow.known_as(_stored_ids(operation, workflow))
 
 
@@ -384,6 +394,7 @@ def owned_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[byte
     submission a duplicate, the existing task is shared too. That task has a different ID from the one returned here, so
     it is not cancelled.
     """
+    # `has_own_id` means that the user chose the ID of the last task.
     return [] if workflow.has_own_id else [to_bytes("id", _derive_ids(operation, workflow)[workflow.last])]
 
 
@@ -426,7 +437,10 @@ def task_keys(workflow: Workflow[Any]) -> list[bytes]:
 
 
 def _derive_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[str]:
-    """Return an ID for each node that is the same in every replay. IDs that the user chose are kept."""
+    """Return an ID for each task and group of a workflow, computed so that every replay gets the same IDs.
+
+    A task keeps an ID that the user gave it. ``chosen`` holds the user's options for that task.
+    """
     explicit_ids = [node.task.chosen.get("id") if isinstance(node, TaskNode) else None for node in workflow.nodes]
     return [id or _derive_id(operation, index) for index, id in enumerate(explicit_ids)]
 
@@ -472,7 +486,9 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
             note_submission(context, (specs[0].type, _key_for_batch(specs), [item.raw_id for item in outcomes]))
         return outcomes
     operation = DurableOperation(context, specs[0].type, _key_for_batch(specs))
+    # Look the call up in the history. With `is_step=False`, the next step does not name it as its predecessor.
     is_recorded = yield from operation.begin(is_step=False)
+    # An earlier run recorded an error for this call, which `replay` raises.
     if operation.has_outcome:
         return operation.replay()  # type: ignore[no-any-return]
     if not is_recorded:
@@ -518,6 +534,7 @@ def _send_batch(
     explicit_ids = {spec.id for spec in specs}
     ids = map(to_text, stored_ids) if stored_ids else (_derive_id(operation, index) for index in range(len(specs)))
     specs = [_as_child(spec, id, operation.step_log.context.id) for spec, id in zip(specs, ids, strict=True)]
+    # Wait until the task's earlier records are stored, and submit nothing if the run has been stopped meanwhile.
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
     if current_outbox() is not None:
@@ -569,6 +586,7 @@ def _resolve_own_conflicts(
     """
     resolved = []
     for spec, item in zip(specs, outcomes, strict=True):
+        # Consider only a conflict with the task that has this same ID, and not one with some other task.
         if item.outcome == "conflict" and spec.id and item.raw_id == to_bytes("id", spec.id):
             existing = (
                 (yield client_call(app, "get", spec.id, parts=PARTS_PAYLOAD)) if spec.id in explicit_ids else spec

@@ -26,7 +26,11 @@ def dump_validation_error(error: Any) -> tuple[Any, ...]:
 
 
 def load_validation_error(title: str, details: list[dict[str, Any]], input_type: str, hides_input: bool) -> Exception:
-    """Rebuild a ``ValidationError`` with the stored type, location, message, context and input of each problem."""
+    """Rebuild a ``ValidationError`` with the stored type, location, message, context and input of each problem.
+
+    ``input_type`` is Pydantic's name for the kind of data that was validated, such as ``"json"``. With ``hides_input``,
+    the error's message omits the invalid values.
+    """
     core: Any = sys.modules["pydantic_core"]
     problems = [
         {

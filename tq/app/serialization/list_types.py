@@ -45,7 +45,8 @@ def group_result_type(types: list[Any], failed: str) -> Any:
     if failed == "skip":
         return GenericAlias(GroupResults, (distinct_types[0] if len(distinct_types) == 1 else Any, ...))
     if failed == "keep":
-        # Build each union only once, because a group can have very many calls with the same result type.
+        # Build each union only once, because a group can have very many calls with the same result type. An untyped
+        # hint accepts any value, so it already covers `RemoteError`.
         with_error = {
             id(hint): hint if is_untyped(unwrap_hint(hint)) else typing.Union[hint, RemoteError]  # noqa: UP007
             for hint in distinct_types

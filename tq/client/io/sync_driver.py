@@ -134,7 +134,11 @@ class SyncDriver(Runner):
 
     @property
     def _has_io_thread_run(self) -> bool:
-        """Whether an I/O thread has begun to run, which it records by popping the only item of ``_thread_token``."""
+        """Whether an I/O thread has begun to run.
+
+        ``_thread_token`` starts with one item. The I/O thread pops it as its first action, so that a second thread that
+        was started by mistake finds none and exits.
+        """
         return not self._thread_token
 
     def begin_anew(self) -> None:
@@ -230,6 +234,8 @@ class SyncDriver(Runner):
         return True
 
     def _start_call(self, make_request: RequestFactory, deadline_ms: int | None) -> Call:
+        """Hand a request to the I/O thread, and return its call without waiting for the reply."""
+        # The list of calls to abandon if the caller is interrupted is not needed here, so an empty one is passed.
         return self._submit_call(self._core.prepare(make_request, deadline_ms, _new_waiter()), [])
 
     def _await_reply(self, call: Call) -> Any:
@@ -245,6 +251,7 @@ class SyncDriver(Runner):
         """
         while not call.done:
             poll_ms = CALLER_POLL_MS if left_ms is None or left_ms > CALLER_POLL_MS else max(0, left_ms)
+            # `waiter` is a locked lock, which the I/O thread releases when the call is done.
             if call.waiter.acquire(timeout=poll_ms / 1000) or call.done:
                 break
             self._check_usable(call)
@@ -281,12 +288,15 @@ class SyncDriver(Runner):
         """
         call = self._core.prepare_subscription(subscription, deadline_ms, _new_waiter())
         try:
+            # The list of calls to abandon after an interruption stays unused, because `unsubscribe` cleans up.
             self._await_reply(self._submit_call(call, []))
         except BaseException:
             self.unsubscribe(subscription)
             raise
 
     def subscribe(self, subscription: Subscription, deadline_ms: int) -> Call:
+        """Start an event subscription, and return the call that finishes when the broker has confirmed it."""
+        # The list of calls to abandon if the caller is interrupted is not needed here, so an empty one is passed.
         return self._submit_call(self._core.prepare_subscription(subscription, deadline_ms, _new_waiter()), [])
 
     def unsubscribe(self, subscription: Subscription) -> None:
@@ -354,6 +364,7 @@ class SyncDriver(Runner):
 
     @property
     def last_index(self) -> int:
+        """The highest Raft log index that this client has seen in a reply."""
         return self._core.last_index
 
     # ---- The I/O thread ------------------------------------------------------------------------------
@@ -380,7 +391,8 @@ class SyncDriver(Runner):
     def _run_io_thread(self) -> None:
         """Serve as the I/O thread: run the callers' commands and operate the socket until the client is closed.
 
-        Several threads may have been started. Only the one that pops ``_thread_token`` continues.
+        If an exception interrupts the start of this thread, another one is started to be sure. Only the thread that
+        pops the single item of ``_thread_token`` continues.
         """
         try:
             self._thread_token.pop()
@@ -437,6 +449,7 @@ class SyncDriver(Runner):
         if finished:
             for call in finished:
                 if call.waiter is not None:
+                    # The calling thread is blocked on this lock.
                     call.waiter.release()
             finished.clear()
 
@@ -446,10 +459,11 @@ class SyncDriver(Runner):
         The I/O thread sleeps until the socket is ready, a caller queues work, or the monotonic time ``until_ms`` is
         reached.
         """
+        # The protocol core has just read the clock, so its reading is reused.
         now_ms = self._core.stepped_ms
         wait_ms = POLL_MS_MAX if until_ms is None else max(0, min(until_ms - now_ms, POLL_MS_MAX))
         # A call has just finished on an idle, unencrypted connection. Let callers use the socket directly, which is
-        # faster.
+        # faster. If a direct call has recently been slow, direct use stays disabled until `_cooldown_until_ms`.
         if (
             self.is_fast_path_enabled
             and self._core.finished
@@ -496,8 +510,11 @@ class SyncDriver(Runner):
         assert self._stream.socket is not None
         self._fast_path = FastPath(
             descriptor=self._stream.socket.fileno(),
+            # This becomes readable when the I/O thread takes over a caller's request.
             reclaimed_descriptor=self._wake_write.fileno(),
+            # Callers record the highest Raft log index of their replies here.
             last_index_heap=self._core.last_index_heap,
+            # A direct call may start only when the previous one is done, so the first needs a finished predecessor.
             finished_call=self._core.finished[-1],
         )
 
@@ -531,10 +548,12 @@ class SyncDriver(Runner):
         # If it is unknown how many of the call's bytes were transferred, the connection cannot be used any further.
         # Drop it, so that the call is sent again on the next one.
         if unfinished.written is None:
+            # Register the call as sent, so that the core treats it like any other call on a lost connection.
             self._core.write(unfinished.call)
             self._stream.abandon()
             self._core.on_connection_lost("the call was interrupted")
         else:
+            # Send the rest of the request, and process any part of the reply that the caller has already read.
             self._stream.resume_write(unfinished.call, unfinished.written)
             if unfinished.data is not None:
                 self._receive(unfinished.data)
@@ -544,7 +563,7 @@ class SyncDriver(Runner):
     # ---- The socket ----------------------------------------------------------------------------------
 
     def _connect(self, address: Address, within_ms: int) -> None:
-        """Open a connection and report the outcome to the protocol core.
+        """Open a connection to a broker, and report a failure or a rejection to the protocol core.
 
         This blocks the I/O thread, so the callers' commands wait meanwhile. Calling ``close`` aborts the attempt.
         """

@@ -154,6 +154,8 @@ class DurableTaskOperations(BaseOperations):
             raise InvalidRequest.of("action", action, f"must be one of {', '.join(ACTIONS)}")
         call = _check_name("call", call)
         position = None if position is None else check_integer("position", position)
+        # Fetch the task, to learn where it is paused. The 0 omits its payload and other optional parts, and True makes
+        # the read linearizable.
         reply = yield from self.request(
             lambda rid: m.GetTask(rid, raw, 0, self.read_index(), True), m.GetReply, timeout
         )
@@ -201,9 +203,11 @@ class DurableTaskOperations(BaseOperations):
     ) -> Operation[dict[str, TqError]]:
         """Tell the broker how to continue durable tasks that are paused because their code and step history differ.
 
-        Return the errors by task ID.
+        ``choice`` is the operator's decision, which applies to all ``tasks``. Return the errors by task ID.
         """
+        # The broker recognizes a resent request by this ID.
         operation = self.new_id()
+        # `position` is the place in its history at which a task is paused. The decision applies only to that place.
         items = [[to_bytes("id", task.id), task.divergence.position] for task in tasks if task.divergence is not None]
         reply = yield from self.request(lambda rid: m.Resolve(rid, operation, items, *choice), m.ResolveReply, timeout)
         return {task.id: from_wire(error) for task, (_state, error) in zip(tasks, reply.items, strict=True) if error}

@@ -133,6 +133,7 @@ class SessionOperations:
             return
         yield from self._operations.request(lambda rid: m.DeregisterWorker(rid, self.id), m.DeregisterReply, timeout)
         self._is_closed = True
+        # Remove the session's callback for cancellation requests, and forget its leases.
         self._operations.core.on_cancel.pop(self.id, None)
         self.held.clear()
 
@@ -224,6 +225,7 @@ class SessionOperations:
             left_ms = end_ms - operations.clock.monotonic_ms()
             # Another request would need a new sequence number, so an explicit ``seq`` allows only one.
             if grants or left_ms <= 0 or seq is not None:
+                # `held` is the set of this session's leases, which `heartbeat` renews by default.
                 self.held.update(dict.fromkeys([(grant.spec.id, grant.fence) for grant in grants]))
                 return grants
 
@@ -325,6 +327,7 @@ class SessionOperations:
             lambda rid: m.Checkpoint(rid, self.id, items), m.CheckpointReply, timeout
         )
         return [
+            # The broker responds with 0 for each checkpoint that it has stored.
             "applied" if response == 0 else _decode_report_result(item, response)
             for item, response in zip(items, reply.items, strict=True)
         ]
@@ -561,7 +564,9 @@ class SessionOperations:
                 bind_request(batch, lambda rid, items: m.TaskResult(rid, self.id, items)), m.ResultReply, timeout
             )
             for item, response in zip(batch, reply.items, strict=True):
+                # The broker responds with 0 for each outcome that it has applied.
                 results.append("applied" if response == 0 else _decode_report_result(item, response))
+            # Whatever the response, the session no longer holds these leases, so heartbeats must not renew them.
             for item in batch:
                 self.held.pop((item[ITEM_ID], item[ITEM_FENCE]), None)
         return results
@@ -605,9 +610,8 @@ def describe_error(error: str | BaseException) -> tuple[str, str, str]:
     """Return the type, message and traceback of an error."""
     if not isinstance(error, BaseException):
         return "", sanitize_text("error", error), ""
-    formatted = traceback.TracebackException.from_exception(
-        error
-    )  # This works even if the exception's `__str__` raises.
+    # This works even if the exception's `__str__` raises.
+    formatted = traceback.TracebackException.from_exception(error)
     return type(error).__name__, str(formatted), "".join(formatted.format())
 
 

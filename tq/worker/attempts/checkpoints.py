@@ -86,6 +86,7 @@ def save_checkpoint(context: Context, data: bytes | None) -> None:
         waits = context.side_state.blocked_waits
         waits.append(wait)
         try:
+            # Each request gets a unique number. The channel calls `wait.resolve` when the broker has responded.
             channel.save_checkpoint(context, next(_request_numbers), raw, wait.resolve)
             wait.wait()
         finally:
@@ -126,6 +127,7 @@ def fetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) ->
 async def afetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) -> Page:
     """Fetch the next page of the task's dependency results or step history, without blocking the event loop."""
     assert context.channel is not None, "fetching another page requires a channel to the broker"
+    # The response can arrive on another thread. `post` runs a function on this event loop from there.
     event, post = create_loop_event()
     results: list[Page | TqError] = []
 
@@ -136,6 +138,7 @@ async def afetch_page(context: Context, cursor: bytes, *, is_step_log: bool = Fa
         except RuntimeError:  # The event loop has closed, so nothing is waiting.
             return
 
+    # Each request gets a unique number. `is_step_log` selects the step history instead of the results.
     context.channel.fetch_page(context, next(_request_numbers), cursor, on_page, is_step_log)
     await event.wait()
     page = results[0]
@@ -152,6 +155,7 @@ async def asave_checkpoint(context: Context, data: bytes | None) -> None:
     raw = _validate_checkpoint(data)
     channel = context.channel
     if channel is not None:
+        # The response can arrive on another thread. `post` runs a function on this event loop from there.
         event, post = create_loop_event()
         errors: list[TqError | None] = []
 

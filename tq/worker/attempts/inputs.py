@@ -84,7 +84,7 @@ class Inputs:
         )
 
     def set_all_rows(self, rows: Rows) -> None:
-        """Replace the rows with the complete list."""
+        """Replace the result rows with the complete list, and clear the cursor, because no page is left to fetch."""
         self.rows, self.cursor = rows, None
 
 
@@ -95,6 +95,7 @@ class GroupAssembler:
     """
 
     def __init__(self, decode: Callable[[list[Any], int], Any]) -> None:
+        """Create an assembler. ``decode`` converts a task's result row and its nesting depth to the task's value."""
         self._decode = decode
         self._open_groups: list[list[Any]] = []  # The nested groups that are being filled, outermost first.
 
@@ -105,11 +106,13 @@ class GroupAssembler:
         is complete only when the next top-level row arrives, or when ``finish`` is called.
         """
         for row in rows:
+            # A top-level row has no depth field.
             depth = row[INPUT_DEPTH] if len(row) > INPUT_DEPTH else 0
             if not depth:
                 yield from self.finish()
             # This row is outside any deeper groups, so those are complete.
             del self._open_groups[depth:]
+            # A `GROUP` row starts a nested group, whose members' rows follow.
             is_group = row[INPUT_STATE] == GROUP
             item = [] if is_group else self._decode(row, depth)
             if depth:

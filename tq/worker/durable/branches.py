@@ -128,9 +128,10 @@ def run_in_new_branch(function: Callable[[], T]) -> T:
 
 
 def enter_function() -> None:
-    """Clear the context variables that track the current branch, its previous step and its running step.
+    """Clear the context variables with which tq tracks the steps of the calling coroutine or thread.
 
-    Call this before a task function starts, so that the function does not inherit the values of other code.
+    They hold its ``Branch`` object, its previous step and its running step. Call this before a task function starts, so
+    that the function does not inherit the values of other code.
     """
     _BRANCH.set(None)
     PREVIOUS_STEP_KEY.set(b"")
@@ -138,7 +139,12 @@ def enter_function() -> None:
 
 
 def enter_thread(parent: Branch | None) -> None:
-    """Start a new branch for a thread. The caller must be running in its own copy of the context variables."""
+    """Give the calling thread its own ``Branch``, the object by which tq tracks which steps and errors are the
+    thread's.
+
+    ``parent`` is the branch of the code that started the thread. The caller must be running in its own copy of the
+    context variables, so that the parent is unaffected.
+    """
     _BRANCH.set(Branch(parent))
 
 
@@ -233,6 +239,7 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
         (
             ancestor
             for ancestor in ancestry(branch)
+            # Branches and errors are numbered in the order of their creation (`sequence`).
             if ancestor.sequence < pending.sequence or ancestor.task in pending.existing_tasks
         ),
         None,
@@ -242,15 +249,23 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
 
 
 def _is_nearest_waiter(branch: Branch, pending: PendingError) -> bool:
-    """Return whether ``branch`` is the nearest unfinished asyncio task that was waiting for the error's branch."""
+    """Return whether the coroutine ``branch`` is the next asyncio task that a step's error propagates to.
+
+    ``pending.waiting_tasks`` is the chain of tasks that were waiting for the failed step's task, starting with the one
+    that awaited it directly. The error has already passed through those that have finished.
+    """
     return branch.task is not None and branch.task is next((t for t in pending.waiting_tasks if not t.done()), None)
 
 
 def waiting_asyncio_tasks() -> tuple[Any, ...]:
-    """Return the asyncio tasks that wait for the calling one, nearest first. Outside asyncio, there are none."""
+    """Return the chain of asyncio tasks that are waiting for the calling one. Outside asyncio, there are none.
+
+    The task that awaits the caller directly comes first, then the task that awaits that one, and so on.
+    """
     if current_loop_library() != "asyncio":
         return ()
     _caller, *futures = futures_waiting_for(current_loop_task())
+    # Only tasks have `get_coro`. Plain futures, such as those of `gather`, are left out.
     return tuple(future for future in futures if hasattr(future, "get_coro"))
 
 
@@ -271,6 +286,7 @@ def is_concurrent(branch: Branch, other: Branch) -> bool:
 
 def _has_finished(task: Any) -> bool:
     """Return whether a trio or asyncio task has finished."""
+    # Only a trio task has a `parent_nursery`. It has no `done` method, so its coroutine is inspected.
     if hasattr(task, "parent_nursery"):
         return inspect.getcoroutinestate(task.coro) == inspect.CORO_CLOSED
     return bool(task.done())
@@ -317,7 +333,12 @@ def _is_at_or_below(branch: Branch, ancestor_task: Any) -> bool:
 
 
 def was_reraised_elsewhere(pending: PendingError) -> bool:
-    """Return whether the error was raised again outside its branch, in code that waited for that branch."""
+    """Return whether a step's error has left the coroutine or thread that ran the step, and was raised in a waiting
+    one.
+
+    ``pending.frames`` has every stack frame that the error can pass through where the step ran. Any other frame in its
+    traceback must therefore belong to other code.
+    """
     return not pending.frames.issuperset(traceback_frames(pending.error))
 
 

@@ -82,6 +82,7 @@ class TrioExecutor:
             scope.cancel()
 
     def kill(self, attempt: RunningAttempt) -> None:
+        """Cancel the attempt's handler, as ``stop`` does. There is no stronger way to end a coroutine."""
         self.stop(attempt)
 
     def close(self) -> None:
@@ -125,7 +126,9 @@ class TrioExecutor:
             return trio.lowlevel.Abort.SUCCEEDED
 
         while True:
-            self._is_waking = False  # This runner is awake, so the next attempt may wake another.
+            # `_is_waking` means that a runner was woken but has not looked at the queue yet. This one now does, so the
+            # next attempt may wake another.
+            self._is_waking = False
             while queue:
                 can_continue = await self._run_batch(now_s)
                 if not can_continue:  # Exit, and leave the queue to a runner with fresh context variables.
@@ -192,6 +195,8 @@ class TrioExecutor:
                     break
                 if attempt.handler.type not in self._trusted_types and self._has_leaked(attempt.handler, deadline):
                     break
+                # Handlers that never wait would block the event loop, so let other trio tasks run after each time
+                # slice.
                 if now_s() > until_s:
                     await trio.lowlevel.checkpoint()
                     until_s = now_s() + TIME_SLICE_S

@@ -40,6 +40,11 @@ class ThreadExecutor:
     """An ``Executor`` with a pool of threads that grows on demand."""
 
     def __init__(self, done: FinishCallback, wake: Wake, take_successor: TakeSuccessor = no_successor) -> None:
+        """Create an empty pool.
+
+        ``done`` receives each attempt's outcome, and ``wake`` wakes the event loop to collect outcomes.
+        ``take_successor`` returns the prefetched attempt, if any, that may take a finished attempt's slot.
+        """
         self.completions = CompletionQueue(self._on_finished, wake)
         self._take_successor = take_successor
         self._done = done
@@ -124,6 +129,7 @@ class HandlerThread(threading.Thread):
                 self._leave_handler()
             successor = self._take_successor(attempt)
             if successor is not None and successor.handler.executor == THREAD:
+                # Record that this thread runs the next attempt, so that the worker does not hand it to another thread.
                 successor.executor_handle, successor.is_started_by_executor = self, True
                 self._on_finished(attempt, outcome)
                 attempt = successor

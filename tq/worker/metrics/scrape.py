@@ -32,13 +32,15 @@ class Scrape:
     def collect(self) -> Iterator[Metric]:
         """Yield each metric family once.
 
-        The registry also has the application's counters, but only with the values of the main process. It comes last,
-        and contributes what is not stored in files: process metrics, ``Info``, ``Enum`` and custom collectors.
+        The worker's processes write the application's counters, gauges, histograms and summaries to files, which
+        ``_collectors`` read. The default registry has those metrics too, but only with the main process's values. It
+        therefore comes last, and contributes only what the files lack: process metrics, ``Info``, ``Enum`` and custom
+        collectors.
         """
         names: set[str] = set()
         for collector in (*self._collectors, *_list_collectors(self._registry)):
-            # Reading a stored value takes a lock that all metrics share. If a handler forked at that moment, its child
-            # would block forever on its first metric.
+            # Skip a collector whose metrics were already read from the files. Collecting takes a lock that all metrics
+            # share. If a handler forked at that moment, its child would block forever on its first metric.
             if type(collector) in STORED_IN_FILES and all(family.name in names for family in collector.describe()):
                 continue
             try:
@@ -53,6 +55,8 @@ class Scrape:
         """Yield a copy of the family with the requested samples, unless the request excludes all of them."""
         names = self._sample_names
         selected = copy(family)
+        # `names` is None if all samples are requested. A label with invalid Unicode is escaped, so that it cannot make
+        # the response fail.
         selected.samples = [_make_encodable(each) for each in family.samples if names is None or each.name in names]
         if selected.samples or names is None:
             yield selected
@@ -68,6 +72,7 @@ def _make_encodable(sample: Sample) -> Sample:
 
     A label can contain a lone surrogate, for example from a file name that is not valid UTF-8.
     """
+    # This raises if the value is not a number.
     float(sample.value)
     labels = {name: str(value).encode(errors="backslashreplace").decode() for name, value in sample.labels.items()}
     return sample._replace(labels=labels)

@@ -40,6 +40,9 @@ class RetransmitQueue(Generic[T]):
     """
 
     def __init__(self, size_of: Callable[[T], int], count_max: int) -> None:
+        """Create an empty queue. ``size_of`` returns an item's size in bytes, and a batch has at most ``count_max``
+        items.
+        """
         self._size_of = size_of
         self._count_max = count_max
         self._unsent: list[T] = []
@@ -112,6 +115,7 @@ class RetransmitQueue(Generic[T]):
 
     def acknowledge(self, rid: int) -> list[T]:
         """Remove and return the items of an acknowledged request, in order."""
+        # An entry is `(items, number of earlier rejections)`. An unknown request has no items.
         return self._in_flight.pop(rid, ([], 0))[0]
 
     def requeue(self, rid: int) -> None:
@@ -130,6 +134,7 @@ class RetransmitQueue(Generic[T]):
         """
         items, rejections = self._in_flight.pop(rid)
         if len(items) > 1:
+            # It is unknown which item is at fault, so each is due immediately and starts with no rejections.
             self._rejected[:0] = [RejectedItem(item, now_ms, 0) for item in items]
             self._rejected.sort(key=_due_ms)
             return None
@@ -137,6 +142,7 @@ class RetransmitQueue(Generic[T]):
         rejections += 1
         if rejections >= tries_max:
             return item
+        # The backoff starts at `wait_ms` and doubles with each rejection.
         due_ms = now_ms + (wait_ms << min(rejections - 1, DOUBLINGS_MAX))
         insort(self._rejected, RejectedItem(item, due_ms, rejections), key=_due_ms)
         return None
@@ -154,7 +160,10 @@ class RetransmitQueue(Generic[T]):
         return obsolete
 
     def drop(self, is_obsolete: Callable[[T], bool]) -> list[T]:
-        """Remove and return all obsolete items that are not in flight."""
+        """Remove and return the obsolete items among those that are unsent, or rejected and waiting for a retry.
+
+        Items in a request that the broker has yet to respond to are kept.
+        """
         obsolete = [item for item in self._unsent if is_obsolete(item)]
         if obsolete:
             self._unsent = [item for item in self._unsent if not is_obsolete(item)]
