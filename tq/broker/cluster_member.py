@@ -82,16 +82,20 @@ class Member:
         self._connect = connect
         # Removed nodes that stay connected for a while, so that they learn of their removal.
         self._recently_removed: dict[str, PeerEntry] = {}
+        # Peers that send messages although this node's possibly outdated member list lacks them.
         self._unlisted_peers = UnlistedPeers(broker.config, broker.deadlines, self._update_connections)
         self._was_only_voter = node.membership.is_only_voter
         # The node, the identity, the broker and the peer table were created separately, so connect their callbacks.
         node.send = self._send_raft
         node.membership.on_change = broker.router.address_book.on_address_change = self._on_members_changed
+        # The identity decides which peers may connect, for which it needs the Raft log's member list.
         identity.check_incarnation = node.check_incarnation
         identity.is_peer_removed = node.is_peer_removed
         identity.is_member = lambda name: name in node.membership.members
+        # The leader uses the reasons for rejected connections to explain why a node cannot be added.
         broker.leadership.membership.rejections = table.rejections.current
         broker.leadership.membership.last_rejection = table.rejections.get_last_reason
+        # Called when a peer rejects this node's connection.
         table.on_bye = self._on_peer_rejection
         self._join_requests = broker.leadership.membership.join_requests
         self._join_requests.on_change = self._update_connections
@@ -134,7 +138,7 @@ class Member:
             self.node.wake()
 
     def _on_members_changed(self) -> None:
-        """Update the connections after a change to the members, their data directories or their addresses."""
+        """Update the peer connections after a change to the members, their data directories or their addresses."""
         previous_peers = self._peer_entries()
         self.broker.router.address_book.refresh()
         # A removed node stays connected for a while, so that it learns that its removal was committed.

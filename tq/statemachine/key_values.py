@@ -55,6 +55,7 @@ def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: i
     # Both ranks are lists of at most one item. An empty list means no rank, and sorts first.
     if rank and existing is not None and existing[RANK_INDEX:] > list(rank):
         return NOTE_UNCHANGED
+    # The broker uses this list to wake the clients that are waiting for the key to change.
     ctx.values_changed.append(key)
     match action:
         case NoteAction.SET:
@@ -94,6 +95,7 @@ def expire(ctx: ApplyContext, command: NotesExpire) -> int:
     expired = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.key_value_expiry(ctx.time_ms + 1, b""), command.limit)
     for expiry_key, _ in expired:
         txn.delete(Table.KEYS, expiry_key)
+        # A key in the expiry index is a prefix, the 8-byte expiry time, and the hash under which the value is stored.
         txn.delete(Table.KEYS, keys.KEY_VALUES + expiry_key[len(keys.KEY_VALUE_EXPIRIES) + keys.U64.size :])
     return len(expired)
 
@@ -103,12 +105,14 @@ def read(txn: ReadTxn, key: str) -> tuple[int, bytes] | None:
     row = _read(txn, keys.hash_key(key))
     if row is None:
         return None
+    # A row can end with a rank, which decides between competing writes and is not needed here.
     _expiry_ms, log_index, value, *_rank = row
     return log_index, value if value.__class__ is bytes else b"%d" % value
 
 
 def next_expiry_ms(txn: ReadTxn) -> int | None:
     """Return the log time at which the next key-value entry expires, or None if there are no entries."""
+    # The index is ordered by the expiry time, which follows the prefix in each key, so the first key has the answer.
     rows = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.prefix_end(keys.KEY_VALUE_EXPIRIES), 1)
     return int(keys.U64.unpack_from(rows[0][0], len(keys.KEY_VALUE_EXPIRIES))[0]) if rows else None
 
@@ -131,5 +135,6 @@ def _write(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: i
 
 
 def _remove(txn: Txn, key_hash: bytes, existing: Row) -> None:
+    """Delete a key's row (``existing``), and its entry in the index of expiry times. A row starts with that time."""
     txn.delete(Table.KEYS, keys.KEY_VALUES + key_hash)
     txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))

@@ -99,6 +99,7 @@ class LmdbCopy:
                 return
             self._is_aborted = True
             if self._thread is not None:
+                # Closing the read end makes the copying thread's next write fail, which ends that thread.
                 os.close(self._pipe)
                 self._thread.join()
             self._txn.abort()
@@ -120,6 +121,7 @@ class LmdbCopy:
                 thread.start()
             except RuntimeError as error:
                 raise CopyFailed(f"cannot copy {self._path}: {error}") from error
+            # The thread has started, so keep both ends of the pipe open.
             cleanup.pop_all()
         self._pipe, self._thread = pipe, thread
 
@@ -140,6 +142,7 @@ class LmdbCopy:
 
 def _is_unpatched() -> bool:
     """Return whether lmdb was built without the patch that allows copying from a given transaction."""
+    # With `subpatch`, the version has a fourth number, which is 0 if the patch is missing.
     return not lmdb.version(subpatch=True)[3]
 
 

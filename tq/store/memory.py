@@ -199,10 +199,13 @@ class MemoryTxn(_MemoryReads):
 
     def __init__(self, tables: list[_Rows]) -> None:
         super().__init__(tables)
+        # The approximate size of the changes since the last checkpoint.
         self.dirty_bytes = 0
+        # For tests, how many more writes succeed before StoreFull is raised. None means no limit.
         self.puts_until_full: int | None = None
 
     def set_tables(self, tables: list[_Rows]) -> None:
+        """Switch the transaction to other tables, which the store does to simulate a failure or to recover from one."""
         self._tables = tables
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
@@ -282,6 +285,7 @@ class MemoryCopy:
         return [body, blake2b(body, digest_size=_CHECKSUM_BYTES).digest()]
 
     def close(self) -> None:
+        """End the copy, so that further reads raise CopyAborted, and remove it from the store's open copies."""
         self.is_aborted = True
         self._on_close(self)
 
@@ -484,6 +488,10 @@ class MemoryStore:
                 self._open_copies.remove(copy)
 
     def statistics(self) -> StoreStatistics:
+        """Return the same statistics as the LMDB store.
+
+        File sizes and durations are always 0. A *reader* is a copy that is in progress for a snapshot or a backup.
+        """
         self._check_open()
         used = sum(len(key) + len(value) for rows in self._tables for key, value in rows.data.items())
         return StoreStatistics(
@@ -514,6 +522,7 @@ class MemoryStore:
         """Simulate a power loss and a restart, which leave only the last checkpoint."""
         self._abort_all_copies()
         self._discard_changes()
+        # A failed checkpoint replaces the transaction's tables with ones that raise. Restore the real ones.
         self._txn.set_tables(self._tables)
         self._should_fail_checkpoint = self._failed = self._closed = False
 

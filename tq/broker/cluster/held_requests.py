@@ -45,7 +45,9 @@ class HeldRequests:
         self._no_leader_error = no_leader_error
         self._held: deque[HeldRequest] = deque()
         self._bytes = 0
-        self._redispatch_deadline_ms: int | None = None  # Set while ``release`` dispatches a request.
+        # While `release` dispatches a request again, this is the request's original deadline. The request keeps it if
+        # it is held a second time.
+        self._redispatch_deadline_ms: int | None = None
 
     def __len__(self) -> int:
         return len(self._held)

@@ -84,6 +84,11 @@ class JoinResponse:
     leader: str | None = None
 
     def encode(self) -> bytes:
+        """Encode the response for the joining node.
+
+        ``added`` is None while that node is still waiting. Once it is a member, ``added`` holds the index of the log
+        entry that added it, and the member list.
+        """
         added = None if self.voters is None else [self.index, voter_lists.pack(self.voters)]
         return notices.encode(Notice.JOIN_RESPONSE, {"cluster": self.cluster_id, "added": added, "leader": self.leader})
 

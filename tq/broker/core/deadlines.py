@@ -34,8 +34,10 @@ class Deadlines:
     def call_later(self, wait_ms: int, callback: Callable[[], None]) -> Deadline:
         """Schedule ``callback`` to run after ``wait_ms``."""
         deadline = Deadline(self._clock.monotonic_ms() + wait_ms, callback)
+        # The sequence number makes timers with equal due times run in the order of their creation.
         self._sequence += 1
         heapq.heappush(self._heap, (deadline.at_ms, self._sequence, deadline))
+        # The new timer is the earliest, so the event loop must shorten its sleep.
         if self._heap[0][2] is deadline:
             self._on_earlier_deadline()
         elif self._sequence % 4096 == 0:
@@ -65,6 +67,7 @@ class Deadlines:
         return None
 
     def __len__(self) -> int:
+        """Return the number of timers, including cancelled ones that have not been removed from the heap yet."""
         return len(self._heap)
 
     def _drop_cancelled(self) -> None:

@@ -70,8 +70,10 @@ class AdminHandlers:
         def accept() -> None:
             reply = self._status.hello_reply(message.rid)
             removed = [REMOVED] if self._router.is_removed else []
+            # A restored log starts at a huge index (the Unix time in microseconds), which no other log reaches.
             restored = [RESTORED] if self._replica.applied_index >= RESTORED_INDEX_MIN else []
             requester.accept_hello(attrs.evolve(reply, features=[*reply.features, *removed, *restored]))
+            # `NODES` is the feature by which a client asks for the members' addresses.
             if NODES in message.features and not removed:
                 self._router.address_book.subscribe(requester)
 
@@ -155,6 +157,7 @@ class AdminHandlers:
         events: list[bytes] = []
         visible = requester.principal.queues
         for counts in self._statistics.counters.pages():
+            # Each row is `[queue, event, count]`.
             events += [cbor.dumps(row) for row in counts if str(row[0]) in visible]
             yield
         node_stats = self._status.node_stats()
@@ -169,6 +172,7 @@ class AdminHandlers:
                 for state in tasks:
                     tasks[state] += count_in_state(queue, state)
             fields = {"tasks": tasks, **{name: fields[name] for name in NODE_STATS}}
+        # `send_items` fills the reply's empty list with the already encoded rows.
         requester.send_items(m.StatsReply(rid, self._replica.applied_index, fields | {"events": []}), events)
 
     def cluster_status(self, requester: Requester, message: m.ClusterStatus) -> None:
@@ -193,19 +197,22 @@ class AdminHandlers:
         change, arguments, rid = message.change, message.arguments, message.rid
         respond = make_responder(requester, rid, lambda result, _index: m.ChangeClusterReply(rid, result))
         if change == "transfer":
-            names = [arguments.get("from"), arguments.get("to")]
-            if not all(name is None or isinstance(name, str) for name in names):
+            # "from" is the leader that the caller expects, and "to" is the new leader. Both are optional.
+            leader_and_target = [arguments.get("from"), arguments.get("to")]
+            if not all(name is None or isinstance(name, str) for name in leader_and_target):
                 raise InvalidRequest.of("arguments", arguments, '"from" and "to" must each be a node ID or null')
 
             def transfer(done: ResultCallback) -> None:
-                done(self._leadership.transfer.handle_request(*names))
+                done(self._leadership.transfer.handle_request(*leader_and_target))
 
             # A transfer is already in progress, so this request changes nothing and is not audited. An audit record
             # could not be written until that transfer has finished.
             if self._leadership.transfer.is_in_progress:
                 transfer(respond)
             else:
-                self._run_audited(requester, "cluster.transfer", {"to": _truncate_name(names[1])}, transfer, respond)
+                self._run_audited(
+                    requester, "cluster.transfer", {"to": _truncate_name(leader_and_target[1])}, transfer, respond
+                )
         elif change == "plan":
             plan = self._leadership.membership.plan(arguments.get("add", []), arguments.get("remove", []))
             requester.send(m.ChangeClusterReply(rid, plan))

@@ -63,9 +63,11 @@ class SignalHandlers:
         command = commands.Signal(operation, to, message.name, message.content_type, message.data, queue)
 
         def reply(result: Any, index: int) -> m.Message:
+            # The result starts with the ID of the task that received the signal.
             self._replica.waits.on_signal(result[0], message.name)
             return m.SignalReply(rid, index, *result)
 
+        # An estimate of the command's encoded size, which limits how many commands share a log entry.
         size = 2 * ITEM_BYTES + len(to) + len(message.data)
         self._leadership.propose(command, operations=1, size=size, done=make_responder(requester, rid, reply))
 
@@ -90,6 +92,7 @@ class SignalHandlers:
             # No visible task holds the unique key. A hidden holder is reported like a missing one, unless the caller
             # wants to create the task. The key is then reported as taken.
             raise signals.no_holder_error(address) if spec is None else scoped_ids.name_conflict()
+        # A task is in exactly one queue. If the task does not exist, there is none to return.
         receiver_queues = queries.queues_of(txn, id or b"") or ()
         return next(iter(receiver_queues), "")
 
@@ -126,11 +129,13 @@ class SignalHandlers:
                 requester.send(reply(None, replica.applied_index))
 
         def on_wait_over(_has_arrived: bool) -> None:
+            # The wait has ended, so there is nothing left to cancel when the connection closes.
             requester.on_close.pop(rid, None)
             run_or_send_error(requester, rid, respond)
 
         def respond_or_wait() -> None:
             if find() is None and message.wait_ms and not self._needs_empty_log_entry(message.until_ms):
+                # `wait_for_signal` returns a function that cancels the wait. It is called if the connection closes.
                 requester.on_close[rid] = replica.waits.wait_for_signal(
                     message.id, message.name, message.wait_ms, on_wait_over
                 )

@@ -125,11 +125,15 @@ class LeaseTable:
     def open_session(
         self, session: bytes, name: str, types: Iterable[str], queues: Iterable[str], key: str | None = None
     ) -> None:
-        """Add a session, or extend it if it already exists."""
+        """Add a worker session, or extend its lifetime if it already exists.
+
+        ``types`` and ``queues`` are those that the worker serves, and ``key`` is the ID of its API key.
+        """
         now_ms = self._advance_time()
         if session in self.sessions:
             self.touch(session)
             return
+        # For display, this is both when the session opened and when the worker was last seen.
         wall_ms = self._clock.wall_ms()
         self.sessions[session] = WorkerSession(
             name, tuple(types), tuple(queues), now_ms + self.session_ms, wall_ms, wall_ms, key
@@ -141,6 +145,7 @@ class LeaseTable:
     def add_leases(self, session: bytes, first_fence: int, ids: Sequence[bytes]) -> None:
         """Add leases for these tasks, with consecutive fencing tokens that start at ``first_fence``."""
         expires_ms = self._advance_time() + self.lease_ms
+        # `_new_tuple` is a faster equivalent of calling `Lease(...)`.
         self._leases.update(
             {fence: _new_tuple(Lease, (id, session, expires_ms)) for fence, id in enumerate(ids, first_fence)}
         )
@@ -152,8 +157,10 @@ class LeaseTable:
         Unknown leases are ignored.
         """
         fences = [fence for _id, fence in leases]
+        # This table holds the cancellations that heartbeat replies repeat. It is usually empty.
         if self._cancel_grace_ms:
             self._forget_cancels(fences)
+        # These tables hold a lease's other data, such as its progress, by fencing token.
         for table in self._tables_by_fence:
             if table:
                 for fence in fences:
@@ -171,7 +178,10 @@ class LeaseTable:
         self._decrement_count(holder, count)
 
     def mark_cancelled(self, fence: int, grace_ms: int) -> None:
-        """Include a cancellation in every heartbeat reply to this lease's holder, until the lease ends."""
+        """Include a cancellation in every heartbeat reply to this lease's holder, until the lease ends.
+
+        ``fence`` is the lease's fencing token. ``grace_ms`` is the time that the task's handler gets to stop.
+        """
         lease = self._leases.get(fence)
         if lease is not None:
             self._cancel_grace_ms.setdefault(lease.session, {})[fence] = grace_ms
@@ -361,7 +371,11 @@ class LeaseTable:
         return worker is not None and worker.ending_until_ms > now_ms
 
     def _forget_cancels(self, fences: Iterable[int]) -> None:
-        """Stop repeating cancellations in heartbeat replies for the leases with these fencing tokens."""
+        """Stop repeating cancellations in heartbeat replies for the leases with these fencing tokens.
+
+        ``_cancel_grace_ms`` holds those cancellations: each cancelled task's grace period, by session and fencing
+        token.
+        """
         for fence in fences:
             lease = self._leases.get(fence)
             if lease is not None and lease.session in self._cancel_grace_ms:

@@ -37,7 +37,9 @@ class NodeReplacement:
         self._node = node
         self._node_id = node_id
         self._cluster_id = cluster_id
+        # The peers that this node can currently reach. The caller keeps the collection up to date.
         self._reachable = reachable
+        # Makes the Raft node's loop run soon.
         self._wake = wake
         self._log = log
         # The requests that wait for a commit, as (node ID, ID of its data directory, callback).
@@ -63,6 +65,7 @@ class NodeReplacement:
         self.check_capacity()
         record = self._node.membership.records.get(name)
         is_admitted = record is not None and record.incarnation == incarnation
+        # A repeated request proposes nothing new, and only waits for the existing log entry.
         if not (is_admitted or self.is_pending(name, incarnation)):
             self._check_can_replace(name)
             _, index = self._node.replace_voter(name, incarnation)
@@ -80,6 +83,7 @@ class NodeReplacement:
         immediately.
         """
         self._waiting.append((name, incarnation, done))
+        # Run the Raft node's loop, which replicates the entry.
         self._wake()
         self.run_once()
 
@@ -142,7 +146,10 @@ class NodeReplacement:
         self.check_quorum(remaining, f"cannot rebuild {name}", at_least=2)
 
     def check_quorum(self, voters: list[str], error_prefix: str, *, at_least: int = 1) -> None:
-        """Raise InvalidRequest unless a majority of ``voters``, and at least ``at_least`` of them, is reachable."""
+        """Raise InvalidRequest unless a majority of ``voters``, and at least ``at_least`` of them, is reachable.
+
+        ``voters`` are those that have to commit a membership change, so they exclude the node that it concerns.
+        """
         available = [voter for voter in voters if voter == self._node_id or voter in self._reachable]
         needed = max(len(voters) // 2 + 1, at_least)
         if len(available) < needed:

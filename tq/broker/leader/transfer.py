@@ -19,8 +19,10 @@ class LeadershipTransfer:
         self._clock = context.clock
         self._clock_skew = clock_skew
         self._reachable = context.router.reachable
+        # Makes the Raft node's loop run soon.
         self._wake = context.wake
         self._log = context.log
+        # The earliest time at which a wrong clock may start another transfer.
         self._next_attempt_ms = context.clock.monotonic_ms()
 
     @property

@@ -64,6 +64,7 @@ def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = N
     # A joining node's identity that was never admitted means that an earlier call has already written it.
     is_resuming = record is not None and record.is_joiner and not record.is_formed
     numbers = [int(match[1]) for name in disk.list() if (match := SET_ASIDE_PATTERN.fullmatch(name))]
+    # Use a new `lost-N` subdirectory, unless an interrupted call has already created one.
     number = max(numbers, default=0) + (0 if is_resuming and numbers else 1)
     lost_directory = f"lost-{number}"
     to_move = _files_to_move(disk, is_resuming=is_resuming)
@@ -71,12 +72,14 @@ def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = N
         disk.make_directory(lost_directory)
         disk.sync_directory()
         if not is_resuming:
+            # The directory must have an identity file until it is replaced below, so copy it instead of moving it.
             _copy_file(disk, bootstrap.FILE_NAME, f"{lost_directory}/{bootstrap.FILE_NAME}")
             disk.sync_directory(lost_directory)
     # Replace the identity before moving anything. The old identity without its log would forget its Raft votes.
     incarnation = bootstrap.begin_joining(disk, random, node_id, cluster_id)
     for name in to_move:
         destination = f"{lost_directory}/{name}"
+        # Never overwrite a file that is already there.
         while disk.exists(destination):
             destination += "~"
         disk.rename(name, destination)

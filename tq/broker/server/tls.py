@@ -120,6 +120,7 @@ def peer_contexts(tls: TlsSection, warn: Warn | None = None) -> tuple[ssl.SSLCon
     files = CertificateFiles.for_nodes(tls)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # Any certificate from the cluster's CA is accepted. A node proves its identity inside the connection.
     client.check_hostname = False
     for context in (server, client):
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -174,7 +175,8 @@ def client_context(
     unusable.
 
     The certificate is tested with in-memory handshakes, and ``warn`` receives any reason why clients may reject it.
-    With ``prefer_fast_curve``, the key exchange is restricted to ``CURVE`` if this machine supports it.
+    With ``prefer_fast_curve``, the key exchange is restricted to ``CURVE`` (P-256) if this machine supports it. An
+    unauthenticated client could otherwise choose a much more expensive curve.
     """
     tls = config.tls
     files = CertificateFiles.for_clients(tls)
@@ -184,6 +186,7 @@ def client_context(
     if prefer_fast_curve:
         context.set_ecdh_curve(CURVE)
     _load_files(context, files)
+    # Test the certificate against the address at which clients reach this node, if that is known.
     advertised = config.connectable_address
     client = _test_client_context(files)
     client.check_hostname = advertised is not None
@@ -223,6 +226,7 @@ def _test_client_context(files: CertificateFiles) -> ssl.SSLContext:
 
 def _trust_ca(context: ssl.SSLContext, file: str) -> None:
     """Trust the certificates in ``file``. Raise SSLError or OSError if they cannot be loaded."""
+    # For an empty file, pass a space. That raises SSLError, whereas empty data would raise ValueError.
     context.load_verify_locations(cadata=user_files.to_cadata(user_files.read(file)) or " ")
 
 
@@ -284,6 +288,7 @@ def certificate_expiry_s(files: CertificateFiles) -> float | None:
     Raises:
         ConfigError: The files are unusable.
     """
+    # Without a CA, the test client trusts the certificate directly, so its issuer does not matter.
     files = attrs.evolve(files, ca="")
     # The ssl module has no public certificate parser, so get the certificate from a handshake that ignores expiry.
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -325,6 +330,7 @@ def _load_files(context: ssl.SSLContext, files: CertificateFiles) -> None:
             "passphrase, and make the file readable only by its owner"
         )
 
+    # Read each file once, only so that the error for an unreadable one can name its setting.
     for key, path in (("ca_file", files.ca), (files.cert_setting, files.cert), (files.key_setting, files.key)):
         try:
             if path:
@@ -362,6 +368,7 @@ def _handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext, host: s
         client.wrap_bio(to_client, to_server, server_side=False, server_hostname=host),
         server.wrap_bio(to_server, to_client, server_side=True),
     ]
+    # The client and the server take turns. `SSLWantReadError` only means that one is waiting for the other.
     for end in ends * FLIGHTS_MAX:
         with suppress(ssl.SSLWantReadError):
             end.do_handshake()

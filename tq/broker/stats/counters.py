@@ -50,8 +50,10 @@ class Counters:
             events = self.events[queue] = {}
         name = _EVENT_NAMES[kind]
         events[name] = events.get(name, 0) + count
+        # A task counts as crashed when its lease expires.
         if kind == EventKind.CRASHED:
             self.leases_expired += count
+        # A worker's outcome was rejected because its fencing token was stale.
         elif kind == EventKind.STALE_REFUSED:
             self.stale_results += count
 
@@ -111,7 +113,7 @@ class Statistics:
         self.advance_time()
 
     def now_ms(self) -> int:
-        """Return the current log time."""
+        """Return the current time on the clock that timestamps the Raft log's entries, in Unix milliseconds."""
         return self._log_time.now_ms()
 
     def advance_time(self) -> None:
@@ -141,9 +143,8 @@ class Statistics:
         if any(kind in QUEUE_EVENTS for kind, _queue in counts):
             self._add_queue_chart_markers(applied)
         for (kind, queue), count in counts.items():
-            if (
-                self._router.is_serving
-            ):  # Only the leader counts, so that the sum over all nodes counts each event once.
+            # Only the leader counts, so that the sum over all nodes counts each event once.
+            if self._router.is_serving:
                 self.counters.count(machine.queue_name(queue), kind, count)
             if kind in QUEUE_REMOVING_EVENTS:
                 maybe_removed.add(queue)

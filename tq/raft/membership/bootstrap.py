@@ -144,7 +144,7 @@ class IdentityRecord:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the node is waiting to be added to a known cluster."""
+        """Whether the node is waiting to be added to a cluster: it has stored the cluster's id, but no members yet."""
         return self.cluster_id is not None and self.members is None
 
     @staticmethod
@@ -155,10 +155,13 @@ class IdentityRecord:
             raise ValueError(
                 f"the file has format {format_}, but this version supports formats {FORMAT} to {FORMAT_RESTORED}"
             )
+        # The format number also says whether the data directory joined an existing cluster or was restored from a
+        # backup. Only those formats end with the log index at which it entered the cluster (`admitted`).
         node_id, incarnation, cluster_id, members, formed, *admitted = fields
         return IdentityRecord(
             node_id, incarnation, cluster_id, members, bool(formed), is_joiner=format_ == FORMAT_JOINED,
             admitted_index=admitted[0] if admitted else 0, is_restored=format_ == FORMAT_RESTORED,
+            # One field stores both whether the cluster is formed and whether this node has created its Raft log.
             has_log=formed == FORMED_WITH_LOG,
         )  # fmt: skip
 
@@ -298,6 +301,7 @@ class Identity:
     @property
     def is_waiting_to_join(self) -> bool:
         """Whether this node is waiting to be added to an existing cluster, even one that it has not contacted yet."""
+        # With some lengths of `cluster.peers`, such as 4 or 6, a node can only join a cluster and never form one.
         return not self.is_formed and (self._record.is_waiting or len(self._configured_ids) in JOIN_ONLY_SIZES)
 
     @property
@@ -311,7 +315,7 @@ class Identity:
         return removal_marker.is_stored(self._disk, self._record.incarnation)
 
     def set_removed(self, *, is_removed: bool) -> None:
-        """Store ``is_removed`` durably. Raises StorageFailed."""
+        """Store on disk whether this node was removed from its cluster. Raises StorageFailed."""
         removal_marker.store(self._disk, self._record.incarnation, is_removed=is_removed)
 
     def mark_log_created(self) -> None:
@@ -361,6 +365,8 @@ class Identity:
         if record.cluster_id is not None:
             return None
         if self._is_restoring:
+            # These peers reported a cluster id that is not the new cluster's. That id can be computed only once no peer
+            # is awaited. `_unlisted_member` is a member of a cluster that has connected, and is not in `cluster.peers`.
             conflicting_ids = (
                 id
                 for id, peer_cluster_id in self._peer_cluster_ids.items()
@@ -460,7 +466,9 @@ class Identity:
             return Rejection(
                 f"two nodes are configured with the same node.id, {ident.node_id}. Give each node a unique id"
             )
+        # Store any evidence that the peer belongs to another cluster.
         self._record_cluster(ident)
+        # While this node is waiting to be added to a cluster (`is_waiting`), it treats no peer as a member.
         if not self._is_member_or_initial_peer(ident) or self._record.is_waiting:
             return self._validate_non_member(ident)
         if ident.incarnation is None:
@@ -482,6 +490,7 @@ class Identity:
         if rejection is None and ident.cluster_id is not None and not self.is_formed:
             self._confirmed_peers.add(ident.node_id)  # The peer has reported the same cluster id.
             self._advance_bootstrap()
+        # The peer's rollback tokens reveal whether it runs on an older copy of its data directory.
         if rejection is None and ident.rollback_tokens is not None and self._rollback_detector is not None:
             reason = self._rollback_detector.validate_peer(ident.node_id, ident.incarnation, ident.rollback_tokens)
             return None if reason is None else Rejection(reason, OUTDATED)
@@ -511,6 +520,7 @@ class Identity:
         if ident.cluster_id is None or ident.cluster_id == record.cluster_id or record.is_joiner:
             return
         if not is_listed:
+            # Also note the peer in memory. A restore ignores the record on disk, but this note still blocks it.
             self._unlisted_member = ident.node_id
         # A peer from cluster.peers may just have computed the new cluster's id before this node did. A peer that is not
         # listed there proves that another cluster exists, so its record replaces the record of a listed peer.
@@ -545,8 +555,10 @@ class Identity:
         until its cluster is formed.
         """
         record, known_member = self._record, self._other_clusters.known_member
+        # This node has stored the members of a new cluster, and is neither joining nor restoring an existing one.
         is_forming = record.members is not None and not (record.is_formed or record.is_joiner or record.is_restored)
         if is_forming and known_member is not None and known_member.node_id not in self._configured_ids:
+            # The peers' confirmations were for the cluster id that is now erased.
             self._confirmed_peers = {record.node_id}
             self._store(IdentityRecord(record.node_id, record.incarnation))
 
@@ -734,6 +746,7 @@ class Identity:
         try:
             self._disk.make_directory(JOURNAL_DIRECTORY)
             self._disk.sync_directory()
+            # An empty history is created only to write the file.
             MembershipHistory(self._disk, None, []).store(membership)
         except OSError as error:
             raise StorageFailed(

@@ -48,7 +48,10 @@ def write_note(ctx: ApplyContext, command: c.AuditNote) -> None:
 
 
 def write(ctx: ApplyContext, by: str, address: str, action: str, details: Facts, outcome: str) -> None:
-    """Append a row, and delete a few of the oldest rows if they are beyond the age or count limit."""
+    """Append a row, and delete a few of the oldest rows if they are beyond the age or count limit.
+
+    ``by`` and ``address`` identify the caller. Details that are too large are replaced by their size.
+    """
     txn = ctx.txn
     last_rows = txn.scan_back(Table.META, keys.AUDIT, _KEY_RANGE_END, 1)
     number = _row_number(last_rows[0][0]) + 1 if last_rows else 0
@@ -60,6 +63,7 @@ def write(ctx: ApplyContext, by: str, address: str, action: str, details: Facts,
     for key, raw in txn.scan(Table.META, keys.AUDIT, _KEY_RANGE_END, PRUNED_PER_WRITE):
         if (
             _row_number(key) + limits.AUDIT_ROWS_MAX > number
+            # A row starts with its time.
             and cbor.loads(raw)[0] + limits.AUDIT_KEEP_MS > ctx.time_ms
         ):
             break
@@ -90,8 +94,8 @@ def read_page(
 ) -> tuple[list[Facts], int | None]:
     """Return the matching rows numbered below ``before``, newest first, and the next page's ``before`` or None.
 
-    A later row can amend an earlier one, which is then hidden. In a row, ``by`` is the caller and ``what`` is the
-    action.
+    A later row can correct an earlier one (an *amendment*), for example to say that the change was partly rejected. The
+    earlier row is then hidden. In a row, ``by`` is the caller and ``what`` is the action.
     """
     stop = _KEY_RANGE_END if before is None else keys.AUDIT + keys.pack_u64(before)
     since_ms = max(audit_filter.since_ms, now_ms - limits.AUDIT_KEEP_MS + 1)
@@ -135,6 +139,7 @@ def _is_replaced(row: Facts, amendments: list[Facts]) -> bool:
         amendments: The corrections whose original row was not found yet. This function updates the list.
     """
     is_amendment = row["facts"].pop(AMENDS, False)
+    # Only a correction has the `REJECTED` count, so that detail is left out of the comparison.
     details = {name: value for name, value in row["facts"].items() if name != REJECTED}
     change = {"by": row["by"], "address": row["address"], "what": row["what"], "facts": details}
     if is_amendment:

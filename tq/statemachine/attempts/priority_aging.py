@@ -34,7 +34,12 @@ class FirstTaskCache:
     """
 
     def __init__(self, lanes: set[int]) -> None:
+        """Create an empty cache. ``lanes`` are the kinds of task that the worker can run.
+
+        A *lane* is a task type's number together with the worker features that a task needs.
+        """
         self._lanes = lanes
+        # The first tasks by queue, and then by the key prefix that encodes the queue, lane and priority.
         self._by_queue: dict[int, dict[bytes, _FirstTask]] = {}
 
     def find_oldest(self, ctx: ApplyContext, queue: int) -> _FirstTask | None:
@@ -55,6 +60,7 @@ class FirstTaskCache:
         """
         if is_limited:
             self._by_queue.clear()
+        # Tasks with the same queue, type and priority share a key prefix, which starts with the queue's number.
         for prefix in sorted({key[:_PREFIX_BYTES] for key, _ in rows}):
             first_tasks = self._by_queue.get(keys.U32.unpack_from(prefix)[0])
             if first_tasks is not None:
@@ -81,7 +87,9 @@ class FirstTaskCache:
 def _read_first_task(ctx: ApplyContext, start: bytes, stop: bytes) -> list[tuple[bytes, _FirstTask]]:
     """Read the first ready task in a key range, together with the time since which it has been pending.
 
-    Returns ``[(key prefix, (pending since, position, row))]``, or an empty list. That form can update a dictionary.
+    Returns ``[(key prefix, (pending since, position, row))]``, or an empty list. The key prefix encodes the task's
+    queue, type and priority. The rest of the key is its position among such tasks. The result is a list so that it can
+    be passed to ``dict.update``.
     """
     row = ctx.txn.first(Table.READY, start, stop)
     if row is None:
@@ -107,6 +115,7 @@ class AgingDecision:
         (``keys.late``) counts the grants while that is so. When it reaches AGED_GRANT_INTERVAL, the oldest task is
         chosen and the counter restarts.
         """
+        # The decision: the READY table's row of the task that must go next, or None if the normal order applies.
         self.aged_row: Pair | None = None
         self.has_overdue_task = False
         self._grants_while_overdue: dict[int, int] = {}  # Each queue's counter after the next grant.

@@ -44,8 +44,8 @@ def settle(ctx: ApplyContext, command: Settle) -> list[int] | TqError:
     if isinstance(task, TqError):
         return task
     outcome, body = command.answer
-    # The task has already finished, or is not a promise. The request succeeds only if it repeats the outcome that a
-    # promise already has.
+    # Only an open promise has the reason `UNANSWERED`. Any other task has finished or is not a promise. The request
+    # then succeeds only if it repeats the outcome that a promise already has.
     if task.reason != Reason.UNANSWERED:
         return _check_repeat(ctx, task, outcome, body) or [int(SettleOutcome.ALREADY), int(task.state)]
     # No worker runs a promise, so the task's `worker` field records who supplied the outcome. A completed promise keeps
@@ -83,6 +83,7 @@ def _find_promise(ctx: ApplyContext, promise: bytes) -> Task | TqError | None:
         return InvalidRequest.of("promise", spec.type, "only a promise can be completed. Create it with `promise=True`")
     task = load(ctx, spec.id)
     if task is None:
+        # A purged task leaves a tombstone. Such a promise must not be created again.
         return task_not_found(ctx.txn, spec.id) if ctx.txn.get(Table.TOMBSTONES, spec.id) is not None else None
     stored_spec = read_spec(ctx, spec.id)
     if (stored_spec.type, stored_spec.queue) != (spec.type, spec.queue):
@@ -120,6 +121,7 @@ def _check_repeat(ctx: ApplyContext, task: Task, outcome: int, body: Any) -> TqE
         )
     if task.state is State.COMPLETED:
         result = ctx.txn.get(Table.RESULTS, task.id)
+        # If the stored result has expired, it cannot be compared, and the request counts as a repeat.
         is_same = outcome == Outcome.COMPLETE and result in (None, cbor.dumps(body))
     elif task.state is State.DEAD and task.reason == Reason.PERMANENT:
         # A retried promise can have failed more than once, so compare only the last error.

@@ -51,12 +51,15 @@ def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
       starts with the same timestamp as the task's ID.
     - REFERENCED is for any other item, and only delays its automatic purge.
     """
+    # Older log formats store no such rows, and their entries must still produce the same state.
     if ctx.state_format < DURABLE_FORMAT:
         return
     txn = ctx.txn
     for id in record_ids.read_ids(record):
+        # Skip the task itself, and items that do not exist.
         if id == task_id or not _mark_referenced(ctx, task_id, id):
             continue
+        # This counts toward the limit on how much work one log entry does.
         ctx.read_bytes += _ROW_COST_BYTES
         txn.put(Table.KEYS, keys.reference(task_id, id), b"")
         row = keys.dependent(id, task_id)
@@ -80,7 +83,9 @@ def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
     if not item.flags & (t.HAS_CHILDREN | t.IN_GROUP):
         item.flags |= t.HAS_CHILDREN
         ctx.txn.put(Table.TASKS, id, item.pack())
+    # The item is a promise that has no value yet.
     if item.reason == Reason.UNANSWERED:
+        # Reading its options counts toward the limit on how many bytes one log entry may read.
         ctx.read_bytes += item.spec_bytes
         if parse(ctx.txn.get(Table.SPECS, id) or b"").kept_for == task_id:
             ctx.txn.put(Table.KEYS, keys.owned_promise(task_id, id), b"")
@@ -93,12 +98,14 @@ def close_promises(ctx: ApplyContext, task: Task) -> None:
     The cancellation runs later as background work (``ABANDON``), which leaves a promise open if another task waits for
     it. Each promise is marked ``_CLOSED``, so that a retry of the task can find and reopen it.
     """
+    # Older log formats do not track which promises a task owns.
     if ctx.state_format < DURABLE_FORMAT:
         return
     open_ids = [id for id, _value in _owned_promises(ctx, task) if is_open_promise(ctx.txn, id)]
     ctx.txn.put_many(Table.KEYS, [(keys.owned_promise(task.id, id), _CLOSED) for id in open_ids])
     for start in range(0, len(open_ids), limits.AWAITED_MAX):
         chunk = b"".join(open_ids[start : start + limits.AWAITED_MAX])
+        # The work item is `[action, concatenated IDs, unused, the task's creation time, grace period]`.
         group.queue_work(ctx, [group.ABANDON, chunk, b"", task.created_ms, 0])
 
 
@@ -131,6 +138,7 @@ def delete(ctx: ApplyContext, task: Task) -> None:
 
 
 def is_open_promise(txn: ReadTxn, id: bytes) -> bool:
+    """Return whether ``id`` is a promise that has no outcome yet. Only such a task has the reason ``UNANSWERED``."""
     raw = txn.get(Table.TASKS, id)
     return raw is not None and t.reason_of(raw) == Reason.UNANSWERED
 
@@ -139,8 +147,9 @@ def was_awaited(txn: ReadTxn, id: bytes, *, was_open: bool) -> bool:
     """Return whether any task may still have been waiting for the promise ``id`` when it was completed.
 
     A promise can be completed before any task has requested it, in which case the completion creates it and the result
-    is False. Such a promise has equal creation and end times. ``was_open`` rules this case out: the caller has seen the
-    promise before it was completed.
+    is False. Such a promise is recognized by its equal creation and end times. An ordinary promise can also be created
+    and completed within one millisecond, so a caller that saw the promise while it was open passes ``was_open`` to skip
+    that test.
 
     The result is also False if every task that refers to the promise had finished earlier. If no task refers to it, or
     too many to check, the answer is unknown and the result is True.
@@ -151,12 +160,13 @@ def was_awaited(txn: ReadTxn, id: bytes, *, was_open: bool) -> bool:
     promise, prefix = t.unpack(id, raw), keys.dependent(id)
     if not was_open and promise.created_ms == promise.ended_ms:
         return False  # The outcome created the promise.
+    # Each task that refers to the promise has a row whose key is the prefix followed by the task's ID.
     rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), READERS_SCANNED_MAX)
     headers = txn.get_many(Table.TASKS, [key[len(prefix) :] for key, _ in rows])
-    referrers = [t.unpack(referrer_id, header) for referrer_id, header in headers.items()]
+    referring_tasks = [t.unpack(task_id, header) for task_id, header in headers.items()]
     is_unknown = not rows or len(rows) == READERS_SCANNED_MAX
     return is_unknown or any(
-        referrer.state not in FINAL_STATES or referrer.ended_ms >= promise.ended_ms for referrer in referrers
+        task.state not in FINAL_STATES or task.ended_ms >= promise.ended_ms for task in referring_tasks
     )
 
 

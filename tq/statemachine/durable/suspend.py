@@ -78,13 +78,16 @@ def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     # A wait is stored like a dependency, so the task needs the flag and the rows of a task that has dependencies.
     if not task.flags & t.HAS_PARENTS:
         task.flags |= t.HAS_PARENTS
+        # This row holds the delays and deadlines of a task with dependencies. Here, all are unset.
         txn.put(Table.KEYS, keys.parents(task.id), NO_TIMES)
-    # An empty skip cause means that the task's original dependencies count as permanently met.
+    # This row normally names the failed dependency for which a task is skipped. An empty value means that the task's
+    # original dependencies count as permanently met.
     txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
     to_suspended(ctx, task, until_ms)
     # A new position in the log identifies this wait, so that notifications for earlier waits are ignored.
     task.ready_index, task.ready_ordinal = ctx.next_position()
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
+    # Store the wait, in the field order of `Suspension`.
     txn.put(Table.KEYS, keys.awaited(task.id), cbor.dumps([task.fence, position, *body]))
     is_due = until_ms is not None and until_ms <= ctx.time_ms
     is_due |= any(mailbox.peek(txn, task.id, name) for name in Suspension(task.fence, position, *body).signals)
@@ -93,6 +96,7 @@ def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
         if state is None:
             is_due = True
             continue
+        # Flag the item as having dependents, so that it looks for tasks to notify when it finishes.
         mark_parent(ctx, id)
         # This row keeps the awaited item from being purged while the task needs it.
         if txn.get(Table.KEYS, keys.dependent(id, task.id)) is None:
@@ -118,6 +122,7 @@ def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> boo
     the same description of the wait (``body``) as the stored suspension.
     """
     suspension = suspension_record.read(ctx.txn, task.id)
+    # The broker assigns `position`, so the report has none. The stored one is used on both sides.
     return suspension is not None and suspension == Suspension(fence, suspension.position, *body)
 
 

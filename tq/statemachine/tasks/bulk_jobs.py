@@ -83,7 +83,11 @@ class BulkJob:
 
     @property
     def until_ms(self) -> int:
-        """The cutoff time. The job ignores anything later."""
+        """The cutoff time. The job ignores tasks that were submitted (for a cancellation) or finished after it.
+
+        The requester can choose this time (``as_of_ms``). A job from an older release, which has no requester's name
+        (``by``), uses its start time.
+        """
         return self.started_ms if self.by is None else self.as_of_ms
 
     @property
@@ -91,8 +95,8 @@ class BulkJob:
         """The ``(start, stop)`` keys of the finished tasks that the job must scan next.
 
         The ENDED table indexes finished tasks by state and then by end time. The job scans one state at a time, the
-        first of ``states_left``. The range starts just after the last scanned key, which appending a zero byte
-        achieves. It stops after the end time ``until_ms``.
+        first of ``states_left``. The range starts just after the last scanned key: appending a zero byte gives the next
+        possible key. It stops after the end time ``until_ms``.
         """
         state = bytes((self.states_left[0],))
         return self.last_key + b"\x00" if self.last_key else state, state + (self.until_ms + 1).to_bytes(8, "big")
@@ -215,6 +219,7 @@ def expire_operation(ctx: ApplyContext, operation: bytes) -> None:
 
 def list_unfinished(txn: ReadTxn) -> list[bytes]:
     """Return the operation IDs of the running jobs in the order in which they started."""
+    # A job's `index` is that of the Raft log entry that started it.
     return [id for _, id in sorted((BulkJob.decode(raw).index, id) for id, raw in scan(txn, Table.JOBS))]
 
 
@@ -343,11 +348,12 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
             # A filter on tags or payload reads the whole submitted task (its spec).
             if matcher.reads_specs:
                 ctx.read_bytes += task.spec_bytes
-            # A fencing token encodes the log index at which the attempt started. Skip tasks that ran after the job
-            # began.
+            # Skip tasks that ran after the job began, which was at the log index `job.index`. Dividing a fencing token
+            # gives the log index at which its attempt started.
             if task.fence // limits.FENCE_ORDINALS > job.index or not _matches(ctx, matcher, id, raw):
                 continue
             job.matched += 1
+            # Some tasks must be left alone, for example because another task still needs their result.
             if is_protected(ctx.txn, job.verb, task):
                 continue
             if job.verb == JOB_RETRY:
@@ -377,14 +383,14 @@ def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int
     scan_limit = budget * CANCEL_SCAN_FACTOR
     rows = ctx.txn.scan_back(Table.TASKS, b"", job.last_key or None, scan_limit)
     for id, raw in rows:
+        # Stop when enough tasks were cancelled, or when this log entry has read as many bytes as it may.
         if not budget or ctx.is_read_budget_spent:
             return None
         job.last_key = id
         job.scanned += 1
         if not is_cancel_candidate(raw, job.states_left, job.until_ms):
             continue
-        # One log entry may read only a limited number of bytes. A filter on tags or payload reads the submitted task
-        # (its spec), which counts toward that limit.
+        # A filter on tags or payload reads the submitted task (its spec), which counts toward the log entry's bytes.
         before = matcher.spec_bytes
         is_match = _matches(ctx, matcher, id, raw)
         ctx.read_bytes += matcher.spec_bytes - before

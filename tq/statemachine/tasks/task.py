@@ -181,6 +181,7 @@ class Membership:
     counted_as: int
 
     def pack(self) -> bytes:
+        """Encode the membership for a task header. ``is_step`` marks an intermediate task of a chain in the group."""
         return self.PACKED.pack(self.group, self.position, self.is_step, self.counted_as)
 
 
@@ -202,12 +203,17 @@ class KeyLimitIds(NamedTuple):
 
     @property
     def is_in_order_queue(self) -> bool:
-        """Whether the task is queued under its order key."""
+        """Whether the task has a place in the sequence of tasks with its order key, which run one at a time.
+
+        A task gives up its place (``order_position``) when it finishes.
+        """
         return self.order != NO_LIMIT and self.order_position != NO_POSITION
 
     @property
     def counted_ids(self) -> list[bytes]:
-        """The IDs of the task's concurrency limit and rate limit."""
+        """The IDs of the limits that count the task: its concurrency limit (``slots``) and its rate limit, if it has
+        them.
+        """
         return [id for id in (self.slots, self.rate) if id != NO_LIMIT]
 
     @property
@@ -314,11 +320,14 @@ class Task:
             self.ready_index, self.ready_ordinal,
         )  # fmt: skip
         options = member = limit_ids = b""
+        # These are stored only if some of the task's options came from its queue's settings.
         if self.effective_options is not None:
             expires_in_ms, result_ttl_ms, retry = self.effective_options
             options = EFFECTIVE_OPTIONS.pack(expires_in_ms, result_ttl_ms, *retry)
+        # The task's membership in a group.
         if self.member is not None:
             member = self.member.pack()
+        # The IDs of the task's order key, concurrency key and rate key.
         if self.limits is not None:
             limit_ids = LIMITS.pack(*self.limits)
         return head + limit_ids + self.unique_hash + options + member + self.session + self.worker.encode()
@@ -368,15 +377,18 @@ def unpack(id: bytes, raw: bytes) -> Task:
     task.state = _STATES[state]
     offset = HEADER_BYTES
     task.limits = None
+    # The task has an order key, a concurrency key or a rate key.
     if task.flags & LIMITED:
         task.limits = unpack_limits(raw)
         offset += LIMITS.size
+    # The task has a unique key, whose hash is stored.
     if task.flags & HAS_UNIQUE:
         task.unique_hash = raw[offset : offset + HASH_BYTES]
         offset += HASH_BYTES
     else:
         task.unique_hash = b""
     task.effective_options = None
+    # Some of the task's options came from its queue's settings, so the values in effect are stored.
     if task.flags & HAS_QUEUE_DEFAULTS:
         expires_in_ms, result_ttl_ms, *retry = EFFECTIVE_OPTIONS.unpack_from(raw, offset)
         task.effective_options = EffectiveOptions(expires_in_ms, result_ttl_ms, Retry(*retry))
@@ -401,10 +413,12 @@ def is_prefetchable(raw: bytes) -> bool:
     from delaying other tasks, and from being blamed again for a crash that another task causes.
     """
     flags, crashes = FLAGS_CRASHES.unpack_from(raw)
+    # Any flag outside `PREFETCHABLE_FLAGS`, such as that for a key limit or a unique key, rules the task out.
     if crashes or flags & ~PREFETCHABLE_FLAGS:
         return False
     if not flags & HAS_TIMERS:
         return True
+    # The task has an expiry, a deadline or a timeout. They are in the header's second part, which `BACK` unpacks.
     _, _, _, _, expires, deadline, timeout, *_ = BACK.unpack_from(raw, FRONT_BYTES)
     return not expires and not deadline and (not timeout or timeout >= PREFETCH_TIMEOUT_MS_MIN)
 
@@ -415,7 +429,10 @@ def final_state_error(task: Task) -> list[str]:
 
 
 def unpack_limits(raw: bytes) -> KeyLimitIds:
-    """Unpack the limit IDs from a header that has the LIMITED flag."""
+    """Return the IDs of a task's order, concurrency and rate keys from its packed header.
+
+    The header must have the LIMITED flag, which means that the task has at least one such key.
+    """
     return KeyLimitIds(*LIMITS.unpack_from(raw, HEADER_BYTES))
 
 
@@ -439,4 +456,5 @@ def state_of(raw: bytes) -> State:
 
 
 def reason_of(raw: bytes) -> int:
+    """Read the code for why a task is in its state from its packed header, without unpacking the whole header."""
     return raw[REASON_OFFSET]

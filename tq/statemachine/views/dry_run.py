@@ -64,6 +64,7 @@ def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> 
         ids = [key[9:] for key, _ in rows]  # The ID follows the state (1 byte) and the end time (8 bytes).
         headers = txn.get_many(Table.TASKS, ids)
         page, checked_count = _match(matcher, [(id, headers[id]) for id in ids])
+        # `_match` may stop early. Continue just after the last task that it checked.
         start = rows[checked_count - 1][0] + b"\x00"
         yield page
 

@@ -133,6 +133,7 @@ class FailureSearch:
 
         This generator yields periodically so that it does not block the broker. The state may change at each yield.
         """
+        # The work done since the last yield, in tasks read. A cached task counts as a small fraction of one.
         cost = 0.0
         dead = scan_range(txn, Table.ENDED, *_DEAD_RANGE, PAGE_TASKS, is_reversed=True)  # Newest first.
         scheduled = scan_range(txn, Table.TIMERS, *_SCHEDULED_RANGE, PAGE_TASKS)
@@ -142,6 +143,7 @@ class FailureSearch:
                     self.is_complete = False
                     break
                 failure = self.cache.get(key)
+                # A cached None means that the task has no failure to report.
                 if key in self.cache and (failure is None or not failure.may_change):
                     cost += CACHED_COST
                 else:

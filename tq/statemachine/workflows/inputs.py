@@ -55,7 +55,8 @@ def next_attempt_inputs(txn: ReadTxn, task: Task) -> Inputs:
 def read_delegate(txn: ReadTxn, id: bytes) -> tuple[bytes, str] | None:
     """Return ``(ID, parameter)`` if this task delegated its result to another task or group, otherwise None.
 
-    When the task runs again, its worker receives the delegate's result under that parameter name.
+    A task delegates when its function returns another call, whose result is to become its own. When the task runs
+    again, its worker receives the delegate's result under that parameter name.
     """
     raw = txn.get(Table.KEYS, keys.followed(id))
     if raw is None:
@@ -65,6 +66,7 @@ def read_delegate(txn: ReadTxn, id: bytes) -> tuple[bytes, str] | None:
 
 
 def read_inputs(txn: ReadTxn, id: bytes) -> Inputs:
+    """Return the ``(parent ID, parameter name)`` pairs that say which results task ``id`` receives, and where."""
     raw = txn.get(Table.KEYS, keys.inputs(id))
     return () if raw is None else tuple([(parent, parameter) for parent, parameter in cbor.loads(raw)])
 
@@ -93,8 +95,10 @@ def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
         lane |= NEEDS_INPUTS
     header = step_log.read_header(txn, task)
     # This row shows that the task has restarted itself with `continue_as_new`. Older workers must not run it, because
-    # they would give its steps the same IDs as in its earlier runs.
+    # they would give its steps the same IDs as in its earlier runs. Every such task has the flag
+    # `HAS_EXTENDED_OPTIONS`, so checking the flag first saves the lookup for most tasks.
     has_continued = task.flags & t.HAS_EXTENDED_OPTIONS and txn.get(Table.KEYS, keys.original_content(task.id))
+    # `is_durable` means that the step history has records that only newer workers can replay.
     if header.is_durable or has_continued:
         lane |= NEEDS_STEPS | NEEDS_DURABLE
     elif header.record_count:
@@ -115,7 +119,9 @@ def save_delegate(txn: Txn, id: bytes, delegate_id: bytes, parameter: str) -> No
 
     The task's next run receives that result under the name ``parameter``.
     """
+    # This row names the delegate.
     txn.put(Table.KEYS, keys.followed(id), cbor.dumps([delegate_id, parameter]))
+    # This row marks the delegate's result as needed, which keeps it from expiring.
     txn.put(Table.KEYS, keys.input_consumer(delegate_id, id), b"")
     txn.delete(Table.KEYS, keys.freed(delegate_id))  # This was the time at which its result had stopped being needed.
 
@@ -123,9 +129,12 @@ def save_delegate(txn: Txn, id: bytes, delegate_id: bytes, parameter: str) -> No
 def remove_consumer(txn: Txn, task: Task) -> list[bytes]:
     """Record that a task no longer needs its parents' results. Return the parents that no other task needs."""
     unneeded = []
+    # The task may also have been waiting for a task to which it delegated its own result, which `next_attempt_inputs`
+    # adds.
     for parent in dict.fromkeys(
         [parent for parent, _parameter in (*read_inputs(txn, task.id), *next_attempt_inputs(txn, task))]
     ):
+        # Each task that needs a parent's result (a consumer) has one such row.
         if txn.delete(Table.KEYS, keys.input_consumer(parent, task.id)) and find_consumer(txn, parent) is None:
             unneeded.append(parent)
     return unneeded
@@ -155,13 +164,14 @@ def find_purge_blocker(txn: ReadTxn, task: Task) -> bytes | None:
     The other task can need this task directly, which is possible only if this task has the HAS_CHILDREN flag. It can
     also need a group that contains this task, so each enclosing group is checked too.
     """
-    consumer = find_direct_blocker(txn, task.id, task.state) if task.flags & t.HAS_CHILDREN else None
+    blocker = find_direct_blocker(txn, task.id, task.state) if task.flags & t.HAS_CHILDREN else None
+    # `member` is a task's or a group's membership in the enclosing group, or None if there is none.
     member = task.member
-    while consumer is None and member is not None:
+    while blocker is None and member is not None:
         outer = group.read(txn, member.group)
-        consumer = None if outer is None else find_direct_blocker(txn, outer.id, outer.state)
+        blocker = None if outer is None else find_direct_blocker(txn, outer.id, outer.state)
         member = None if outer is None else outer.member
-    return consumer
+    return blocker
 
 
 def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
@@ -178,6 +188,7 @@ def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
         return find_consumer(txn, id)
     if state is State.COMPLETED:
         return find_consumer(txn, id) or _find_durable_owner(txn, id)
+    # `id` did not complete, so some of the tasks that wanted its result (consumers) were skipped and will not run.
     consumers = [(consumer, txn.get(Table.TASKS, consumer)) for consumer in list_consumers(txn, id, SCANNED_MAX)]
     blocker = next(
         (consumer for consumer, raw in consumers if raw is None or t.state_of(raw) is not State.SKIPPED), None
@@ -195,6 +206,7 @@ def _find_durable_owner(txn: ReadTxn, id: bytes) -> bytes | None:
     """
     current = id
     for _ in range(limits.GROUP_DEPTH_MAX):
+        # Each task that refers to the item has a row whose key is this prefix followed by the task's ID.
         prefix = keys.dependent(current)
         for key, value in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), SCANNED_MAX):
             owner = key[len(prefix) :]
@@ -224,5 +236,6 @@ def retention_start_ms(txn: ReadTxn, task: Task) -> int:
 
     That is when other tasks stopped needing its result (stored under ``keys.freed``), or else when it ended.
     """
+    # Only a task that others have depended on (`HAS_CHILDREN`) can have that row.
     raw = txn.get(Table.KEYS, keys.freed(task.id)) if task.flags & t.HAS_CHILDREN else None
     return task.ended_ms if raw is None else keys.unpack_u64(raw)

@@ -59,9 +59,12 @@ def attach_inputs(txn: ReadTxn, grants: list[Any]) -> list[Any]:
         if len(grant) > GRANT_STEP_LOG:
             max_bytes = min(budget, limits.GRANT_STEP_LOG_BYTES_MAX)
             id = parse(grant[GRANT_SPEC]).id
+            # With `rows_min=0`, no record is attached if the first one does not fit.
             records, cursor, read_bytes = step_log.read_page(txn, id, b"", max_bytes, rows_min=0)
             budget -= read_bytes
             grant[GRANT_STEP_LOG] = [grant[GRANT_STEP_LOG], records, cursor]
+            # The task was paused because its code did not match its history. Tell the worker how many runs in a row had
+            # that problem.
             if (pause := pause_record.read(txn, id)) is not None:
                 grant[GRANT_STEP_LOG].append(pause.tries)
     return grants
@@ -73,7 +76,8 @@ def _parameter_names(txn: ReadTxn, spec: bytes, task_inputs: Inputs) -> list[str
 
     A parent group's result is a list, so the worker must know what to do with failed members. The name gets the prefix
     OMIT_FAILED if the task requires the group to succeed, and INCLUDE_FAILED otherwise. A name that is empty or already
-    has a prefix is unchanged.
+    has a prefix is unchanged. The third prefix, DELEGATED, marks the result of a call that the task's function
+    returned.
     """
     conditions: dict[bytes, int] | None = None
     names = []
@@ -125,6 +129,7 @@ def read_all(txn: ReadTxn, id: bytes, is_visible: Callable[[bytes], bool]) -> tu
 
 
 def _row_bytes(row: Row) -> int:
+    """Estimate the size of the row with one parent's result or error, for limiting the size of a response."""
     _number, _id, _state, _content_type, result, error, *_depth = row
     return limits.ID_BYTES + len(result or b"") + sum([len(text.encode()) for text in error or ()])
 
@@ -134,6 +139,7 @@ class _ResultReader:
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
+        # Finds the task whose failure caused a parent to be skipped.
         self._causes = dependency_edges.RootCauseFinder(txn)
 
     def read_rows(
@@ -151,6 +157,8 @@ class _ResultReader:
                 row = [number, *outcome]
                 budget -= _row_bytes(row)
                 if (budget < 0 or len(rows) >= limits.INPUTS_MAX) and len(rows) >= rows_min:
+                    # The cursor is this input's number, followed by the position of the last group member that was
+                    # returned.
                     return rows, keys.U32.pack(number) + after
                 rows.append(row)
                 after = position
@@ -171,7 +179,8 @@ class _ResultReader:
         """Yield ``(position, result row)`` for a group's members after the position ``after``, including nested groups.
 
         The position of a nested member is its group's position followed by its own, so reading can resume inside a
-        nested group. Intermediate tasks of chains (steps) and unneeded failure handlers are omitted.
+        nested group. Intermediate tasks of chains (steps) and unneeded failure handlers are omitted. A row is ``[ID,
+        state, content type, result, error]``.
         """
         depth_field = [depth] if depth else []  # Only the rows of nested members end with their depth.
         current, nested_position = after[: keys.POSITION.size], after[keys.POSITION.size :]
@@ -187,9 +196,11 @@ class _ResultReader:
                 if raw is not None:
                     if t.reason_of(raw) != Reason.UNNEEDED:
                         yield current, [*self._read_task(member), *depth_field]
+                # The member is neither a task nor a group, so it was purged.
                 elif group.read(self._txn, member) is None:
                     yield current, [member, PURGED, None, None, final_error(PURGED), *depth_field]
                 else:
+                    # A `GROUP` row marks the start of a nested group.
                     yield current, [member, GROUP, None, None, None, *depth_field]
                     yield from self._read_nested(member, current, b"", depth)
 

@@ -46,6 +46,7 @@ class GroupRequest(NamedTuple):
 
     @property
     def all_ids(self) -> list[bytes]:
+        """The IDs of everything that joins the group: its members, and the intermediate tasks of chains (``steps``)."""
         return [*self.members, *self.steps]
 
 
@@ -135,6 +136,7 @@ class GroupSubmission:
         """Return whether ``id`` is a group that this submission creates. The result is False until the group is
         validated.
         """
+        # Validation stores a plan for each group. `plan.group` is the existing group, or None for a new one.
         plan = self._plans.get(id)
         return plan is not None and plan.group is None
 
@@ -149,10 +151,12 @@ class GroupSubmission:
         A group is rejected if one of its members was. The outcome is also recorded in ``_resolver``, so that later
         items that refer to this group find its actual ID or are rejected too.
         """
+        # This is `(member ID, reason)` if a member was rejected.
         rejection = self._resolver.find_rejection(self.requests[id].all_ids)
         if rejection is not None:
             self._resolver.reject_because_of(id, rejection)
             self.reject(id, InvalidRequest(f"group member {rejection[0].hex()} was rejected: {rejection[1]}"))
+            # Note that this group was rejected only because of a member.
             self.indirect_rejections.add(self._positions[id])
             return
         try:
@@ -178,17 +182,18 @@ class GroupSubmission:
         Returns ``(outcome, group state, group ID)``, and raises TqError if the request is invalid.
         """
         ctx, id = self._ctx, request.id
-        resolved = {
-            submitted_id: self._resolve_member(submitted_id) for submitted_id in request.all_ids
-        }  # An invalid member is reported before an ID conflict.
+        # Resolve the members first, so that an invalid member is reported before an ID conflict.
+        resolved = {submitted_id: self._resolve_member(submitted_id) for submitted_id in request.all_ids}
         existing = group.load(ctx, id)
         if existing is None:
             tombstone = ctx.txn.get(Table.TOMBSTONES, id)
+            # A purged task or group had this ID.
             if tombstone is not None:
                 purged_hash, purged_state, *_more = cbor.loads(tombstone)
                 return self._check_tombstone(request, resolved, purged_hash, purged_state)
             if ctx.txn.get(Table.TASKS, id) is not None:
                 raise Conflict(f"cannot create group {id.hex()}: a task already has this ID")
+            # A request without a name only adds to an existing group.
             if request.name is None:
                 raise NotFound(f"there is no group {id.hex()}", detail={"purged": False})
             check_name("groups.name", request.name)
@@ -212,6 +217,7 @@ class GroupSubmission:
         if other_groups:
             return self._match_existing_group(request, resolved, other_groups, new)
         has_new_aliases = self._keeps_aliases and existing is not None and self._has_new_aliases(existing, request, new)
+        # The submitted members that get a position in the results, each with the ID that it resolves to.
         calls = {
             submitted_id: member_id
             for submitted_id, member_id in resolved.items()
@@ -221,6 +227,7 @@ class GroupSubmission:
             self._check_addition(existing, new)
         # The number of levels of groups that this request creates, from this group downward.
         height = 1 + max([self._plans[inner].height for inner in new if inner in self._plans], default=0)
+        # Older state formats give duplicates no position (`_keeps_aliases` is false), so only new members count.
         self._check_limits(existing, calls if self._keeps_aliases else new, queues, height)
         self._plans[id] = GroupPlan(request, existing, new, calls, queues, height)
         self._planned_groups |= dict.fromkeys(new, id)
@@ -249,13 +256,13 @@ class GroupSubmission:
         the result is the replacement. The exception is an original that already belongs to a group: it is returned
         itself, so that the caller finds that membership.
         """
-        resolved = self._resolver.get(submitted_id)
-        if resolved is None:
+        original = self._resolver.get(submitted_id)
+        if original is None:
             raise InvalidRequest(
                 f"group member {submitted_id.hex()} must be a task or group that is submitted in the same request"
             )
         replacement = self._resolver.resolve(submitted_id)
-        return resolved if replacement == resolved or self._group_of(resolved) is not None else replacement
+        return original if replacement == original or self._group_of(original) is not None else replacement
 
     def _check_tombstone(
         self, request: GroupRequest, resolved: dict[bytes, bytes], content: bytes, state: int
@@ -288,8 +295,10 @@ class GroupSubmission:
         group, it must also be completed or have no dependencies. Otherwise it might be waiting for that group, which
         would then wait for it in turn. Raises Conflict if the member cannot join.
         """
+        # An earlier group in this request has already taken the member.
         if id in self._planned_groups:
             return self._planned_groups[id]
+        # This request creates the member, as a task or as a group.
         if id in self._created or self.is_new(id):
             return None
         task = load(self._ctx, id)
@@ -369,7 +378,11 @@ class GroupSubmission:
             )
 
     def _check_order_keys(self, id: bytes, new: Iterable[bytes]) -> None:
-        """Reject a new member that needs an order key held by a task that waits for the group. That would deadlock."""
+        """Raise InvalidRequest if adding the ``new`` members to the group ``id`` would deadlock on an order key.
+
+        Tasks with the same order key run one at a time. If the task that holds a new member's key is waiting for the
+        group, neither could ever finish.
+        """
         specs = [self._created[member_id][0] for member_id in new if member_id in self._created]
         ordered = [spec for spec in specs if spec.order_key is not None]
         detector = DeadlockDetector(self._ctx.txn, id) if ordered else None
@@ -383,6 +396,7 @@ class GroupSubmission:
                 )
 
     def _group_of(self, id: bytes) -> bytes | None:
+        """Return the ID of the group that a task belongs to, or None if the task has no group or does not exist."""
         task = load(self._ctx, id)
         return None if task is None or task.member is None else task.member.group
 
@@ -398,6 +412,7 @@ class GroupSubmission:
 
     def _is_adding_task_inside(self, existing: Group) -> bool:
         """Return whether the task that adds members belongs to this group or to a nested one."""
+        # `_adding_lease` is that task's `[ID, fencing token]`, or None if the request does not come from a task.
         own_group = None if self._adding_lease is None else self._group_of(self._adding_lease[0])
         return own_group is not None and _is_within(self._ctx, own_group, existing.id)
 
@@ -419,6 +434,8 @@ class GroupSubmission:
                 remaining += [parent for parent, _condition in spec.depends_on]
             elif self.is_new(current):
                 remaining += self._plans[current].new_members
+            # The item already exists. It is safe if a member already waits for it, because it then cannot be waiting
+            # for the group.
             elif self._may_wait_for_group(id, current) and not self._has_member_waiting_for(id, current):
                 return current
         return None
@@ -471,8 +488,9 @@ class GroupSubmission:
     def create(self) -> dict[bytes, Membership]:
         """Create or extend the validated groups, and give each submitted member a position in its group's results.
 
-        ``plan.calls`` maps each submitted ID to the actual member, which differs if the submission was a duplicate. If
-        that member already has a position, it gets an extra one (an *alias*).
+        A group with ``open_ms`` accepts more members until it has been idle for that long. ``plan.calls`` maps each
+        submitted ID to the actual member, which differs if the submission was a duplicate. If that member already has a
+        position, it gets an extra one (an *alias*).
 
         Tasks that already exist join immediately. Returns the memberships by task ID, so that the caller can apply them
         to the new tasks that it creates next.
@@ -490,6 +508,7 @@ class GroupSubmission:
             if plan.request.open_ms is not None and record.open_ms:  # Submitting an open group again extends its timer.
                 record.open_ms = plan.request.open_ms
                 group.set_timer(ctx, record, record.open_ms)
+            # These are intermediate tasks of chains, whose results are left out of the group's results.
             steps = set(plan.request.steps)
             for submitted_id, member_id in plan.calls.items():
                 if member_id in plan.new_members and member_id not in members:
@@ -498,6 +517,7 @@ class GroupSubmission:
                     submitted_ids[member_id] = b"" if submitted_id == member_id else submitted_id
                 elif self._keeps_aliases:  # The member already has a position, and this duplicate gets another one.
                     group.add_alias(ctx, record, member_id, submitted_id, is_step=submitted_id in steps)
+            # Each group lists the queues of all its members, including those of nested groups.
             for outer in _with_ancestors(ctx, record):
                 outer.queues = sorted(plan.queues.union(outer.queues))
             group.mark_dirty(ctx, record)
@@ -555,6 +575,7 @@ def inherit_membership(ctx: ApplyContext, previous: bytes, spec: Spec) -> Member
 def _with_ancestors(ctx: ApplyContext, innermost: Group) -> list[Group]:
     """Return the group and all groups that enclose it."""
     groups = [innermost]
+    # `member` is a group's own membership in the enclosing group, and is None for the outermost one.
     while groups[-1].member is not None:
         groups.append(group.must_load(ctx, groups[-1].member.group))
     return groups
@@ -564,6 +585,7 @@ def _is_within(ctx: ApplyContext, inner_id: bytes, id: bytes) -> bool:
     """Return whether the group ``inner_id`` is the group ``id`` or is nested in it."""
     while inner_id != id:
         record = group.must_load(ctx, inner_id)
+        # `member` is the group's own membership in an enclosing group. None means that this is the outermost one.
         if record.member is None:
             return False
         inner_id = record.member.group
@@ -571,10 +593,14 @@ def _is_within(ctx: ApplyContext, inner_id: bytes, id: bytes) -> bool:
 
 
 def _cannot_wait_for_group(task: Task) -> bool:
-    """Return whether a task cannot be part of a dependency cycle, because it has completed or has no parents."""
+    """Return whether a task has completed or has no dependencies, and therefore cannot be waiting for any group.
+
+    Adding such a task to a group cannot cause a deadlock.
+    """
     return task.state is State.COMPLETED or not task.flags & t.HAS_PARENTS
 
 
 def _rejection_item(error: TqError) -> SubmitItem:
+    """Return the response for a rejected group, as ``[outcome, state, ID, error]``. It has no state and no ID."""
     outcome = SubmitOutcome.CONFLICT if isinstance(error, Conflict) else SubmitOutcome.INVALID
     return [int(outcome), None, None, to_wire(error)]

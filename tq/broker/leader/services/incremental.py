@@ -60,6 +60,8 @@ class IncrementalService:
         if command is None:
             return
         try:
+            # `_operations` and `COMMAND_BYTES` estimate the slice's work and size, which limit what shares its log
+            # entry.
             self._propose(command, self._operations, COMMAND_BYTES, self._on_applied)
         except (Backpressure, NotLeader):
             return  # The next tick tries again.
@@ -83,7 +85,11 @@ def next_job_step(txn: ReadTxn) -> JobStep | None:
 
 
 def next_dependents_step(txn: ReadTxn) -> DependentsStep | None:
-    """Return the next slice of notifying a finished task's dependents. This never waits for a bulk operation."""
+    """Return a command that continues the pending workflow work, or None if there is none.
+
+    An example of such work is notifying the tasks that depend on a finished task. It is proposed separately from bulk
+    operations, so that a long one does not delay it.
+    """
     return DependentsStep() if queries.has_workflow_work(txn) else None
 
 
@@ -107,6 +113,7 @@ def next_format_upgrade(
     Args:
         format_error: Returns the error that prevents writing a format now, or None (``FormatGate.format_error``).
     """
+    # Every submission stores its queue and type names, so a cluster without such names has never had a task.
     is_unused = not any(machine.name_counts.values())
     if is_unused and machine.format < FORMAT and format_error(FORMAT) is None:
         return FormatRaise()
