@@ -43,10 +43,12 @@ class ProxyState:
 
     def publish_routes(self, routes: dict[tuple[str, str], str]) -> None:
         """Store the proxy address that each source node must use to reach each target node."""
+        # The file stores the routes under "ways", as `[source, target, address]`.
         self._write({**self._read(), "ways": [[*pair, address] for pair, address in routes.items()]})
 
     def read_routes(self) -> dict[tuple[str, str], str] | None:
         """Return the proxy address for each (source, target) pair, or None if the proxy has not written them yet."""
+        # The file stores the routes under "ways", as `[source, target, address]`.
         rows = self._read().get("ways")
         return None if rows is None else {(source, target): address for source, target, address in rows}
 
@@ -80,20 +82,21 @@ class ProxyState:
 def run(links: ProxyState) -> None:
     """Run the proxy until the process is terminated.
 
-    It creates a route for each ordered pair of nodes, and then polls the state file for the nodes to partition.
+    ``links`` is the state file through which other processes control the proxy. The proxy creates a route for each
+    ordered pair of nodes, and then polls the state file for the nodes to partition.
     """
     with TcpProxy() as proxy:
         targets = links.targets
         pairs = [(source, target) for source in targets for target in targets if source != target]
         links.publish_routes({pair: proxy.add(*pair, targets[pair[1]]) for pair in pairs})
-        cut: frozenset[str] = frozenset()
+        applied: frozenset[str] = frozenset()
         while True:
             requested = links.partitioned
-            if requested != cut:
+            if requested != applied:
                 proxy.heal_all()
                 for node in requested:
                     proxy.isolate(node)
-                cut = requested
+                applied = requested
             threading.Event().wait(POLL_SECONDS)
 
 

@@ -67,6 +67,7 @@ class TcpProxy:
 
         def do() -> None:
             route = self._routes[source, target]
+            # A route counts as cut while it has a `healed` event. Forwarding waits until `heal` sets that event.
             if route.healed is None:
                 route.healed = trio.Event()
 
@@ -96,6 +97,7 @@ class TcpProxy:
         """Close the existing connections that ``source`` has opened to ``target``."""
 
         def do() -> None:
+            # Each open connection is served inside one of these cancel scopes.
             for scope in self._routes[source, target].scopes:
                 scope.cancel()
 
@@ -152,15 +154,19 @@ class TcpProxy:
                 self._nursery.start_soon(self._forward, route, await sockets.accept())
 
     async def _forward(self, route: Route, near: trio.SocketStream) -> None:
-        """Forward one connection until either side closes it."""
+        """Connect to the route's target, and copy data between it and the accepted connection ``near`` until one
+        closes.
+        """
         with trio.CancelScope() as scope:
+            # `reset_connections` closes this connection by cancelling the scope.
             route.scopes.add(scope)
             try:
                 async with near:
+                    # During a simulated partition, the connection to the target is delayed too.
                     await route.wait_until_open()
-                    async with await trio.open_tcp_stream(*route.target) as far, trio.open_nursery() as nursery:
-                        nursery.start_soon(_pump, route, near, far, nursery.cancel_scope)
-                        nursery.start_soon(_pump, route, far, near, nursery.cancel_scope)
+                    async with await trio.open_tcp_stream(*route.target) as upstream, trio.open_nursery() as nursery:
+                        nursery.start_soon(_pump, route, near, upstream, nursery.cancel_scope)
+                        nursery.start_soon(_pump, route, upstream, near, nursery.cancel_scope)
             except* (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
                 pass  # one side has closed, so the other is closed too
             finally:
@@ -172,7 +178,7 @@ async def _pump(route: Route, source: trio.SocketStream, sink: trio.SocketStream
     partitioned.
 
     This handles one direction of a proxied connection. When ``source`` closes, the cancel scope ``over`` is cancelled,
-    which closes both directions.
+    which closes both directions. During a partition, the close is held back just like the data.
     """
     put, take = trio.open_memory_channel[tuple[float, bytes | bytearray]](CHUNKS_IN_FLIGHT_MAX)
 
@@ -187,6 +193,7 @@ async def _pump(route: Route, source: trio.SocketStream, sink: trio.SocketStream
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(read)
+        # Forward each chunk when its delay has passed and the route is not partitioned.
         async for due, data in take:
             if due > trio.current_time():
                 await trio.sleep_until(due)

@@ -59,6 +59,7 @@ class TqError(Exception):
         self.detail: dict[str, Any] = detail or {}
 
     def __init_subclass__(cls, **kwargs: object) -> None:
+        """Register a subclass that has its own ``code``, so that a received error with that code gets this class."""
         super().__init_subclass__(**kwargs)
         if "code" in cls.__dict__:
             if cls.code in ERRORS:
@@ -342,9 +343,11 @@ class RemoteError(Exception):
         return RemoteError, (self.type, self.message, self.traceback)
 
     def __eq__(self, other: object) -> bool:
+        # `__reduce__` returns the type, message and traceback, so this compares those three.
         return isinstance(other, RemoteError) and self.__reduce__() == other.__reduce__()
 
     def __hash__(self) -> int:
+        # Equal errors have equal messages, so the length is a valid hash.
         return len(self.message)
 
 

@@ -299,7 +299,11 @@ class RealDisk:
 
     @property
     def reserved_bytes(self) -> int:
-        """The disk space that ``reserve`` has allocated, possibly in an earlier process."""
+        """The disk space that is set aside for later use, in bytes.
+
+        ``reserve`` sets space aside by enlarging the data directory's lock file, so this is that file's size. The
+        reservation may be from an earlier process.
+        """
         return os.fstat(self._lock_descriptor).st_size
 
     def reserve(self, count: int) -> None:
@@ -342,9 +346,8 @@ def find_file_system(mounts: str, real_path: str) -> str | None:
     for line in mounts.splitlines():
         mount, _, rest = line.partition(" - ")
         mount_point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), mount.split(" ")[4]).rstrip("/")
-        if len(mount_point) >= longest and (real_path + "/").startswith(
-            mount_point + "/"
-        ):  # A later mount hides earlier ones.
+        # A later mount on the same point hides the earlier one, so an equal length wins too.
+        if len(mount_point) >= longest and (real_path + "/").startswith(mount_point + "/"):
             file_system, longest = rest.split(" ")[0], len(mount_point)
     return file_system
 

@@ -41,7 +41,9 @@ class ApplyBenchmark:
         self._store = store
         self._machine = StateMachine(store.txn)
         self._monotonic_s = monotonic_s
+        # The Raft log index of the last applied command.
         self._index = 0
+        # The total time that each kind of command has taken.
         self.spent_s: dict[str, float] = {}
         self._apply("session", c.SessionOpen(SESSION, "bench", ["echo"], ["default"]))
 
@@ -52,10 +54,12 @@ class ApplyBenchmark:
         for each kind of command.
         """
         self.spent_s.clear()
+        # Like a real task ID, each starts with a 6-byte timestamp.
         ids = [START_MS.to_bytes(6, "big") + number.to_bytes(4, "big") + n.to_bytes(6, "big") for n in range(tasks)]
         specs = [encode(Spec(id, "echo", b"x" * 100)) for id in ids]
         for start in range(0, tasks, SUBMIT_BATCH):
             self._apply("submit", c.Submit(specs[start : start + SUBMIT_BATCH]))
+        # Each claim needs a new sequence number, for which the log index serves.
         while grants := self._apply("claim", c.Claim(SESSION, self._index, [], CLAIM_BATCH)):
             assert isinstance(grants, list)
             items = [

@@ -38,6 +38,7 @@ def get_client(url: str, options: Mapping[str, Any], ssl: object = None, *, fail
     if client is None:
         # Under gevent or eventlet, tq's client must be adapted to green threads before it is used.
         celery_gevent.adapt_client()
+        # `PINS` records the cluster that this process reached first, so that no client reaches another by accident.
         client = _CLIENTS.setdefault(cache_key, Client(brokers or None, name="celery", pins=PINS, **arguments))
     return client
 

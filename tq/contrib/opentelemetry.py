@@ -204,6 +204,7 @@ class TracingWorker(Observer):
         If ``saw_error`` is true, the attempt has already recorded an error on its own span, so nothing is added.
         """
         if not saw_error:
+            # Backdate the span to the attempt's start, in nanoseconds. `failed_inside` then marks it as failed.
             with self._start_span(failure.context, (RealClock().wall_ms() - failure.duration_ms) * 1_000_000):
                 self.failed_inside(failure)
 
@@ -234,6 +235,7 @@ class TracingWorker(Observer):
         if not self._is_child:
             submission = trace.get_current_span(parent_context).get_span_context()
             links = [Link(submission)] if submission.is_valid else []
+            # Remove the parent span, so that a new trace starts. The rest of the context, such as baggage, is kept.
             parent_context = trace.set_span_in_context(trace.INVALID_SPAN, parent_context)
         attributes = _build_attributes(
             ctx.type, ctx.queue, "process",

@@ -52,6 +52,7 @@ class SentryWorker(Observer):
     """
 
     def __init__(self, *, retried: bool = False) -> None:
+        """Create the middleware. With ``retried``, it also reports failures that will be retried."""
         self._reports_retried = retried
 
     def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
@@ -75,6 +76,10 @@ class SentryWorker(Observer):
             sentry_sdk.capture_event({"level": "error", "exception": {"values": [error]}, "fingerprint": fingerprint})
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
+        """Report a failure that the worker detected from outside the attempt, such as a killed process.
+
+        The attempt's own Sentry scope is not active here, so a new one is opened. ``failed_inside`` sends the event.
+        """
         with _task_scope(failure.context):
             self.failed_inside(failure)
 
@@ -128,6 +133,7 @@ def _capture(error: BaseException) -> None:
 
 
 def _build_mechanism() -> dict[str, Any]:
+    """Return the part of a Sentry event that says how an exception was caught: by tq, and unhandled by the task."""
     return {"type": "tq", "handled": False}
 
 

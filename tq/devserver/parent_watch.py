@@ -21,7 +21,10 @@ TEMPORARY_DIRECTORY_VARIABLE = "TQ_DEV_TEMPORARY"
 
 
 def bootstrap_code(pipe_fd: int) -> str:
-    """Return code for ``python -c`` that watches the pipe and then runs the ``tq`` command."""
+    """Return code for ``python -c`` that watches the pipe and then runs the ``tq`` command.
+
+    ``pipe_fd`` is the read end of a pipe that closes when ``tq dev`` exits. The subprocess then terminates too.
+    """
     return f"from tq.devserver.parent_watch import watch_parent; watch_parent({pipe_fd}); from tq.cli.main import main; main()"
 
 

@@ -46,10 +46,12 @@ class Encoder:
         is_openmetrics = OPENMETRICS_TYPE in accept
         self._encode: Callable[[Any], bytes]
         self._encode, self.content_type = choose_encoder(f"{OPENMETRICS_TYPE};version=1.0.0" if is_openmetrics else "")
+        # The marker that must end a complete response. Only OpenMetrics has one.
         self.end = OPENMETRICS_END if is_openmetrics else b""
 
     def encode(self, family: Metric) -> bytes:
         """Return a family's HELP line, TYPE line and samples."""
+        # OpenMetrics appends an end-of-file marker (`end`), which must appear only after the last family.
         return self._encode(_FamilyCollector(family)).removesuffix(self.end)
 
     def encode_samples(self, family: Metric) -> bytes:
@@ -127,6 +129,7 @@ def _encode_pages(
 
 def _build_histogram(name: str, text: str, histogram: HistogramValues) -> Metric:
     """Convert a histogram from the form that ``tq/broker/core/histogram.py`` produces."""
+    # The last bucket has no upper bound, which Prometheus writes as "+Inf".
     buckets = [(str(bound or "+Inf"), count or 0) for bound, count in histogram["buckets"]]
     return HistogramMetricFamily(name, text, buckets, histogram["sum"])
 
@@ -150,6 +153,10 @@ def _event_metrics(rows: Sequence[Any]) -> Iterable[Metric]:
 
 
 def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
+    """Yield the task counts, the age of the oldest task and the settings of each queue.
+
+    Pending tasks are counted by ``band``, which is their priority range: low, normal or high.
+    """
     pending = Gauge("tq_tasks_pending", "Tasks ready to run", labels=["queue", "band"])
     running = Gauge("tq_tasks_running", "Tasks that are leased to a worker", labels=["queue"])
     scheduled = Gauge("tq_tasks_scheduled", "Tasks that are scheduled to run later", labels=["queue"])

@@ -40,11 +40,15 @@ class ConnectionLost(Exception):
 
 def build_hello(name: str, auth: list[str] | None = None, features: Sequence[str] = ()) -> m.Hello:
     """Return the HELLO request that starts a connection. ``auth`` holds the credentials."""
+    # The two versions are the lowest and the highest protocol version that this client supports.
     return m.Hello(HELLO_RID, m.PROTOCOL_VERSION, m.PROTOCOL_VERSION, name, list(features), auth)
 
 
 def fingerprint(cluster_id: bytes) -> str:
-    """Return a value by which a client that knows ``cluster_id`` recognizes the cluster. It does not reveal the ID."""
+    """Return a hash of ``cluster_id``, by which a client that knows the ID can recognize the cluster.
+
+    The ID cannot be recovered from the hash.
+    """
     return hashlib.sha256(cluster_id).hexdigest()[:32]
 
 
@@ -62,7 +66,7 @@ def expect_hello_reply(message: m.Message) -> m.HelloReply:
 
 
 def to_request_id(number: int) -> int:
-    """Map a request counter to a 32-bit request id other than ``HELLO_RID``."""
+    """Map a request counter to a request ID from 1 to ``2**32 - 1``. The ID 0 is reserved for the HELLO request."""
     return number % 0xFFFFFFFF + 1
 
 

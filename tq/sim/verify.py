@@ -69,6 +69,7 @@ class Tally:
     failure: Failure | None = None
 
     def add(self, scenario: Scenario) -> None:
+        """Add a finished run's counts of tasks, responses, events, leaders, installed snapshots, time and faults."""
         self.tasks += len(scenario.workload.ids)
         self.answers += sum(actor.reply_count for actor in scenario.actors)
         self.events += scenario.listener.events
@@ -90,12 +91,14 @@ class Tally:
         """Return the report as plain values, for JSON and YAML output."""
         failure = self.failure
         return {
+            # Whether tq's guarantees were kept.
             "verdict": "kept" if failure is None else "broken",
             "nodes": self.nodes,
             "seeds": {"first": self.first_seed, "runs": self.runs},
             "wall_s": self.wall_ms / 1000,
             "simulated_s": self.simulated_ms / 1000,
             "tasks": self.tasks,
+            # The number of responses that the simulated clients and workers received.
             "answers": self.answers,
             "events": self.events,
             "leaders": self.leaders,
@@ -103,6 +106,7 @@ class Tally:
             "faults": dict(sorted(self.faults.items())),
             "checks": list(CHECKS),
             "failure": None if failure is None else {**attrs.asdict(failure), "repeat": failure.repeat},
+            # The command that reproduces these runs.
             "repeat": self.repeat,
         }
 

@@ -47,7 +47,8 @@ _MODULE_BY_NAME = {
 
 
 def __getattr__(name: str) -> Any:
-    home = _MODULE_BY_NAME.get(name)
-    if home is None:
+    """Import the module that defines a public name on first use, so that importing this package stays cheap."""
+    module_name = _MODULE_BY_NAME.get(name)
+    if module_name is None:
         raise AttributeError(f"module 'tq.testing' has no attribute {name!r}")
-    return getattr(import_module(home), name)
+    return getattr(import_module(module_name), name)

@@ -38,6 +38,7 @@ class SimulatedConnection(SimClient):
     """One connection to a simulated node. No bytes pass while ``is_partitioned`` returns True."""
 
     def __init__(self, host: Host, broker: Broker, is_partitioned: Callable[[], bool]) -> None:
+        # `check_power` raises if the node's simulated power has failed.
         super().__init__(broker, host.name, host.disk.check_power)
         self._is_partitioned = is_partitioned
         self._inbox = bytearray()
@@ -102,9 +103,11 @@ class ReconnectingConnection:
         on_hello: Callable[[m.HelloReply], None], on_message: Callable[[m.Message], None], on_lost: Callable[[], None],
     ) -> None:  # fmt: skip
         self.addresses = addresses
+        # Whether the broker has accepted the handshake on the current connection.
         self.is_open = False
         self.rejection: Exception | None = None  # The latest permanent rejection.
         self._network = network
+        # This worker's name in the simulated network.
         self._endpoint = endpoint
         self._client_name = client_name
         self._random = random
@@ -114,6 +117,7 @@ class ReconnectingConnection:
         self._connection: SimulatedConnection | None = None
         self._protocol = ClientConnection()
         self._due_ms = 0  # When to connect next, or the deadline of the handshake.
+        # The number of consecutive failures, which determines the backoff.
         self._failures = 0
 
     def pump(self) -> bool:
@@ -121,6 +125,7 @@ class ReconnectingConnection:
 
         The connection is dropped if the broker has closed it, or has not answered the handshake in time.
         """
+        # Without a connection, `_due_ms` is the end of the backoff. During the handshake, it is the deadline.
         if self._connection is None:
             return self._network.now_ms >= self._due_ms and self._connect()
         data = self._connection.read()
@@ -139,6 +144,7 @@ class ReconnectingConnection:
             self._connection.write(b"".join([self._protocol.send(message) for message in messages]))
 
     def due_ms(self) -> int | None:
+        """Return when to reconnect, or when the handshake in progress times out. Return None once it has succeeded."""
         return self._due_ms if self._connection is None or not self.is_open else None
 
     def disconnect(self) -> None:
@@ -147,8 +153,11 @@ class ReconnectingConnection:
             return
         self._connection.close()
         self._connection = None
+        # `is_open` means that the handshake had succeeded. In that case the backoff starts again from its minimum, and
+        # the worker is notified of the loss.
         was_open, self.is_open = self.is_open, False
         self._failures = 1 if was_open else self._failures + 1
+        # The random number is the jitter of the backoff.
         self._due_ms = self._network.now_ms + backoff_ms(self._failures, self._random.below(1 << 16))
         if was_open:
             self._on_lost()
@@ -164,9 +173,11 @@ class ReconnectingConnection:
             self._connection = self._network.connect(self._endpoint, self.addresses.next_address())
         except ConnectFailed:
             self._failures += 1
+            # Schedule the next attempt. The random number is the jitter of the backoff.
             self._due_ms = self._network.now_ms + backoff_ms(self._failures, self._random.below(1 << 16))
             return False
         self._protocol = ClientConnection()
+        # During the handshake, `_due_ms` is its deadline.
         self._due_ms = self._network.now_ms + HELLO_REPLY_TIMEOUT_MS
         self.send([build_hello(self._client_name)])
         return True

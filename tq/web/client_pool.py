@@ -72,6 +72,7 @@ class ClientPool:
     def __init__(self, create_client: ClientFactory, clock: Clock, tasks: anyio.abc.TaskGroup) -> None:
         self._create_client = create_client
         self._clock = clock
+        # Runs one background task for each client, which keeps that client open.
         self._tasks = tasks
         self._entries: dict[PoolKey, PooledClient] = {}
 

@@ -157,6 +157,7 @@ def _replay_all(target: str, client: Any, documents: Iterator[dict[str, Any]], p
     configure_logging("error", "text")
     loaded = load_or_explain(target)
     reports: list[Any] = []
+    # As in a worker, trio must run coroutines in a fixed order (`fifo_scheduling`), so that replays are repeatable.
     with read_only(loaded, client), fifo_scheduling(), ThreadPoolExecutor(CONCURRENCY) as pool:
         while batch := [ExportedHistory.from_json(document) for document in islice(documents, CONCURRENCY)]:
             reports += pool.map(partial(replay_history, loaded, patience_s=patience_s), batch)

@@ -61,6 +61,7 @@ class Bindings:
         try:
             self._save(exchange, binding)
         except BrokerUnavailable:
+            # `binding[1]` is the pattern.
             if current_outbox() is None or binding[1] is not None:
                 raise
             self._unsaved[exchange, binding] = None
@@ -90,6 +91,7 @@ class Bindings:
         self._unsaved.pop((exchange, binding), None)
         number = self._read(exchange).bindings.get(binding)
         if number is not None:
+            # A change is `(operation, key, value, time to live)`. A removal ignores the last two.
             self._client.change_notes([("remove", _build_key(exchange, number), None, 0)])
             del self._cache[exchange]
 
@@ -145,6 +147,7 @@ class Bindings:
         snapshot = self._cache.get(exchange)
         if snapshot is None or now_s - snapshot.read_s >= CACHE_TTL_S:
             try:
+                # A second key, which ends in "kind", holds the exchange's type if that is fanout.
                 _index, (count, exchange_type) = self._client.notes(
                     [_build_key(exchange), _build_key(exchange, "kind")]
                 )
@@ -166,6 +169,7 @@ def _match_queues(snapshot: ExchangeSnapshot, exchange: str, routing_key: str) -
 
     Without a match, a routing key that equals the name of a non-fanout exchange selects the queue of that name.
     """
+    # A binding has either an exact routing key or a regular expression (`pattern`), as in a topic exchange.
     queues = [
         queue
         for key, pattern, queue in snapshot.bindings
@@ -175,6 +179,11 @@ def _match_queues(snapshot: ExchangeSnapshot, exchange: str, routing_key: str) -
 
 
 def _build_key(exchange: str, number: int | str | None = None) -> str:
+    """Return a key in the cluster's key-value store for an exchange's data.
+
+    Without ``number``, the key holds the count of bindings. An integer selects one binding, and ``"kind"`` selects the
+    exchange's type.
+    """
     return f"kombu.bindings.{exchange}" if number is None else f"kombu.bindings.{exchange}/{number}"
 
 

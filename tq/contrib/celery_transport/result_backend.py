@@ -108,6 +108,7 @@ class Results(KeyValueStoreBackend):
     # ---- the key-value store interface -------------------------------------------------------------
 
     def get(self, key: str) -> bytes | None:
+        """Return a key's value in the cluster's key-value store (whose entries are called notes), or None."""
         _index, (value,) = self.client.notes([key])
         return value
 
@@ -115,6 +116,7 @@ class Results(KeyValueStoreBackend):
         return self._read_keys(self.client, keys)[1]
 
     def set(self, key: str, value: str | bytes) -> None:
+        """Store a value with Celery's expiry time in the cluster's key-value store, whose entries are called notes."""
         self.client.change_notes([("set", key, _to_bytes(value), self.expires or MAX_TTL_S)])
 
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
@@ -152,6 +154,8 @@ class Results(KeyValueStoreBackend):
         self.set(self.get_key_for_task(task_id), b"")
 
     def delete(self, key: str) -> None:
+        """Delete a key from the cluster's key-value store, whose entries are called notes."""
+        # A change is `(operation, key, value, time to live)`. A removal ignores the last two.
         self.client.change_notes([("remove", key, None, 0)])
 
     def expire(self, key: str, value: float | None) -> None:
@@ -208,6 +212,7 @@ class Results(KeyValueStoreBackend):
             outbox_chords.clear_state(body)
             body.pop(CALL_KEY, None)
         key = self.get_key_for_chord(group) + CALLS_SUFFIX
+        # The "count" operation gives each distinct identifier the next number, starting at 1.
         (call,) = self.client.change_notes([("count", key, _identify_call(group), self._chord_ttl_s)])
         if call > 1:
             body[CALL_KEY] = f".{call}"
@@ -249,6 +254,7 @@ class Results(KeyValueStoreBackend):
             self._local.chord_only_results = self._load_chord_only_results(
                 key + CHORD_ONLY_SUFFIX, int(chord_only_count or 0)
             )
+            # The body's delivery tag is derived from this value, so a body that is sent twice becomes one task.
             token = CURRENT_CHORD.set(member_request.group)
             try:
                 super().on_chord_part_return(member_request, state, result, **kwargs)
@@ -262,6 +268,7 @@ class Results(KeyValueStoreBackend):
 
         The counter under ``key`` gives each distinct ``member`` a number, and the result is stored under that number.
         """
+        # "Notes" are the entries of the cluster's key-value store. The "count" operation returns the member's number.
         (number,) = self.client.change_notes([("count", key, member, self._chord_ttl_s)])
         meta = self._get_result_meta(self.encode_result(result, state), state, None, None)
         data = _to_bytes(self.encode({**meta, "task_id": request.id}))
@@ -274,10 +281,14 @@ class Results(KeyValueStoreBackend):
         """
         for first in range(1, count + 1, limits.BATCH_TASKS_MAX):
             numbers = range(first, min(first + limits.BATCH_TASKS_MAX, count + 1))
+            # A change is `(operation, key, value, time to live)`. A removal ignores the last two.
             self.client.change_notes([("remove", f"{key}.{number}", None, 0) for number in numbers])
 
     def _load_chord_only_results(self, key: str, count: int) -> dict[str, dict[str, Any]]:
-        """Return the results that chord members with ``ignore_result`` stored only for the chord's body, by task ID."""
+        """Return the results that chord members with ``ignore_result`` stored only for the chord's body, by task ID.
+
+        They are in the cluster's key-value store, under the keys from ``{key}.1`` to ``{key}.{count}``.
+        """
         metas = map(self.decode_result, filter(None, self.mget([f"{key}.{number}" for number in range(1, count + 1)])))
         return {meta["task_id"]: meta for meta in metas}
 
@@ -304,6 +315,7 @@ class Results(KeyValueStoreBackend):
         members may be running already, and ``add_to_chord`` may have extended the stored list. A write never replaces a
         value that has a higher rank, so this list is written with the lowest rank and does not overwrite that one.
         """
+        # `members` is a serialized `GroupResult`. Its ID is `group_id` plus a suffix for this start of the chord.
         (call_group_id, _parent), _results = members
         encoded_members = _to_bytes(self.encode({"result": members}))
         changes: list[Any] = [
@@ -325,6 +337,7 @@ class Results(KeyValueStoreBackend):
         key-value store supplies the number for that key.
         """
         key = self.get_key_for_chord(_get_call_group_id(current_task.request)) + ADDED_SUFFIX
+        # "Notes" are the store's entries. The "count" operation gives each distinct task ID the next number.
         (number,) = self.client.change_notes([("count", key, result.id, self._chord_ttl_s)])
         self.set(f"{key}.{number}", self.encode(result.as_tuple()))
         self.expire(f"{key}.{number}", self._chord_ttl_s)
@@ -344,7 +357,11 @@ class Results(KeyValueStoreBackend):
             members.save(backend=self)
 
     def incr(self, key: str) -> int:
-        """Return the current member's position in its chord. Celery calls this from ``on_chord_part_return``."""
+        """Return how many members of the chord had finished when the current member did, including that member.
+
+        Celery calls this to increment the chord's counter. This class's ``on_chord_part_return`` has already done that,
+        in a way that counts each member only once, so ``key`` is not used.
+        """
         return self._local.chord_position
 
     def is_cached(self, task_id: str) -> bool:
@@ -427,12 +444,14 @@ class Results(KeyValueStoreBackend):
                 elif on_message is not None and meta and value != pending[id]:
                     pending[id] = value
                     on_message(meta)
+            # The first read skips this costly check, because most tasks get their result from Celery.
             if is_timed_out or (is_full_check_due and poll_count):
                 finished |= self._infer_outcomes(client, [id for id in ids if id not in finished])
             for id, meta in finished.items():
                 del pending[id]
                 self._cache[id] = meta
                 if meta["status"] in states.PROPAGATE_STATES:
+                    # `is_cached` needs this, so that Celery can name the member that made a chord fail.
                     self._local.failed_id = id
                 if on_message is not None:
                     on_message(meta)
@@ -478,6 +497,7 @@ class Results(KeyValueStoreBackend):
 
         If Celery has stored no final state for a task, one is inferred from the tq task where possible.
         """
+        # `chord_only_results` has the results of chord members with `ignore_result`, which are not stored normally.
         ids = [id for id in task_ids if id not in self._local.chord_only_results and id not in self._cache]
         values = self.mget([self.get_key_for_task(id) for id in ids])
         metas = {
@@ -500,6 +520,7 @@ class Results(KeyValueStoreBackend):
         """
         outcomes = {}
         ids = list(task_ids)
+        # `run` is the retry number, for which a task ID has `RUN_BITS` bits.
         for run in range(1 << RUN_BITS):
             runs = [(id, run_id) for id in ids if (run_id := derive_task_id(id, run)) is not None]
             if not runs:
@@ -562,9 +583,8 @@ class ThreadState(threading.local):
         # The results of chord members with `ignore_result`, by task ID, while the chord's body is being submitted.
         self.chord_only_results: dict[str, dict[str, Any]] = {}
         self.chords = outbox_chords.OutboxChords()  # The chords that this thread is writing to an outbox.
-        self.prefetched_states: dict[
-            str, dict[str, Any]
-        ] = {}  # Task states that were fetched in one batch, by task ID.
+        # Task states that were fetched in one batch, by task ID.
+        self.prefetched_states: dict[str, dict[str, Any]] = {}
 
 
 def _is_ignored(task: TaskInfo) -> bool:
@@ -584,14 +604,19 @@ def _to_bytes(value: str | bytes) -> bytes:
 
 
 def _get_call_group_id(request: Any) -> str:
-    """Return the group ID under which this call of a member's chord stores its results."""
+    """Return the group ID under which a chord member stores its state. ``request`` is the member's Celery request.
+
+    An application can start the same chord several times with one group ID. To keep their states apart, a later start
+    stores a suffix for that ID in the chord's body, under ``CALL_KEY``.
+    """
     return f"{request.group}{request.chord.get(CALL_KEY, '')}"
 
 
 def _identify_call(chord_id: str) -> str:
-    """Return an identifier for this call of a chord.
+    """Return an identifier that tells this start of a chord apart from other starts of the same chord.
 
-    A task that runs again after its worker died makes the same calls, and gets the same identifiers.
+    Inside a task, it consists of the task's ID, its retry number, and how often it has started the chord. A task that
+    runs again after its worker died therefore gets the same identifiers. Outside a task, it is random.
     """
     task = current_task.request if current_task else None
     if task is None or not task.id:

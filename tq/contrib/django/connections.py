@@ -33,6 +33,7 @@ class Connections(Middleware):
         close_old_connections()
 
     def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
+        """Run a synchronous task unchanged. The ``before`` and ``after`` hooks do the cleanup for it."""
         return call_next()
 
     async def around_async(self, ctx: Context, call_next: Callable[[], Awaitable[Any]]) -> Any:

@@ -34,7 +34,7 @@ class Database(ABC):
         """Open a transaction that commits at the end of the block."""
 
     def read_only(self) -> AbstractContextManager[None]:
-        """Open a block for queries, which must not take a write lock."""
+        """Open a block for queries, which must not take a write lock. By default, queries need no transaction."""
         return nullcontext()
 
     @abstractmethod
@@ -45,7 +45,7 @@ class Database(ABC):
         return False
 
     def redact(self, text: str) -> str:
-        """Remove this database's passwords from a driver's message."""
+        """Remove this database's passwords from a driver's message. Subclasses that know a password override this."""
         return text
 
     def describe(self, error: Exception) -> str:

@@ -111,8 +111,10 @@ class Relay:
                 f"invalid polling interval {quote_safely(every)}: `every` must be a positive number of seconds"
             )
         self._target = to
+        # On PostgreSQL, programs rely on prompt delivery whatever `every` is, so the interval has an upper limit.
         self._poll_interval_s = min(every, POSTGRESQL_POLL_S) if self._database.is_postgresql else every
         self._clock = RealClock()
+        # A unique name, under which this relay holds the lease in the database.
         self._name = f"{socket.gethostname()}-{os.getpid()}-{RealRandom().bytes(4).hex()}"[:255]
         self._woken = threading.Event()
         self._stopped = threading.Event()
@@ -167,8 +169,10 @@ class Relay:
 
     def stop(self) -> None:
         """Stop after the current batch. This does not wait, and any thread or signal handler may call it."""
+        # Django's commit hook wakes the relays in this set.
         RUNNING_RELAYS.discard(self)
         self._stopped.set()
+        # End the relay's sleep between two polls.
         self._woken.set()
 
     def wake(self) -> None:
@@ -187,6 +191,7 @@ class Relay:
         self._stopped.clear()
         self._thread = threading.Thread(target=self._run, name="tq-outbox", daemon=True)
         self._thread.start()
+        # Django's commit hook wakes the relays in this set, so that new rows are sent immediately.
         RUNNING_RELAYS.add(self)
         return self
 
@@ -219,6 +224,7 @@ class Relay:
                 while (count := self._send_batch()) is not None:
                     handled += count
             except self._database.errors:
+                # Treat the lease that permits sending as lost, so that `_shut_down` does not use the failed database.
                 self._lease.forget()
                 raise
             finally:
@@ -387,6 +393,7 @@ class Relay:
         self._other_cluster_types = {
             row_type: until_ms for row_type, until_ms in self._other_cluster_types.items() if until_ms > now_ms
         }
+        # Select when the oldest sendable row was first sent, or else when it was created.
         query = f"SELECT COALESCE(sent_ms, created_ms) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT 1"
         with self._database.read_only():
             oldest = self._database.run(query, *self._list_skipped_values())
@@ -425,6 +432,10 @@ class Relay:
         )
 
     def _list_skipped_values(self) -> list[str]:
+        """Return the queues and ``type`` values whose rows are being skipped, as parameters for an SQL query.
+
+        Their order matches the placeholders of ``_build_sendable_condition``.
+        """
         return [*self._full_queues, *self._other_cluster_types]
 
     def _store_outcomes(self) -> None:
@@ -489,6 +500,7 @@ class Relay:
 
     @property
     def _client(self) -> Any:
+        """The client that sends the tasks. The relay was given either a client, or an app that has one."""
         return getattr(self._target, "client", self._target)
 
     def _send(self, rows: list[Row]) -> None:
@@ -555,9 +567,8 @@ class Relay:
         if isinstance(error, Conflict) and is_obsolete(self._client, row.data, SEND_TIMEOUT_S):
             self._delivered.append(row)
             return
-        if (
-            row.is_first_attempt
-        ):  # The brokers rejected the only attempt, so the row must not stay marked as possibly sent.
+        # If the brokers rejected the row's only attempt, the row must not stay marked as possibly sent.
+        if row.is_first_attempt:
             self._certainly_unsent.append(row)
         # A missing dependency may be in a row that is waiting for a full queue. This row is then tried again later.
         may_await_skipped_row = bool(self._full_queues) and error.detail.get("field") == "depends_on"
@@ -618,6 +629,7 @@ class Relay:
         since_ms = self._clock.wall_ms() - _fetch_deduplication_window_ms(self._client, SEND_TIMEOUT_S) * 9 // 10
         for row in [row for row in rows if row.sent_ms < since_ms]:
             try:
+                # Only the task's existence matters, so `parts=0` omits its payload and result.
                 self._client.get(row.task, parts=0, timeout=SEND_TIMEOUT_S)
             except (NotFound, InvalidRequest, PermissionDenied) as error:
                 if not error.detail.get("purged"):

@@ -95,7 +95,10 @@ def _create_outbox(connection: Any) -> Outbox:
             connection(), _get_bind_options(connection()), _build_session_finder(connection)
         )
     if _is_instance(
-        connection, "django.db.backends.base.base.BaseDatabaseWrapper", "django.utils.connection.ConnectionProxy"
+        # Django uses `ConnectionProxy` for caches too. Only a database connection has `in_atomic_block`.
+        connection,
+        "django.db.backends.base.base.BaseDatabaseWrapper",
+        "django.utils.connection.ConnectionProxy",
     ) and hasattr(connection, "in_atomic_block"):
         from tq.contrib.django.outbox import create_connection_outbox
 
@@ -108,7 +111,11 @@ def _create_outbox(connection: Any) -> Outbox:
 
 
 def _is_instance(value: object, *class_paths: str) -> bool:
-    """Check ``value`` against classes of optional libraries without importing them."""
+    """Check ``value`` against classes of optional libraries without importing them.
+
+    Each path has the form ``module.Class``. If that module is not imported, ``value`` cannot be an instance, so it is
+    checked against the empty tuple, which matches nothing.
+    """
     paths = (path.rpartition(".") for path in class_paths)
     return any(isinstance(value, getattr(sys.modules.get(module), name, ())) for module, _, name in paths)
 
@@ -156,6 +163,7 @@ def _get_bind_options(session: Any) -> dict[str, Any]:
 
 
 def _insert_with_sqlite3(connection: sqlite3.Connection, rows: Rows) -> None:
+    """Insert outbox rows through a sqlite3 connection. ``_QMARK`` is the INSERT statement with ``?`` placeholders."""
     connection.executemany(_QMARK, rows)
 
 

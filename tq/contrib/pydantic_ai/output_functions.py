@@ -77,6 +77,7 @@ class _OutputToolset(ExternalToolset[Any]):
         continues with the value in ``original_results``, so the function runs again on a replay.
         """
         value = await self._call(ctx)
+        # `_is_durable` is true in an `@app.durable_task`. Any other task continues with the original value.
         if not self._is_durable:
             self.original_results.append(value)
         try:
@@ -135,12 +136,14 @@ async def record_if_no_nested_operations(step: AsyncStep[[], Any], function: Cal
         return call.replay()
     await aflush(call.step_log)  # Earlier steps must be stored before the function has any effect.
     started_operations: list[str] = []
+    # The variable holds one list for each enclosing collector. A new operation adds its name to all of them.
     token = STARTED_OPERATIONS.set((*STARTED_OPERATIONS.get(), started_operations))
     try:
         value = await function()
     finally:
         STARTED_OPERATIONS.reset(token)
     if not started_operations:
+        # The block marks the step as running, and records an error if the result cannot be stored.
         with call:
             call.record_result(value)
         # Wait for this result's turn, so that concurrent calls end in the same order on a replay.

@@ -62,15 +62,17 @@ class _StepToolset(WrapperToolset[Any]):
         try:
             if name in self.waiting or tool.tool_def.durable is False:
                 return await self.wrapped.call_tool(name, tool_args, ctx, tool)
-            entry = (ctx.run_step, anyio.Event())
-            run.running_tools.append(entry)
+            # `run_step` identifies the model response. The event is set when this call ends, for calls that wait for
+            # it.
+            step_and_event = (ctx.run_step, anyio.Event())
+            run.running_tools.append(step_and_event)
             try:
                 # Outside a worker, provide a placeholder task context, so that the tool can still call `current()`.
                 with standalone_context(name):
                     return await self.make_durable(self.wrapped).call_tool(name, tool_args, ctx, tool)
             finally:
-                run.running_tools.remove(entry)
-                entry[1].set()
+                run.running_tools.remove(step_and_event)
+                step_and_event[1].set()
         except Exception as error:
             if _ends_run(error, ctx):
                 await _wait_for_siblings(run, ctx.run_step)

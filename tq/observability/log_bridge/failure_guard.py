@@ -37,6 +37,8 @@ def never_raising(call: Callable[..., Any]) -> Callable[..., Any]:
 
     def guard(*args: Any, **kwargs: Any) -> Any:
         depth = _thread.depth
+        # `_thread` is per-thread state. Once the limit is reached, `is_runaway` drops all further nested calls until
+        # the outermost one returns, and the problem is reported only once.
         if depth >= DEPTH_MAX or _thread.is_runaway:
             if not _thread.is_runaway:
                 _thread.is_runaway = True
@@ -76,6 +78,7 @@ def report_failure(error: Exception) -> None:
     """
     if _is_from_signal_handler(error):
         raise error
+    # Show the whole path to the error. The last two stack frames are this function and tq's wrapper.
     calls = [*traceback.extract_stack()[:-2], *traceback.extract_tb(error.__traceback__)]
     stack = "\n".join(f'  File "{call.filename}", line {call.lineno}, in {call.name}' for call in calls)
     event = "a log call failed, so its line was dropped"

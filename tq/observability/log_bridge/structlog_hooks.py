@@ -74,6 +74,7 @@ def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
     def observe(bound: Any, method: str, event: Any, values: Values) -> Any:
         """Run the processors, and sanitize the rendered line if it is going to standard output or error."""
         args, kwargs = process(bound, method, event, values)
+        # The processors did not render a line, for example because they pass the event on to `logging`.
         if len(args) != 1 or not isinstance(args[0], (str, bytes)):
             return args, kwargs
         stream = getattr(getattr(bound, "_logger", None), "_file", None)
@@ -82,7 +83,8 @@ def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
         if isinstance(text, bytes):  # from a serializer such as orjson
             return (_sanitize_and_keep(text.decode(errors="replace"), method).encode() if is_console else text,), kwargs
         # Escape sequences in logged values could manipulate a terminal, but the application's renderer also uses them
-        # for colours. Keep the colours only if no logged value contains an escape character.
+        # for colours. If no logged value contains an escape character, mark the text as `Coloured`, which keeps the
+        # colours. A `Line` was rendered by tq and is already safe.
         if "\x1b" in text and not isinstance(text, Line):
             logged = {"exc_info": method == "exception", **structlog.get_context(bound), **values, "event": event}
             if not has_escape(structlog.contextvars.get_contextvars() | logged):
@@ -112,6 +114,7 @@ def _sanitize_and_keep(text: str, method: str) -> str:
     if isinstance(text, Line):
         values = text.values
     else:
+        # Only the finished text is available. The `FORMATTED` key says that the application rendered it.
         values = {"level": "error" if method == "exception" else method, "event": text, FORMATTED: text}
     is_admitted = WorkerCallbacks.passes_rate_limit(values)
     WorkerCallbacks.keep_for_error(values)
@@ -123,4 +126,5 @@ def _sanitize_and_keep(text: str, method: str) -> str:
         return mask_secrets(escape_json_controls(text.replace("\n", " ") if log_setup.is_json() else text))
     if log_setup.is_json():  # The application rendered text, which becomes the message of a JSON entry.
         return log_setup.render_line({"level": values["level"], "event": text})
+    # `Coloured` marks a line whose escape sequences are all the application's own colours.
     return mask_secrets(escape_entry(text, keep_colours=isinstance(text, Coloured)))

@@ -40,6 +40,7 @@ class TaskHistory:
         """Return all fencing tokens that the task is known to have had."""
         fences = {grant.fence for grant in self.grants}
         if self.final is not None:
+            # The task's state at the end of the run has the tokens of its attempt history, and its latest token or 0.
             fences.update(self.final.fences)
             if self.final.fence:
                 fences.add(self.final.fence)

@@ -25,10 +25,12 @@ def check_compensations(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
     """
     for id, task in tasks.items():
         final = task.final
+        # The compensation's task ID for each step record that the broker acknowledged, by record number.
         undos = {write.number: write.undo for write in task.step_writes if write.undo and write.is_acknowledged}
         if final is None or final.state not in FINISHED or not undos:
             continue
         last_first = [tasks.get(undo, _UNKNOWN_TASK) for _number, undo in sorted(undos.items(), reverse=True)]
+        # A compensation was submitted if the task exists at the end, was leased to a worker, or may have been purged.
         started = [undo for undo in last_first if undo.final is not None or undo.grants or undo.may_have_had("purge")]
         must_compensate = final.state == "cancelled" or final.reason in IMMEDIATE_REASONS
         # A task that succeeded must not be compensated.
@@ -47,6 +49,7 @@ def check_compensations(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
             if (
                 current.fences()
                 and following.fences()
+                # A manual retry may run a compensation again at any later time.
                 and not current.may_have_had("retry")
                 and max(current.fences()) > min(following.fences())
             ):

@@ -142,6 +142,7 @@ def add_running_steps(recorded: Sequence[StepInfo], running: Sequence[RunningSte
     stored, or if it has finished since that heartbeat. Heartbeats have no step keys, so steps are matched by name and
     time.
     """
+    # Only unfinished or recently finished steps can appear in the latest heartbeat.
     candidates = [
         step for step in recorded if step.kind == "step" and (step.ended_at or now) > now - HEARTBEAT_AGE_MAX_S
     ]

@@ -103,6 +103,7 @@ def capitalize_first(text: str) -> str:
 
 def _describe_activity(overview: Overview, metrics: Metrics) -> str:
     """Describe the throughput and the backlog of a cluster that is available."""
+    # This names the queue with the oldest pending task. It is empty if no unpaused queue has any.
     if metrics.oldest_queue:
         backlog = f"The oldest pending task has waited {format_rough_duration(metrics.oldest_s)}."
     else:
@@ -161,7 +162,9 @@ def compute_metrics(overview: Overview) -> Metrics:
         )
     completed = _sum_recent(history.completed, RATE_INTERVALS)
     submitted = _sum_recent(history.submitted, RATE_INTERVALS)
+    # The sparklines omit the incomplete last interval, and leading intervals without data.
     trimmed = trim_history(history)
+    # `step` is the length of one interval, in seconds.
     window_s = history.step * RATE_INTERVALS
     return Metrics(
         _get_oldest_age_s(oldest),

@@ -84,6 +84,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         add("--log-format", choices=("text", "json"), default="text", help="Log format (default: %(default)s).")
 
     def handle(self, *args: Any, **options: Any) -> None:
+        """Run a tq worker for the chosen ``TASKS`` backend, and exit with the worker's exit code."""
         try:
             portability.require_unix("`manage.py tq_worker`")
         except portability.UnsupportedPlatform as error:
@@ -101,6 +102,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             )
         name = options["name"] or generate_name(uuid.uuid4().hex[:8])
         queues, memory_mb = options["queues"], options["max_memory_mb"]
+        # Tasks may run in child processes, which get the worker's name and import path from the environment.
         os.environ[WORKER_NAME_VARIABLE] = name
         _export_python_path()
         worker_options = WorkerOptions(
