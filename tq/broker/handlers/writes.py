@@ -117,9 +117,8 @@ class WriteHandlers:
                 command, max(1, len(specs) + len(groups)), size, make_responder(requester, rid, reply)
             )
             return
+        # For an API key that is restricted to some queues, the command may have to check them again when it is applied.
         self._leadership.propose(
-            # For an API key that is restricted to some queues, the command may have to check them again when it is
-            # applied.
             self._with_queue_check(requester, commands.Submit(specs, message.atomic)),
             len(specs),
             size,
