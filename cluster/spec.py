@@ -114,6 +114,7 @@ def write(spec: ClusterSpec, routes: Mapping[tuple[str, str], str] | None = None
     except OSError as error:
         raise ConfigError(f"cannot write {error.filename}: {error.strerror}") from error
     for node in spec.nodes:
+        # Load each file as a broker would, only to validate it.
         load(spec.config(node.id), {})
 
 

@@ -84,6 +84,7 @@ class Completed(Generic[T]):
         # Inside a durable task, the wait is recorded in the step history and may suspend the task. A blocking wait on
         # an event loop's thread cannot be suspended, so there it is always an ordinary wait.
         context = None if current_loop_library() else current_durable_context()
+        # This lets a worker warn if all of its slots are waiting for other tasks.
         with waiting_for_tasks():
             handle = self.next_ended() if context is None else run_effects(self._next_durable(context))
         if handle is None:
@@ -120,7 +121,9 @@ class Completed(Generic[T]):
 
     async def __anext__(self) -> TaskHandle[T]:
         """Return the handle of the next finished task. Raises ``WaitTimeout``."""
+        # Inside a durable task, the wait is recorded in the step history and may suspend the task.
         context = current_durable_context()
+        # This lets a worker warn if all of its slots are waiting for other tasks.
         with waiting_for_tasks():
             handle = await (self._anext_finished() if context is None else arun_effects(self._next_durable(context)))
         if handle is None:
@@ -129,14 +132,16 @@ class Completed(Generic[T]):
 
     async def _anext_finished(self) -> TaskHandle[T] | None:
         """Wait until another task has finished and return its handle, or return None if no task is left."""
+        # There is no app if no handles were given.
         if self._app is None:
             return None
         try:
             client: Any = self._app.async_client
-        except InvalidState:  # Outside `async with app`, wait in a thread.
+        except InvalidState:  # Outside `async with app`, run the blocking form of this method in a thread.
             return await call_in_thread(self, "next_ended")  # type: ignore[no-any-return]
         while not self._ready and self._unfinished:
             if self._events is None:
+                # Subscribe before reading the current states, so that no completion is missed.
                 self._start_timeout(client)
                 self._events = await client.events(timeout=self._poll_s, kind=FINAL_EVENTS)
                 self._collect_finished(await client.states([*self._unfinished]))
@@ -192,10 +197,12 @@ class Completed(Generic[T]):
         step_log = operation.step_log
         if (timeout_ms := to_timeout_ms(self._timeout)) is not None and self._deadline_ms is None:
             with step_log.waits.working():  # The task must not be suspended before the record is stored.
+                # `is_open` marks a wait that has started but has no result yet.
                 operation.append(step_record.encode_tasks(operation.key, operation.name, [], timeout_ms, is_open=True))
                 yield flush_step_log(step_log)
             self._deadline_ms = step_log.stored_ms + timeout_ms  # The timeout counts from the record's cluster time.
         if not self._ready:
+            # Register the awaited tasks, the deadline, and whether a trio or anyio timeout surrounds the wait.
             with step_log.waits.awaiting(ActiveWait(self._awaited, self._deadline_ms, has_scope_deadline())):
                 while not (yield from retry_during_outages(step_log, self._poll)):
                     step_log.waits.suspend_if_idle()
@@ -226,6 +233,7 @@ class Completed(Generic[T]):
         finish yet, so the handle is in either ``_ready`` or ``_unfinished``.
         """
         handle = self._unfinished.pop(id, None)
+        # `_awaited` lists the tasks whose end wakes this task if it is suspended.
         self._awaited.pop(to_bytes("id", id), None)
         if handle is None:
             handle = next(ready_handle for ready_handle in self._ready if ready_handle.id == id)
@@ -248,6 +256,7 @@ class Completed(Generic[T]):
                 self._mark_finished(id)
 
     def _mark_finished(self, id: str) -> None:
+        """Queue a finished task's handle to be returned, and stop waiting for that task."""
         self._ready.append(self._unfinished.pop(id))
         del self._awaited[to_bytes("id", id)]
 
@@ -260,7 +269,8 @@ class Completed(Generic[T]):
             self._mark_finished(event.id)
         elif self._deadline_ms is not None and self._now_ms is not None and self._now_ms() >= self._deadline_ms:
             raise WaitTimeout(f"as_completed() timed out after {self._timeout:g} s: {self._describe_unfinished()}")
-        # Without a timeout there is no poll interval, so None means that the event stream has ended.
+        # Without a timeout there is no poll interval, so None means that the event stream has ended. The exception is a
+        # caller with a step history (`_is_durable`), which always polls.
         elif event is None and self._timeout is None and not self._is_durable:
             raise WaitTimeout(
                 f"as_completed() would wait forever: {self._describe_unfinished()}, and no further events will arrive. Check that a "

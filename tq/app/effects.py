@@ -29,6 +29,7 @@ Effects = Generator[Effect, Any, T]
 
 def client_call(app: App, method: str, /, *args: Any, **kwargs: Any) -> Effect:
     """Return an effect that calls the named method of the app's client."""
+    # The first function makes the blocking call. `app.ask` makes the same call from a coroutine.
     return Effect(lambda: getattr(app.client, method)(*args, **kwargs), partial(app.ask, method, *args, **kwargs))
 
 

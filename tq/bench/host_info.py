@@ -56,7 +56,10 @@ class HostInfo:
 
 
 def gather(folder: Path, syncs: int = 200, busy_seconds: float = 1.0) -> HostInfo:
-    """Inspect this machine, measuring the disk that contains ``folder``."""
+    """Inspect this machine, measuring the disk that contains ``folder``.
+
+    ``syncs`` is the number of synced writes to time. The CPU load is sampled for ``busy_seconds``.
+    """
     return HostInfo(
         cores=portability.usable_cpu_count(),
         memory_gb=psutil.virtual_memory().total / 1e9,
@@ -121,6 +124,7 @@ class BackgroundLoad:
     """Measures the share of the machine's CPU that processes outside the benchmark use."""
 
     def __init__(self, read_use: Callable[[], tuple[float, float]] | None = None) -> None:
+        """Take the first sample. ``read_use`` returns the machine's total CPU seconds and those of other processes."""
         self._read_cpu_use = read_use or read_cpu_use
         self._last_sample = self._read_cpu_use()
         self._percent = 0.0
@@ -131,6 +135,7 @@ class BackgroundLoad:
         If the last sample is too recent to give a meaningful figure, the previous percentage is returned.
         """
         total, background = self._read_cpu_use()
+        # `_last_sample` holds the same two figures from the previous measurement.
         if total - self._last_sample[0] > SAMPLE_SECONDS_MIN:
             share = (background - self._last_sample[1]) / (total - self._last_sample[0])
             self._percent = min(100.0, max(0.0, share * 100))
@@ -145,6 +150,7 @@ def read_cpu_use() -> tuple[float, float]:
     """
     seconds = psutil.cpu_times()._asdict()  # macOS reports only user, nice, system and idle.
     used = sum(seconds.get(state, 0.0) for state in ("user", "nice", "system", "irq", "softirq", "steal"))
+    # The first four values of `os.times` are the user and system times of this process and of its exited children.
     return used + seconds["idle"] + seconds.get("iowait", 0.0), used - sum(os.times()[:4])
 
 

@@ -102,6 +102,7 @@ def read_singly(plan: LoadPlan) -> tuple[int, list[float]]:
     """Read the same task repeatedly from one blocking client. Return the number of reads and their durations."""
     with Client(plan.address) as client:
         task = client.submit(plan.type, plan.payload)
+        # `parts=0` omits large data such as the payload and the result.
         return _time_calls(plan, lambda: client.get(task.id, parts=0))
 
 
@@ -168,11 +169,12 @@ def submit_singly_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
     app.brokers = plan.address
     with app:
         app.client.stats()  # Connect before the measurement starts.
+        # `call` is the benchmark's task, which does no work. The value of `number` is arbitrary.
         return _time_calls(plan, lambda: call.submit(text, number=7))
 
 
 def feed_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
-    """Like ``feed``, but through ``@app.task``."""
+    """Submit batches of the ``@app.task`` function ``call``, limiting the backlog so that the workers set the pace."""
     text = plan.payload.decode()
     app.brokers = plan.address
     with app:
@@ -200,12 +202,15 @@ class _Connection:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.sent_at = 0.0
         self._buffer = bytearray()
+        # The fields are the request ID, the lowest and highest version, the client's name, its features and
+        # credentials.
         self._send(messages.Hello.TYPE, [0, messages.PROTOCOL_VERSION, messages.PROTOCOL_VERSION, "tq-bench", [], None])
         self.wait_frame(messages.HelloReply.TYPE)
         self.socket.setblocking(False)
 
     def submit(self, encoded_spec: bytes, request_id: int) -> None:
         self.sent_at = time.perf_counter()
+        # The fields are the request ID, the tasks and the `atomic` flag.
         self._send(messages.SubmitTask.TYPE, [request_id, [encoded_spec], False])
 
     def receive(self) -> bytes | None:
@@ -243,6 +248,7 @@ class _Connection:
         return frame
 
     def _send(self, kind: int, fields: list[object]) -> None:
+        """Send one frame: its length, one byte for the message type (``kind``), and the fields as CBOR."""
         body = cbor.dumps(fields)
         self.socket.sendall(HEADER.pack(1 + len(body), kind) + body)
 
@@ -275,6 +281,7 @@ def submit_over_many_connections(plan: LoadPlan) -> tuple[int, list[float]]:
 
 def _check_created(frame: bytes) -> None:
     """Raise ConnectionError unless the frame is a submit response whose only outcome is 0, which means "created"."""
+    # The first byte is the message type. The body is `[request ID, log index, outcomes]`.
     body = cbor.loads(frame[1:])
     if frame[0] != messages.SubmitReply.TYPE or body[2] != [0]:
         raise ConnectionError(f"the task was not created. The broker responded with {frame[0]:#x} {body!r}")

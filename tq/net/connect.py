@@ -73,6 +73,7 @@ def connect_steps(access: ConnectionOptions, address: Address, address_infos: Se
         ConfigError: the configuration must be changed first.
     """
     try:
+        # These are the credentials that the caller sends after connecting, or None without an API key.
         auth = access.read_auth()
     except TqError as error:  # the key file was valid earlier, so it is probably being rewritten
         raise OSError(error.message) from error
@@ -84,6 +85,7 @@ def connect_steps(access: ConnectionOptions, address: Address, address_infos: Se
             sock = access.tls.wrap(sock, address)
             yield from _handshake(sock, address)
         elif auth is not None:
+            # The API key would be sent unencrypted, so raise an error unless that is allowed for this address.
             access.check_plaintext_allowed(sock, address)
     except BaseException:
         sock.close()
@@ -161,6 +163,7 @@ def _handshake(sock: Any, address: Address) -> Generator[Wait, list[socket.socke
         except ssl.SSLError as error:
             next_bytes = b""
             with suppress(OSError):
+                # Calling the base class's method bypasses TLS.
                 next_bytes = socket.socket.recv(sock, 3, socket.MSG_PEEK)
             raise translate_handshake_error(error, address, next_bytes) from error
         else:

@@ -54,7 +54,10 @@ class Coloured(str):
 
 
 def escape_entry(text: str, *, keep_colours: bool = False) -> str:
-    """Escape a log entry of several lines, and indent each later line that starts with a date as a new entry does."""
+    """Escape the control characters in a log entry of several lines.
+
+    A later line that starts with a date could be mistaken for a new log entry, so it is indented.
+    """
     return _LIKE_A_NEW_ENTRY.sub(_INDENTED, escape_controls(text, keep_colours=keep_colours))
 
 
@@ -105,6 +108,7 @@ def with_fields(values: Mapping[str, Any], fields: Mapping[str, str]) -> Values:
     If the application has logged a different value under one of the same names, that value is kept with the prefix
     ``extra_``.
     """
+    # Drop the application's values that merely repeat one of tq's fields.
     others = {name: value for name, value in values.items() if not (type(value) is str and fields.get(name) == value)}
     return {**fields, **rename_clashing_keys(others, fields)}
 
@@ -112,6 +116,7 @@ def with_fields(values: Mapping[str, Any], fields: Mapping[str, str]) -> Values:
 def error_of(values: Mapping[str, Any]) -> BaseException | None:
     """Return the exception that a line's ``exc_info`` refers to."""
     error = values.get("exc_info")
+    # `exc_info` is an exception, a (type, exception, traceback) tuple, or True for the exception being handled.
     if isinstance(error, tuple):
         error = error[1] if len(error) > 1 else None
     elif isinstance(error, int) and error:
@@ -174,6 +179,7 @@ class JsonRenderer:
         strings.
         """
         error = error_of(values)
+        # The traceback goes under "exception", so an application's value with that name is renamed.
         line = rename_clashing_keys(values, () if error is None else ("exception",))
         line.pop("exc_info", None)
         if error is not None:
@@ -181,6 +187,7 @@ class JsonRenderer:
         try:
             return json.dumps(line, default=_substitute, allow_nan=False)
         except Exception:  # noqa: BLE001 - keys that are not strings, NaN, cycles, or the application's methods
+            # Replace the offending parts with strings. The empty tuple means that the value has no enclosing container.
             return json.dumps({name: _make_encodable(value, ()) for name, value in line.items()})
 
     def _describe_error(self, error: BaseException) -> object:
@@ -233,12 +240,16 @@ class TextRenderer:
         if error is not None:
             below.append("".join(traceback.format_exception(error)).rstrip("\n"))
         line: Values = {}
+        # The console renderer treats these two names specially, so any remaining values under them are renamed.
         for name, value in rename_clashing_keys(rest, ("stack", "exception")).items():
             if name in ("event", "level", "logger", "logger_name", "timestamp"):
                 line[name] = _indent(value if isinstance(value, str) else safe_str(value))
             else:
+                # Other values are rendered and escaped here. `_Verbatim` keeps the console renderer from quoting them
+                # again.
                 is_plain = isinstance(value, str) and value.isprintable()
                 line[_indent(name)] = value if is_plain else _Verbatim(_indent(safe_repr(value)))
+        # structlog's renderer needs no logger or method name.
         head = self._console(None, "", line)
         return head + escape_entry("".join(f"\n{text}" for text in below))
 

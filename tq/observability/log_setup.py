@@ -90,6 +90,7 @@ def configure(
         logger_factory=lambda *_names: _Logger(writer),
         cache_logger_on_first_use=True,
     )
+    # Send `logging` records that have no handler, and Python's warnings, to the same log.
     logging.lastResort = logging.StreamHandler(writer)
     logging.lastResort.setFormatter(_Formatter())
     warnings.showwarning = _show_warning
@@ -113,6 +114,7 @@ def current_settings() -> Sequence[str]:
 
 
 def is_json() -> bool:
+    """Return whether this process has configured its log to use the JSON format."""
     return "json" in _Settings.level_and_format
 
 
@@ -162,6 +164,8 @@ def write(values: Mapping[str, Any]) -> None:
 
 
 class _Formatter(logging.Formatter):
+    """A ``logging`` formatter that renders records in the format of tq's log."""
+
     def format(self, record: logging.LogRecord) -> str:
         return render_line(values_of(record))
 
@@ -191,7 +195,10 @@ class RawStream(Protocol):
 
 
 class _Logger:
-    """The logger behind structlog. Its own ``WriteLogger`` has a lock that a forked child can inherit while held."""
+    """The object to which structlog passes each rendered line.
+
+    It replaces structlog's ``WriteLogger``, whose lock a forked child process can inherit in the locked state.
+    """
 
     def __init__(self, lines: LineWriter) -> None:
         self._file = lines  # structlog's loggers use this name, and `log_bridge` reads it.
@@ -339,7 +346,9 @@ class JsonStream(io.TextIOBase):
     def __init__(self, stream: Any, name: str) -> None:
         self._stream = stream
         self._name = name
+        # Write to the unbuffered stream below `stream`, if it has one.
         self._lines = LineWriter(getattr(stream.buffer, "raw", stream.buffer), "json")
+        # The text that each thread has printed since its last complete line.
         self._partial = _PartialLine()
 
     def __getattr__(self, name: str) -> Any:
@@ -391,6 +400,7 @@ class JsonStream(io.TextIOBase):
             self._lines.write(f"{escape_json_controls(text)}\n")
         else:
             values = {"level": "info", "logger": self._name, "event": text}
+            # The process may have configured a filter that drops some printed lines.
             if _Settings.line_filter is None or _Settings.line_filter(values):
                 entry = with_fields(_with_timestamp(values), _Settings.fields())
                 self._lines.write(f"{_JSON_RENDERER(entry)}\n")

@@ -24,15 +24,18 @@ _MASKED: Final = re.compile(rf"tq_([0-9A-Za-z]{{12}})_(?:{MASK}|\.\.\.)?")
 
 
 def mask_secrets(text: str) -> str:
-    """Return the text with API keys, logins and the credentials in broker URLs masked."""
+    """Return the text with API keys, login tokens and the credentials in broker URLs masked."""
+    # All three start with "tq", so most texts need no search.
     if "tq" not in text:
         return text
+    # In each pattern, group 1 is the public prefix before the secret, which is kept.
     text = _LOGIN.sub(rf"\1{MASK}", _KEY.sub(rf"\1{MASK}", text))
     return _IN_ADDRESS.sub(rf"\1{MASK}@", text)
 
 
 def find_key_id(text: str) -> str | None:
-    """Return the ID of an API key whose secret or login appears in the text, or None."""
+    """Return the ID of an API key whose secret or login token appears in the text, or None."""
+    # Both kinds of secret start with "tq", which allows a quick test. In both patterns, group 2 is the key's ID.
     match = _KEY.search(text) or _LOGIN.search(text) if "tq" in text else None
     return None if match is None else match[2]
 

@@ -29,6 +29,7 @@ def _timeout_error(name: str, timeout_ms: int) -> TimeoutError:
 
 async def await_with_timeout(function: Callable[[], Awaitable[Any]], name: str, timeout_ms: int) -> Any:
     """Await the function on trio or asyncio. Cancel it and raise ``TimeoutError`` if it takes too long."""
+    # The running library is already imported, so take it from `sys.modules` instead of importing both.
     if current_loop_library() == "trio":
         with sys.modules["trio"].move_on_after(timeout_ms / 1000):
             return await function()
@@ -38,6 +39,7 @@ async def await_with_timeout(function: Callable[[], Awaitable[Any]], name: str, 
         async with timeout:
             return await function()
     except TimeoutError as error:
+        # Unless this timeout has expired, the function raised the TimeoutError itself, so it propagates unchanged.
         if timeout.expired():
             raise _timeout_error(name, timeout_ms) from error.__cause__
         raise
@@ -46,7 +48,8 @@ async def await_with_timeout(function: Callable[[], Awaitable[Any]], name: str, 
 def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, now_ms: Callable[[], int]) -> Any:
     """Call the function in a new thread. Abandon it and raise ``TimeoutError`` if it takes too long.
 
-    ``now_ms`` is the worker's clock. Under ``tq.testing`` it is virtual, and the limit applies to both clocks.
+    The wait for the thread is limited in real time. The call's duration is also measured with ``now_ms``, the worker's
+    clock, which is virtual under ``tq.testing``. Exceeding the limit on either clock is a timeout.
     """
     thread, clock = _StepThread(function, now_ms), RealClock()
     deadline_ms = clock.monotonic_ms() + timeout_ms
@@ -108,6 +111,7 @@ class _StepThread(threading.Thread):
         """Record that the function has ended, which prevents any further interrupt, and wake the caller."""
         with self._exit_lock:
             self._has_returned = True
+            # If the thread had timed out, it stops counting toward the limit on abandoned threads.
             _abandoned.discard(self)
         self.finished.set()
 

@@ -96,6 +96,7 @@ def to_builtin_scalar(value: Any) -> Any:
     """Convert an instance of a ``str``, ``int`` or ``float`` subclass to its base class. Rejects NaN and infinity."""
     if value.__class__ in SCALARS:
         return value
+    # The base class's methods are called directly, because a subclass such as an enum may override them.
     if isinstance(value, float):
         if not math.isfinite(value):
             raise ConversionError(f"JSON cannot represent {float(value)!r}. Use None or a string")
@@ -154,10 +155,12 @@ class EnumConverter(Converter):
 
     def to_json(self, value: Any) -> Any:
         _check_instance(value, self._cls, self._cls.__name__)
+        # `_by_name` holds the members whose values JSON cannot represent.
         return value.name if value.name in self._by_name else value.value
 
     def from_json(self, data: Any) -> Any:
         """Return the enum member with this value, or with this name if the member's value is not valid JSON."""
+        # For an enum that inherits from `str`, `int` or `float`, first check the type of the value.
         if self._scalar is not None:
             self._scalar.from_json(data)
         try:
@@ -207,6 +210,11 @@ class SequenceConverter(Converter):
     def __init__(
         self, name: str, accepted: tuple[type, ...], factory: Callable[[list[Any]], Any], item: Converter
     ) -> None:
+        """Create the converter.
+
+        ``name`` describes the type in error messages, ``accepted`` lists the classes that can be written, and ``item``
+        converts each item.
+        """
         self._name = name
         self._accepted = accepted
         self._factory = factory
@@ -222,6 +230,7 @@ class SequenceConverter(Converter):
 
     def _convert_items(self, convert: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:
         """Convert each item. An error gets the item's index added to its location."""
+        # Skip the loop if no item has a class that needs conversion.
         if set(map(type, items)) <= self._item.passthrough_types:
             return list(items)
         converted: list[Any] = []
@@ -251,6 +260,11 @@ class TupleConverter(Converter):
     def __init__(
         self, name: str, accepted: tuple[type, ...], factory: Callable[[list[Any]], Any], converters: list[Converter]
     ) -> None:
+        """Create the converter, with one of ``converters`` for each position.
+
+        ``name`` describes the type in error messages, ``accepted`` lists the classes that can be written, and
+        ``factory`` builds the tuple from a list.
+        """
         self._name = name
         self._accepted = accepted
         self._factory = factory
@@ -351,6 +365,7 @@ class RecordConverter(Converter):
 
     def __init__(self, cls: type, fields: Sequence[RecordField]) -> None:
         self._cls = cls
+        # `argument` is the field's constructor parameter. A field with `init=False` has none, and is set afterwards.
         self._init_fields = [field for field in fields if field.argument is not None]
         self._post_init_fields = [field for field in fields if field.argument is None]
         self._names = {field.name for field in fields}
@@ -431,6 +446,7 @@ class TypedDictConverter(Converter):
         converted = {}
         for name, value in entries.items():
             converter = self._converters[name]
+            # Values of the `passthrough_types` need no conversion.
             converted[name] = (
                 value
                 if value.__class__ in converter.passthrough_types
@@ -472,6 +488,7 @@ class ForwardConverter(Converter):
     """A placeholder for the converter of a recursive type. Its ``target`` is set once that converter is built."""
 
     def __init__(self) -> None:
+        # This is only a placeholder until the real converter has been built.
         self.target: Converter = self
 
     def to_json(self, value: Any) -> Any:
@@ -489,6 +506,7 @@ def _convert_child(convert: Callable[[Any], Any], child: Any, key: Any) -> Any:
     try:
         return convert(child)
     except ConversionError as error:
+        # Keep the error's original cause instead of adding one link to the chain for each level of nesting.
         raise error.prepend_location(format_location(key)) from error.__cause__
 
 

@@ -37,6 +37,7 @@ from tq.worker.context import Context
 
 def result_parameters(inputs: Inputs) -> frozenset[str]:
     """Return the names of the parameters that receive other tasks' results."""
+    # A name has a marker as its prefix if it receives a group. An empty name means that no parameter gets the result.
     return frozenset([marked_name.lstrip(GROUP_MARKERS) for marked_name in inputs.parameters if marked_name])
 
 
@@ -122,6 +123,7 @@ class ParentResults:
         """
         name = marked_name.lstrip(GROUP_MARKERS)
         with _errors_for_argument(name):
+            # A *shape* describes a way to build the declared type from a list. Its first item type is `T`.
             iterable_shape = self._converter.list_shapes(self._hints[name])[0]
             return self._converter.convert_member(member, iterable_shape.item_types[0])
 

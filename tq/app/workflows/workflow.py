@@ -83,14 +83,19 @@ class Workflow(AttributeHints, Generic[R_co]):
     _attribute_hints = WORKFLOW_HINTS
 
     def __init__(self, nodes: Nodes) -> None:
+        # Each node is one task call or group. Nodes refer to each other by their index in this tuple.
         self.nodes = nodes
 
     def __repr__(self) -> str:
+        """Show the names in the workflow's main chain, without error handlers and group members."""
         return f"<{type(self).__name__} " + " → ".join(node.name for node in self.nodes if node.role is Role.STEP) + ">"
 
     @property
     def last(self) -> int:
-        """The index of the node that produces the workflow's result."""
+        """The index of the task or group (*node*) that produces the workflow's result.
+
+        This is the last node in the main chain (``Role.STEP``). Error handlers and group members do not count.
+        """
         return next(index for index in reversed(range(len(self.nodes))) if self.nodes[index].role is Role.STEP)
 
     @overload
@@ -136,6 +141,8 @@ class Workflow(AttributeHints, Generic[R_co]):
                 )
             if any(isinstance(node, GroupNode) and not node.members for node in step.nodes):
                 raise InvalidRequest(EMPTY_GROUP_MESSAGE)
+            # Append the other workflow's tasks and groups (nodes). Their references to each other move by `offset`, and
+            # those without a dependency now wait for this workflow's last node to succeed.
             offset, after = len(self.nodes), (self.last, SUCCESS)
             return type(step)((*self.nodes, *[node.shift(offset, after) for node in step.nodes]))
         task = _require_task(step, "then()")
@@ -172,7 +179,9 @@ class Workflow(AttributeHints, Generic[R_co]):
             InvalidRequest: ``step`` is not a task, or the arguments do not match its signature.
         """
         task = _require_task(step, "on_failure()")
+        # Serialize the arguments now only to raise an error if they are invalid.
         task.definition.encode_call(args, kwargs)
+        # The handler depends on the failure of the last task. The empty name means that no parameter gets the error.
         handler = TaskNode(task, args, kwargs, (self.last, FAILURE), "", Role.ERROR_HANDLER)
         return type(self)((*self.nodes, handler))
 
@@ -319,6 +328,7 @@ class Workflow(AttributeHints, Generic[R_co]):
 
     def known_as(self, ids: list[str]) -> WorkflowHandle[R_co]:
         """Return a handle for this workflow, which was already submitted with the given task IDs."""
+        # The outcome and state of the earlier submission are unknown here, so they are left empty.
         return self._make_handle([Submitted(to_bytes("id", id), "", None) for id in ids])
 
     @property
@@ -357,6 +367,7 @@ class Workflow(AttributeHints, Generic[R_co]):
         """Return an ID for each task or group in the workflow: the task's ``id`` option if it has one, or else a new
         ID.
         """
+        # `chosen` holds the options that were set for the task.
         explicit_ids = [node.task.chosen.get("id") if isinstance(node, TaskNode) else None for node in self.nodes]
         return [
             explicit or generated
@@ -375,6 +386,7 @@ class Workflow(AttributeHints, Generic[R_co]):
             if node.role is Role.MEMBER:
                 continue
             if isinstance(node, GroupNode):
+                # The two empty lists are the steps and error handlers, which only the whole workflow's handle has.
                 handles[node.role].append(GroupHandle(app, outcome, app.decode, [], [], node.failed, node.result_hint))
             else:
                 handles[node.role].append(node.task.handle(outcome.id).submitted_as(outcome))
@@ -439,9 +451,11 @@ class Group(Workflow[list[T]]):
         return await super().asubmit()  # type: ignore[return-value]
 
     def submit_by(self, task: AttemptRef) -> GroupHandle[T]:
+        """Submit this group as a member of the group that the running ``task`` belongs to."""
         return super().submit_by(task)  # type: ignore[return-value]
 
     async def asubmit_by(self, task: AttemptRef) -> GroupHandle[T]:
+        """Submit this group as a member of the group that the running ``task`` belongs to, from a coroutine."""
         return await super().asubmit_by(task)  # type: ignore[return-value]
 
 

@@ -90,6 +90,7 @@ def _lock_data_dir(settings: Config) -> Iterator[RealDisk]:
     """
     from tq.broker.run import open_disk
 
+    # If root runs this command, act as the directory's owner, so that the broker can still use any new files.
     with as_owner(settings.node.data_dir):
         disk = open_disk(settings.node.data_dir)
     try:

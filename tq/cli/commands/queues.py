@@ -98,7 +98,9 @@ def queue_to_json(queue: Any) -> dict[str, Any]:
 
 
 def _print_queues(env: CliEnv, queue_infos: list[Any], lines_max: int | None) -> None:
+    """Print the queues as a table of at most ``lines_max`` lines. If there are none, print a hint instead."""
     rows = [{**queue_to_json(queue), **_format_settings(queue.settings)} for queue in queue_infos]
+    # An empty table is omitted only on a terminal.
     if rows or not env.is_terminal():
         render.print_rows(env, Format.TABLE, rows, PIPE_COLUMNS, TERMINAL_COLUMNS, lines_max)
     if not rows:

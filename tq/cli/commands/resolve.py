@@ -107,6 +107,7 @@ def _print_divergences(env: CliEnv, client: Any, output: Format) -> None:
         for task in page.tasks:
             key = divergence_key(task)
             count = rows[key]["tasks"] + 1 if key in rows else 1
+            # Tasks are listed newest first, so each row ends up with the ID of its oldest task.
             rows[key] = {"id": task.id, "tasks": count, "type": task.type, **render.to_json(task.divergence)}
         cursor = page.cursor
         if cursor is None:

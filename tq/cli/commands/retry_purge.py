@@ -153,7 +153,11 @@ class BulkCommand:
         dry_run: bool,
         yes: bool,
     ) -> None:
-        """Apply the action to ``ids`` if there are any, and otherwise to the tasks that match the filter."""
+        """Apply the action to ``ids`` if there are any, and otherwise to the tasks that match the filter.
+
+        ``limit`` caps the number of matching tasks, and ``as_of`` excludes those that are newer than that time. ``yes``
+        skips the confirmation prompt.
+        """
         if as_of is not None and (ids or dry_run):
             raise typer.BadParameter(
                 f"this option cannot be combined with {'task IDs' if ids else '--dry-run'}", param_hint="--as-of"
@@ -181,6 +185,7 @@ class BulkCommand:
         groups = []
         for id in ids:
             try:
+                # Only a group has members. `parts=0` omits large data such as the payload and the result.
                 if self.client.get(id, parts=0).members is not None:
                     groups.append(id)
             except NotFound:
@@ -224,11 +229,13 @@ class BulkCommand:
         rows, groups = [], []
         for id in ids:
             try:
+                # `parts=0` omits large data such as the payload and the result.
                 info = self.client.get(id, parts=0)
             except TqError as error:
                 rows.append({"id": id, "state": error.message})
                 continue
             rows.append(render.to_json(info))
+            # Only a group has members.
             if info.members is not None:
                 groups.append(id)
         render.print_rows(self.env, self.output, rows, LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS)
@@ -317,6 +324,7 @@ class BulkCommand:
         return f"{PAST_TENSE[self.action]} {format_task_count(job.done)}"
 
     def job_to_json(self, job: Any) -> Any:
+        """Return a bulk operation's status as JSON data. ``tq cancel`` overrides this method."""
         return render.to_json(job)
 
 
@@ -335,10 +343,12 @@ def _iter_member_ids(client: Any, groups: list[str], seen: set[str]) -> Iterator
     for group in groups:
         cursor = None
         while True:
+            # `parts=0` omits large data such as payloads and results.
             page = client.group_members(group, parts=0, limit=MEMBERS_PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
                 if info.id not in seen and info.state != PURGED:
                     seen.add(info.id)
+                    # An item that has members of its own is a nested group.
                     yield from [info.id] if info.members is None else _iter_member_ids(client, [info.id], seen)
             cursor = page.cursor
             if cursor is None:
@@ -351,6 +361,7 @@ def _describe_compensations(preview: Any) -> str:
 
 
 def _describe_matches(preview: Any) -> str:
+    """Describe how many tasks a dry run has matched. If it stopped counting early, the number is a lower bound."""
     return f"{'at least ' if preview.at_least else ''}{format_task_count(preview.count)}"
 
 
@@ -364,6 +375,7 @@ class _JobProgress:
         self._past_tense = past_tense
         self._job: Any = None  # None until the broker first responds.
         self._can_overwrite = env.is_interactive() and env.is_terminal()
+        # Whether the terminal shows a progress line that still needs its newline.
         self._is_drawn = False
 
     def __call__(self, job: Any) -> None:
@@ -391,6 +403,7 @@ class _JobProgress:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, _error: object, _trace: object) -> None:
+        """End the progress line if there is one. After Ctrl-C, report whether the operation continues, and exit."""
         if self._is_drawn:
             print_message("")
         if kind is KeyboardInterrupt:
@@ -420,6 +433,7 @@ class _JobProgress:
 
 def is_tracked_by_broker(job: Any) -> bool:
     """Return whether ``tq jobs`` lists the operation. Older brokers leave some or all of the work to the client."""
+    # Only a broker that tracks the operation reports its start time.
     return job.started_at is not None
 
 

@@ -42,4 +42,5 @@ class AsyncioHost:
             started.set()
 
     async def __aexit__(self, *_error: object) -> None:
+        """Wait for the task to finish, as a task group does, and propagate any exception that it raised."""
         await self._task

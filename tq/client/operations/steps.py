@@ -69,6 +69,7 @@ class StepInfo:
         Args:
             until: The Unix timestamp to compare with: the current time, or the task's finish time if it has finished.
         """
+        # The kind "task" is a wait for other tasks. For that kind, `ended_at` is when the wait times out.
         return self.kind == "task" and self.outcome is None and self.ended_at is not None and self.ended_at <= until
 
 
@@ -136,6 +137,7 @@ class StepOperations(BaseOperations):
         if len(start) > CURSOR_BYTES_MAX:
             raise InvalidRequest.of("cursor", cursor, "must be the `cursor` of the previous page")
         reply = yield from self._fetch_rows(raw_id, start, min_index, timeout)
+        # Rows that only serve internal bookkeeping are decoded as None.
         steps = [step for time_ms, row in reply.rows or () if (step := decode_step_info(time_ms, row)) is not None]
         return StepPage(merge_by_key(steps), reply.cursor, reply.index)
 
@@ -155,6 +157,7 @@ class StepOperations(BaseOperations):
             lambda rid: m.GetTask(rid, raw_id, PART_PAYLOAD, self.read_index()), m.GetReply, timeout
         )
         task = task_info(reply.task, reply.index)
+        # A replay also needs the results of other tasks that this task received as arguments.
         inputs = (yield from self._fetch_inputs(raw_id, timeout)) if task.depends_on else NO_INPUTS
         return ExportedHistory(
             id=task.id,

@@ -122,7 +122,7 @@ def decode_entries(rows: Iterable[Any], first_offset: int) -> list[Part]:
 
 
 def check_offset(after: int) -> int:
-    """Return an offset that a caller passed. Raises ``InvalidRequest``."""
+    """Return ``after``, a position in a stream of partial results. Raises ``InvalidRequest`` if it is invalid."""
     return check_integer("after", after, 0, OFFSET_MAX)
 
 
@@ -139,9 +139,10 @@ def next_page(
         listener, wait = after.ear, POLL_WAIT_S  # `ear` is the listener's state after the previous page.
     elif after is None or isinstance(after, int):
         offset = None if after is None else check_offset(after)
-        # This also checks that the caller may see the task.
+        # Read the task's queue and state, without its payload or result. This also checks that the caller may see it.
         task = yield from operations.get(raw_id, parts=0, timeout=timeout)
         topic = (task.queue, task.id)
+        # The random bytes are a subscriber ID, which only brokers before 0.4.0 need.
         listener = StreamListener(
             operations.random.bytes(len(raw_id)), topic, offset=offset, started_from_offset=offset is not None
         )
@@ -163,7 +164,8 @@ def next_page(
     try:
         return (yield from _read_retained(operations, listener, final_state, wait, timeout))
     except Unsupported:
-        # Brokers before 0.4.0 retain no parts, so use publish/subscribe. Resuming then starts with a gap.
+        # Brokers before 0.4.0 retain no parts, so use publish/subscribe. A reader that resumes from an offset then
+        # first gets GAP, a marker that some parts may have been missed.
         if listener.started_from_offset and not isinstance(after, StreamPage):
             page = yield from _read_published(operations, listener, final_state, 0, timeout)
             return attrs.evolve(page, entries=[GAP, *page.entries])

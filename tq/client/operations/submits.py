@@ -35,6 +35,7 @@ class SubmitOperations(BaseOperations):
         self, core: ClientCore, clock: Clock, random: Random, timeout_ms: int, chain: MiddlewareChain | None = None
     ) -> None:
         super().__init__(core, clock, random, timeout_ms)
+        # Keep the middleware only if it acts on submissions, so that other clients skip it entirely.
         self._middleware = chain if chain is not None and chain.has_submit_hooks else None
 
     def submit(
@@ -200,7 +201,9 @@ class SubmitOperations(BaseOperations):
                 "or submit it without `atomic=True`."
             )
         if rejections:
+            # The valid tasks get the outcome `not_done`, because they were not sent.
             return [rejections.get(position) or not_done(task_id) for position, task_id in enumerate(ids)]
+        # True is the request's `atomic` flag.
         reply = yield SendRequest(lambda rid: m.SubmitTask(rid, encoded_specs, True), self.deadline_ms(timeout))
         return decode_submit_reply(reply, ids)
 
@@ -212,6 +215,7 @@ class SubmitOperations(BaseOperations):
         in_flight: deque[tuple[Call, list[int]]] = deque()
         for positions in _split_batches(encoded_specs):
             batch = [encoded_specs[position] for position in positions]
+            # Send the request without waiting for its reply. At the limit on open requests, wait for the oldest one.
             call = yield StartRequest(bind_request(batch, m.SubmitTask), self.deadline_ms(timeout))
             in_flight.append((call, positions))
             if len(in_flight) == BATCHES_IN_FLIGHT_MAX:
@@ -241,6 +245,7 @@ def decode_submit_reply(reply: Any, ids: list[bytes]) -> list[Submitted]:
     if len(items) != len(ids):
         raise ProtocolError(f"the broker's response has {len(items)} outcomes for {len(ids)} submitted tasks")
     if not any(items):  # In the common case, all tasks are new and pending.
+        # The broker abbreviates that outcome as 0.
         return [Submitted(task_id) for task_id in ids]
     return [Submitted.of(item, task_id) for item, task_id in zip(items, ids, strict=True)]
 

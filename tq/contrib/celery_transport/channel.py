@@ -77,7 +77,8 @@ class Channel(virtual.Channel):
         self._delivery_tags = count(1)
         # The Celery worker that consumes from this channel, or None if there is none.
         self._worker: Any = None
-        # This claims tq tasks in the background, and puts them into the inbox that `drain_events` reads.
+        # This claims tq tasks in the background, and puts them into the inbox that `drain_events` reads. It calls
+        # `stop_tasks` to terminate running Celery tasks that were cancelled in tq.
         self._task_consumer = TaskConsumer(
             connection.tq,
             connection.create_client,
@@ -103,6 +104,7 @@ class Channel(virtual.Channel):
 
         With ``passive``, only check that the queue exists, which means that it has tasks, settings or bindings.
         """
+        # As in AMQP, a queue without a name gets a generated one.
         queue = queue or f"amq.gen-{self._next_delivery_tag()}"
         if passive:
             size = self._size(queue)
@@ -117,6 +119,7 @@ class Channel(virtual.Channel):
             if declaration.is_transient:
                 self.connection.get_subscriber(queue).open()
             size = self._size(queue)
+        # The last field is the number of consumers, which is always reported as 0.
         return queue_declare_ok_t(queue, size or 0, 0)
 
     def prepare_queue_arguments(self, arguments: Mapping[str, Any], **kwargs: Any) -> dict[str, Any]:
@@ -143,6 +146,8 @@ class Channel(virtual.Channel):
             bindings.add(exchange, (routing_key, ANY_KEY if is_fanout else pattern, queue))
             return
         subscriber = self.connection.get_subscriber(queue)
+        # `topics` serves as an ordered set of (exchange, routing key). A key of None selects all of the exchange's
+        # messages. For a topic exchange, the subscriber then filters them with the binding's pattern.
         subscriber.topics[exchange, routing_key if exchange_type.type == "direct" else None] = None
         if exchange_type.type == "topic":
             subscriber.matchers.setdefault(exchange, []).append(
@@ -315,6 +320,7 @@ class Channel(virtual.Channel):
         claiming tq tasks.
         """
         self._subscriptions[consumer_tag] = Subscription(queue, no_ack, callback)
+        # Remember the Celery worker that owns the callback, if any, to look up which task types it can run.
         self._worker = self._worker or find_worker(callback)
         subscriber = self.connection.subscribers.get(queue)
         if subscriber is not None:
@@ -345,6 +351,7 @@ class Channel(virtual.Channel):
         return subscriber is None or (self._worker is not None and not subscriber.is_fanout)
 
     def _on_transient_message(self, queue: str, data: bytes) -> None:
+        """Hand a publish/subscribe message from the subscriber's thread to the thread that calls ``drain_events``."""
         self.connection.inbox.put((self, (queue, data)))
 
     def deliver(self, item: list[Delivery] | tuple[str, bytes]) -> None:
@@ -420,6 +427,7 @@ class Channel(virtual.Channel):
                 self._task_consumer.reject(delivery)
 
     def basic_recover(self, requeue: bool = False) -> None:
+        """Requeue all unacknowledged tasks of this channel. The value of ``requeue`` makes no difference."""
         for tag in list(self._deliveries):
             self.basic_reject(tag, requeue=True)
 
@@ -440,4 +448,5 @@ class Channel(virtual.Channel):
 
 def _matches_pattern(exchange_type: Any, exchange: str, pattern: str | None, key: str) -> bool:
     """Return whether a routing key matches a binding's pattern."""
+    # kombu can only search a table of bindings, so pass it a table with one binding for a dummy queue.
     return bool(exchange_type.lookup([("", pattern, "queue")], exchange, key, None))

@@ -104,6 +104,7 @@ class Subscriber:
     @property
     def is_fanout(self) -> bool:
         """Whether the queue is bound to an exchange that ignores routing keys."""
+        # Fanout and topic exchanges are both subscribed to without a key, but only topic exchanges have `matchers`.
         return any(key is None and exchange not in self.matchers for exchange, key in self.topics)
 
     def open(self) -> None:
@@ -130,9 +131,11 @@ class Subscriber:
         The broker sends all messages of a topic exchange, so their routing keys are checked against the queue's
         patterns here. Other exchanges have no matchers.
         """
+        # The event is never set. Waiting for it serves as a sleep between retries.
         pause, retry_log = threading.Event(), RetryLog(log, f"listening to queue {self.name}")
         while not self.is_closed:
             try:
+                # `hear` is a long poll for the messages after sequence number `last_seq`. They are returned in `words`.
                 received = self.client.hear(self.id, list(self.topics), self.last_seq, POLL_WAIT_S)
             except TqError as error:
                 if not self.is_closed:

@@ -40,6 +40,7 @@ class Request(request.Request):
         super().__init__(message, *args, **kwargs)
         self._delivery: Delivery | None = getattr(message, "delivery", None)
         if self._delivery is not None:
+            # Register the request under its tq task ID, so that a cancellation in tq can find and terminate it.
             ACTIVE_REQUESTS[self._delivery.grant.id] = self
             # Celery subclasses this class with an ``on_success`` that does not call the inherited method. An override
             # would never run, so wrap the method on the instance instead.
@@ -113,6 +114,10 @@ class Request(request.Request):
                 self._finish_delivery()
 
     def _finish_delivery(self) -> None:
+        """Record that Celery has finished running the task, so that its outcome can be reported to the tq broker.
+
+        There is no ``_delivery`` if the message came from another broker.
+        """
         if self._delivery is not None:
             self._delivery.finish()
 

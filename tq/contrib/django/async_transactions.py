@@ -75,7 +75,10 @@ class ConnectionHandle:
 
 
 def track_connections() -> None:
-    """Start recording which thread owns each connection."""
+    """Start recording which thread owns each Django database connection, including those that are already open.
+
+    Django hides a thread's connections from coroutines. The record lets a coroutine find its caller's transaction.
+    """
     connection_created.connect(_record)
     for connection in connections.all(initialized_only=True):
         _record(connection)
@@ -125,8 +128,10 @@ def _run_in(executor: Executor, action: Callable[[], None]) -> None:
     """Run ``action`` in the thread that holds the transaction. Raise InvalidState if that thread stays busy."""
     future = executor.submit(action)
     try:
+        # This waits for the action without raising its exception.
         future.exception(BUSY_S_MAX)
     except TimeoutError:
+        # Cancelling fails if the action has already started. In that case, wait for it to finish.
         if future.cancel():
             raise InvalidState(
                 f"cannot write to the outbox: the thread that holds the transaction was busy for {BUSY_S_MAX:g} s. "

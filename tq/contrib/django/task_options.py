@@ -45,6 +45,7 @@ def options(**given: Any) -> Callable[[F], F]:
     """
     validate_options("@options()", given)
 
+    # The function is returned unchanged, with the options attached for tq's Django backend to read.
     def keep(function: F) -> F:
         vars(function)["tq_options"] = given
         return function
@@ -86,6 +87,7 @@ def build_spec_fields(values: Mapping[str, Any], args: tuple[Any, ...], kwargs: 
 
 def _build_static_fields(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the ``TaskSpec`` fields that are the same for every call of a task. By default, a task is not retried."""
+    # WORKER_OPTIONS, such as `executor`, only affect how the worker runs the task, so they are not submitted.
     return static_spec_fields(
         {"retry": NO_RETRY} | {name: value for name, value in values.items() if name not in WORKER_OPTIONS}
     )

@@ -22,6 +22,7 @@ _PARAMETER: Final = re.compile(r"(password|pwd)\s*=", re.IGNORECASE)
 def redact_url(url: str) -> str:
     """Return a valid database address without its password and, except for SQLite, without its parameters."""
     if url.lower().startswith("sqlite"):
+        # There are no known secrets to pass, so only text that looks like a password is masked.
         return redact(url, ())
     parts = _URL.match(url)
     if parts is None:
@@ -43,6 +44,7 @@ def is_misparsed(parameters: Mapping[str, str]) -> bool:
     That happens if the password contains an unescaped delimiter. The signs are a host name with such a delimiter, a
     port that is not a number, or "password=" inside another parameter's value.
     """
+    # A host that starts with "/" or "@" is a Unix socket, whose name may contain any character.
     hosts = [host for host in parameters.get("host", "").split(",") if not host.startswith(("/", "@"))]
     return (
         any(re.search(r"[@&=;\s]", host) for host in hosts)
@@ -61,13 +63,16 @@ def is_ambiguous(url: str) -> bool:
 
 
 def list_secrets(parameters: Mapping[str, Any]) -> list[str]:
+    """Return the passwords and other secrets among a database's connection parameters."""
     return [str(parameters[name]) for name in SECRET_PARAMETERS if parameters.get(name)]
 
 
 def redact(text: str, secrets: Iterable[str]) -> str:
     """Mask the given secrets, and everything that has the form of a password in an address."""
+    # Mask longer secrets first, in case one secret contains another.
     for secret in sorted(filter(None, secrets), key=len, reverse=True):
         # A short password also occurs inside ordinary words, where masking it would reveal it.
         pattern = re.escape(secret) if len(secret) >= 8 else rf"(?<!\w){re.escape(secret)}(?!\w)"
         text = re.sub(pattern, MASK, text)
+    # Keep the text before the password, which is either `://user:` (group 1) or `password=` (group 2).
     return _IN_TEXT.sub(lambda match: (match[1] or match[2]) + MASK, text)

@@ -202,17 +202,18 @@ def _finish_log_call(log_call: _LogCall, record: logging.LogRecord, original: lo
     if any(map(_is_console, log_call.handlers)):
         return None
 
-    is_keepable = _is_keepable(log_call)
+    may_attach_to_error = _is_keepable(log_call)
     values = redacted or _try_values(record)
     if values is not None:  # Attributes that a handler's filter added are meant for that handler's format.
         values = {name: value for name, value in values.items() if name in vars(original) or name not in vars(record)}
+    # Do not write the record if a handler may redact it later or forward it to the console.
     if not any(map(_may_forward_or_redact, log_call.handlers)):
         assert logging.lastResort is not None, "log_setup.configure must be called first"
         if values is None:
             logging.lastResort.handle(record)  # The message does not fit its arguments, which `logging` reports.
         elif WorkerCallbacks.passes_rate_limit(values):
             log_setup.write(values)
-    return values if is_keepable else None
+    return values if may_attach_to_error else None
 
 
 def _find_redacted_version(log_call: _LogCall, original: logging.LogRecord) -> Values | None:
@@ -244,11 +245,13 @@ def _choose_console_values(
     """
     values = console.tq_format_values or _try_values(console.record)
     was_formatted = console.tq_format_values is not None or console.text is not None
+    # A handler with its own `emit` method may change the text after formatting it.
     if values is None or not was_formatted or _has_own_emit(console.handler):
         return None
     # The console showed the record unchanged, but another handler redacted it.
     if redacted is not None and not _differs(_as_written(console) or values, _try_values(original) or values):
         return redacted
+    # If the handler's own formatter produced the line, keep that complete text under the key FORMATTED.
     return console.tq_format_values or {**values, FORMATTED: console.text}
 
 
@@ -283,6 +286,7 @@ def _as_written(accepted: _AcceptedRecord) -> Values | None:
     if values is None or text is None or type(accepted.handler.formatter) in (type(None), logging.Formatter):
         return values
     error = error_of(values)
+    # The text must contain the message ("event") and any exception.
     expected_in_text = [values.get("event", ""), values.get("exception", ""), "" if error is None else error]
     is_structlog = isinstance(accepted.record.msg, dict)
     # A formatter may omit an extra field on purpose, so a field counts only if the text has its name. structlog's
@@ -316,6 +320,7 @@ def _wrap_handler(handler: logging.Handler) -> None:
 
     Console handlers to which it forwards records, for example through a queue, are wrapped too.
     """
+    # The `format` of a handler that is already wrapped is a `partial` of `_format`.
     if getattr(handler.format, "func", None) is not _format:
         handler.emit = partial(_emit, handler, handler.emit)  # type: ignore[method-assign]
         handler.format = partial(_format, handler, handler.format)  # type: ignore[method-assign]
@@ -366,6 +371,7 @@ def _format(handler: logging.Handler, format_: Callable[[logging.LogRecord], str
     tq's own format is used instead of the handler's if the handler has the default format, or if the worker logs JSON
     and the handler does not.
     """
+    # `accepted` is tq's note about the handler that is currently emitting this thread's log record, if there is one.
     accepted = None if _thread.log_call is None else _thread.log_call.emitting
     is_direct = accepted is not None and accepted.handler is handler
     if accepted is None or not is_direct:  # The record was forwarded, so the text is noted in a throwaway entry.

@@ -29,10 +29,12 @@ class LogMatchingChecker:
         Each must have the same payload and preceding term as the entry with that index and term in every other node's
         log. Raises InvariantViolation otherwise.
         """
+        # The term of each entry of this node that was already checked, by index.
         terms = self._terms.setdefault(node_id, {})
         index = journal.last_index
         if terms.get(index) == journal.last_term:
             return
+        # Go back to the last entry that is unchanged since it was checked.
         while index > journal.base_index and terms.get(index) != journal.term_at(index):
             index -= 1
         for new_index in range(index + 1, journal.last_index + 1):

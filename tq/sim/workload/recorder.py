@@ -12,6 +12,7 @@ class Recorder:
     def __init__(self) -> None:
         self.lines: list[str] = []
         self._request_count = 0
+        # A counter that orders the records. It measures no real time.
         self._logical_time = 0
 
     def call(self, by: str, operation: str, **fields: Any) -> tuple[str, int]:
@@ -33,6 +34,7 @@ class Recorder:
         fields = {name: task[name] for name in ("state", "fence", "attempt", "crashes", "reason")}
         fields["fences"] = [attempt["fence"] for attempt in attempts]
         fields["outcomes"] = [attempt["outcome"] for attempt in attempts]
+        # The number of old attempts that the task's history no longer has.
         fields["dropped"] = task["history_dropped"]
         self._write({"final": id.hex(), "body": body, **fields})
 

@@ -191,6 +191,7 @@ def _build_unary_handler(operation: Operation, reply_class: type[Message], conte
         async with contexts(operation, servicer_context) as context:
             result = await operation.handler(context, **read_arguments(operation, request))
             message = reply_class()
+            # A reply must be a message, so a list result is wrapped to fill its `items` field.
             protobuf.fill_message(message, _Items(result) if isinstance(result, list) else result)
         return message
 

@@ -40,6 +40,7 @@ async def complete_task(context: RequestContext, id: Id, result: Result, error: 
     The body is the result, and is treated as JSON unless it has another content type. To fail the promise instead, give
     the reason in ``error``. Repeating the same outcome has no effect. A different outcome is a conflict.
     """
+    # The ID is passed twice: once for the response, and once to identify the promise.
     return await _settle(context, id, id, result, error)
 
 
@@ -55,6 +56,7 @@ async def complete_promise(
 
     The request otherwise behaves like completing a promise by its ID.
     """
+    # The ID is derived from these values, so a waiting task computes the same one. The spec creates a missing promise.
     id = promise_id(queue, name, key)
     spec = TaskSpec(name, queue=queue, id=id, headers={PROMISE_KEY_HEADER: key}, promise=True)
     return await _settle(context, to_text(id), spec, result, error)
@@ -63,7 +65,11 @@ async def complete_promise(
 async def _settle(
     context: RequestContext, id: str, promise: str | TaskSpec, result: RawContent, error: str | None
 ) -> PromiseState:
-    """Complete a promise with ``result``, or fail it if ``error`` is set."""
+    """Complete a promise with ``result``, or fail it if ``error`` is set.
+
+    ``promise`` is the ID of an existing promise, or a spec from which a missing one is created. ``id`` is the promise's
+    ID for the response.
+    """
     if error is not None and result.data:
         raise InvalidRequest(
             "a promise cannot have both a result and an error. Send either a result or the error parameter",

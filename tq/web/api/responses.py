@@ -46,8 +46,10 @@ def to_json_value(value: Any) -> Any:
         return document
     if isinstance(value, CronInfo):
         return {name: item for name, item in _encode_fields(value).items() if name != "task"}
+    # A dry run lists its first matching tasks, whose payloads need the conversion above.
     if isinstance(value, DryRun):
         return _encode_fields(attrs.evolve(value, first=())) | {"first": [to_json_value(task) for task in value.first]}
+    # Encode the record with its lists emptied, and then add the lists with each item converted separately.
     if attrs.has(type(value)):
         fields = {field.name: getattr(value, field.name) for field in attrs.fields(type(value))}
         if any(isinstance(item, list) for item in fields.values()):
@@ -110,6 +112,7 @@ def build_problem(error: TqError) -> tuple[int, dict[str, Any]]:
 
     ``done`` is ``"unknown"`` if the request may have taken effect despite the error, and ``"no"`` otherwise.
     """
+    # `sent` means that the client had already sent the request when the broker became unavailable.
     is_outcome_unknown = isinstance(error, InternalError) or (
         isinstance(error, BrokerUnavailable) and bool(error.detail.get("sent"))
     )

@@ -60,6 +60,7 @@ def to_editable_text(data: bytes, content_type: str | None) -> str | None:
     """
     text = to_display_text(data, content_type) if len(data) <= ITEM_BYTES_MAX else None
     if text is not None and content_type == JSON and _parse_verbatim(text) != _parse_verbatim(data):
+        # Indenting has changed the JSON. Without a content type, the data is returned as plain text.
         text = to_display_text(data, None)
     if text is None or _count_bytes(escape(text)) > ITEM_BYTES_MAX or len(set(LINE_END.findall(text))) > 1:
         return None

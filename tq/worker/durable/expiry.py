@@ -110,10 +110,13 @@ def _expire_on_asyncio(
     if such a sleep fits the call's original duration, ``cancellation.ms``, and the timeout does not.
     """
     loop = task.get_loop()
+    # This private attribute lists the loop's timers. Other loop implementations may lack it.
     scheduled = getattr(loop, "_scheduled", None)
     if scheduled is None:
         return Expiry.UNKNOWN
+    # A timeout interrupts the task if it targets the task itself or a future that is waiting for the task.
     waiting_futures, now = futures_waiting_for(task), loop.time()
+    # Other tq tasks can share the loop, so keep only the timers that this attempt (`context`) has set.
     timers = [timer for timer in scheduled if not timer.cancelled() and attempt_context_of(timer._context) is context]
     timeouts = [timer for timer in timers if _target_of(timer) in waiting_futures and not _is_sleep(timer)]
     # Look for an ordinary sleep that is short enough to have ended before the original cancellation.
@@ -133,6 +136,7 @@ def _expire_on_asyncio(
     if hasattr(owner, "_host_task"):  # An anyio cancel scope.
         owner.deadline = now  # type: ignore[union-attr]
     else:
+        # Run the timer's callback now, and keep the loop from running it again.
         callback, args = timer._callback, timer._args
         timer.cancel()
         callback(*args)

@@ -43,6 +43,10 @@ def check_not_dropped(context: Context, name: str) -> None:
 
 
 def warn_interrupted_branch(context: Context, function: str) -> None:
+    """Warn that suspending the task interrupts a coroutine or thread (a "branch") that is still busy.
+
+    ``function`` names the code that the branch is running.
+    """
     hint = "the branch restarts only when the task resumes. Move its work into a step, and sleep with `tq.sleep`."
     _warn(context, "suspension interrupted a branch that was not in a durable wait", function=function, hint=hint)
 

@@ -51,9 +51,11 @@ class PendingErrors:
         self._task_snapshots: set[frozenset[Any]] = set()
 
     def __len__(self) -> int:
+        """Return the number of unhandled errors. ``_clues`` has one item for each, with the error as its key."""
         return len(self._clues)
 
     def __iter__(self) -> Iterator[PendingError]:
+        """Iterate over the unhandled errors, oldest first. They are the keys of ``_clues``."""
         return iter(self._clues)
 
     def append(self, pending: PendingError) -> None:
@@ -70,6 +72,7 @@ class PendingErrors:
             for child in _trio_ancestry(task):
                 if (nursery := child.parent_nursery) is not None:
                     self._list_under(pending, nursery)
+                    # Let the task that opened this nursery find the error once the nursery has exited.
                     self._nurseries[nursery.parent_task].add(nursery)
             return
         self._list_under(pending, pending.branch)
@@ -104,6 +107,9 @@ class PendingErrors:
         return list(self) if any(pending.is_cancelled for pending in seen) else seen
 
     def _list_under(self, pending: PendingError, clue: Hashable) -> None:
+        """Index an error under the key ``clue``, and note that key for the error, so that the error can be removed
+        later.
+        """
         self._clues[pending].add(clue)
         self._by_clue.setdefault(clue, set()).add(pending)
 
@@ -112,6 +118,7 @@ class PendingErrors:
 
         Code that runs in one of those frames may have caught the error.
         """
+        # Raising the error again replaces its traceback. Keep this one, so that such a change can be detected.
         self._tracebacks[pending] = pending.error.__traceback__
         for frame in traceback_frames(pending.error):
             self._list_under(pending, frame)
@@ -130,14 +137,18 @@ class PendingErrors:
         errors that were raised before it started, and errors from trio nurseries that have exited. Keys that no longer
         have errors are discarded on the way.
         """
+        # The errors of the caller's descendants are listed under this key.
         yield _BELOW, branch
         yield from ancestry(branch)
+        # The caller's stack frames are searched only until the caller has called its first step.
         if not branch.has_called_step:
             yield from current_frames()
+        # Each snapshot holds the tasks that existed when an error was raised. A task outside it started later.
         self._task_snapshots = {tasks for tasks in self._task_snapshots if tasks in self._by_clue}
         yield from [tasks for tasks in self._task_snapshots if branch.task not in tasks]
         # A thread counts as the task that started it.
         nearest_task = next((ancestor.task for ancestor in ancestry(branch) if ancestor.task is not None), None)
+        # Only trio tasks have this attribute.
         if not hasattr(nearest_task, "parent_nursery"):
             yield nearest_task
             return

@@ -31,12 +31,14 @@ def release_leaked_lock(frame: FrameType) -> None:
     An exception at that point skips ``__exit__``, so the lock would stay locked. The point is recognized by the frame's
     last executed instructions, ``ENTER_OPERATIONS``. The instructions before those load the lock.
     """
+    # Take the instructions up to the current one. EXTENDED_ARG is only a prefix of the next instruction.
     executed = [
         instruction
         for instruction in dis.get_instructions(frame.f_code)
         if instruction.offset <= frame.f_lasti and instruction.opname != "EXTENDED_ARG"
     ]
     expression, entry = executed[: -len(ENTER_OPERATIONS)], executed[-len(ENTER_OPERATIONS) :]
+    # If a jump leads to these instructions, as in `with a if x else b:`, it is unknown which lock was loaded.
     if [instruction.opname for instruction in entry] != ENTER_OPERATIONS or entry[0].is_jump_target:
         return
     manager = _evaluate(expression, frame)
@@ -53,6 +55,7 @@ def _evaluate(instructions: list[dis.Instruction], frame: FrameType) -> Any:
     Return None for any other expression.
     """
     last = instructions[-1]
+    # If a jump leads here, the preceding instructions may not be the ones that ran, so the object is unknown.
     if last.opname == "LOAD_ATTR" and not last.is_jump_target:
         owner = _evaluate(instructions[:-1], frame)
         value = inspect.getattr_static(owner, last.argval, None)

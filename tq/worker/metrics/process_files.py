@@ -40,10 +40,12 @@ class ProcessFiles:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._lock = threading.Lock()  # A scrape must not see a value both in its old file and in the combined one.
+        # An exited process's values are moved into a combined file. The lock keeps a scrape from counting them twice.
+        self._lock = threading.Lock()
 
     def collect(self) -> Iterable[Metric]:
         """Return the metrics of all running and exited processes, combined. Corrupt files are left out."""
+        # First merge the files of exited processes, so that they do not accumulate.
         self.compact()
         with self._lock:
             paths = [path for path in self._directory.glob("*.db") if _has_content(path)]
@@ -56,8 +58,10 @@ class ProcessFiles:
         """Move the values of exited processes into the combined files, and delete those processes' files."""
         with self._lock:
             for path in list(self._directory.glob("*.db")):
+                # Each file is named KIND_PID.db. A combined file has a word instead of the PID.
                 kind, _, pid = path.stem.rpartition("_")
                 if pid.isdigit() and not psutil.pid_exists(int(pid)):
+                    # The other kinds are gauges whose values end with their process.
                     if kind in COMBINE_BY_KIND and _has_content(path) and _is_intact(path):
                         _add_values(path, self._directory / f"{kind}_{EXITED}.db", kind)
                     path.unlink(missing_ok=True)
@@ -84,7 +88,7 @@ def _has_content(path: Path) -> bool:
     """Return whether a file is not empty. A new file is briefly empty, and stays empty if its process is killed."""
     try:
         return path.stat().st_size > 0
-    except FileNotFoundError:  # The application has called ``mark_process_dead``.
+    except FileNotFoundError:  # The application has deleted the file, with prometheus_client's `mark_process_dead`.
         return False
 
 
@@ -96,6 +100,7 @@ def _add_values(source: Path, combined: Path, kind: str) -> None:
         for key, value, set_at, _position in file.read_all_values_from_file(str(source)):
             if key in stored:
                 stored_value, stored_at = stored[key]
+                # This kind of gauge keeps the value that was set last, so an older one is ignored.
                 if kind == MOST_RECENT and set_at <= stored_at:
                     continue
                 value = COMBINE_BY_KIND[kind](stored_value, value)

@@ -55,6 +55,7 @@ class Durations:
     """A histogram of durations, with the buckets in ``BOUNDS_S``."""
 
     def __init__(self) -> None:
+        # The extra bucket counts the durations above the highest bound.
         self.counts = [0] * (len(BOUNDS_S) + 1)
         self.sum_ms = 0
 
@@ -74,6 +75,8 @@ class TaskMetrics:
         self._waits: defaultdict[Labels, Durations] = defaultdict(Durations)  # By queue.
 
     def on_granted(self, attempt: RunningAttempt, wait_ms: int) -> None:
+        """Record how long a task had waited in its queue before the broker assigned it to this worker."""
+        # The key is a tuple of label values, and the queue is the only label.
         self._waits[attempt.context.queue,].observe(wait_ms)
 
     def on_finished(self, attempt: RunningAttempt, kind: int, duration_ms: int) -> None:
@@ -127,6 +130,7 @@ def _name_outcome(attempt: RunningAttempt, kind: int) -> str:
     reason = attempt.stop_reason
     if reason is not None and (kind == STOPPED or attempt.is_abandoned or reason in OVERRIDING_STOP_REASONS):
         return OUTCOME_BY_STOP_REASON[reason]
+    # Any other outcome returns the task to its queue.
     return OUTCOME_BY_KIND.get(kind, "released")
 
 
