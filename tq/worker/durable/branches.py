@@ -15,6 +15,7 @@ parent. A step therefore does not record a sibling's error, which may be about t
 - An asyncio task starts with a copy of its parent's context variables, which identifies the parent. Its error
   propagates only after something retrieves the exception. A task that started other tasks before its own first step is
   identified by the stack frames that the error has passed through, or because it was waiting for the error's task.
+  The tasks that it starts afterwards are identified because it waits for them too.
 - An error that was raised in a thread has been seen once it is raised again outside that thread.
 
 A branch that was cancelled has also seen the cause, which may be a sibling's failure. If such a branch continues, all
@@ -228,6 +229,10 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
     # It has received the error if it was waiting for the origin, or if the traceback shows that.
     if holder is not origin and _is_nearest_waiter(branch, pending):
         return True
+    # That waiting task may continue only in new tasks. Those have seen the error even if it was never raised again, as
+    # happens when a finished task caught it, or when it arrived in an exception group.
+    if holder is not origin and _was_started_by_nearest_waiter(branch, pending):
+        return True
     if not branch.has_called_step and _has_reached_current_stack(pending.error):
         return True
     # An error from a thread has left all known branches, so the code that waited for the thread has seen it.
@@ -254,7 +259,32 @@ def _is_nearest_waiter(branch: Branch, pending: PendingError) -> bool:
     ``pending.waiting_tasks`` is the chain of tasks that were waiting for the failed step's task, starting with the one
     that awaited it directly. The error has already passed through those that have finished.
     """
-    return branch.task is not None and branch.task is next((t for t in pending.waiting_tasks if not t.done()), None)
+    return branch.task is not None and branch.task is _nearest_waiter(pending)
+
+
+def _nearest_waiter(pending: PendingError) -> Any:
+    """Return the nearest unfinished asyncio task that was waiting for the error's branch, or None."""
+    return next((task for task in pending.waiting_tasks if not task.done()), None)
+
+
+def _was_started_by_nearest_waiter(branch: Branch, pending: PendingError) -> bool:
+    """Return whether the task that was waiting for the error's branch has started ``branch`` since the error.
+
+    ``branch`` must represent the caller. Only its first step is considered, because its starter may see errors later.
+    """
+    if branch.has_called_step or branch.task in pending.existing_tasks:
+        return False
+    starter = find_starter(waiting_asyncio_tasks(), pending.existing_tasks)
+    return starter is not None and starter is _nearest_waiter(pending)
+
+
+def find_starter(waiting_tasks: tuple[Any, ...], existing_tasks: frozenset[Any]) -> Any:
+    """Return the task in ``existing_tasks`` that started a newer asyncio task, directly or indirectly, or None.
+
+    Asyncio does not record which task started which. The starter is taken to be the nearest of ``waiting_tasks``, the
+    tasks that wait for the new one, that already existed.
+    """
+    return next((task for task in waiting_tasks if task in existing_tasks), None)
 
 
 def waiting_asyncio_tasks() -> tuple[Any, ...]:

@@ -26,7 +26,9 @@ from tq.worker.durable.branches import (
     ancestry,
     current_frames,
     errors_seen_by,
+    find_starter,
     traceback_frames,
+    waiting_asyncio_tasks,
     was_reraised_elsewhere,
 )
 
@@ -49,6 +51,9 @@ class PendingErrors:
         # The keys that are sets of asyncio tasks. Each set holds the tasks that existed when an error was raised. Any
         # task outside the set started later, and may have seen that error.
         self._task_snapshots: set[frozenset[Any]] = set()
+        # For each asyncio task that was waiting for a failed branch, the sets of tasks that existed at those failures.
+        # The key `(waiting task, set)` lists the errors for the newer tasks that the waiting task starts.
+        self._snapshots_by_waiter: defaultdict[Any, set[frozenset[Any]]] = defaultdict(set)
 
     def __len__(self) -> int:
         """Return the number of unhandled errors. ``_clues`` has one item for each, with the error as its key."""
@@ -80,6 +85,8 @@ class PendingErrors:
             self._list_under(pending, (_BELOW, ancestor))
         for waiting_task in pending.waiting_tasks:
             self._list_under(pending, waiting_task)
+            self._list_under(pending, (waiting_task, pending.existing_tasks))
+            self._snapshots_by_waiter[waiting_task].add(pending.existing_tasks)
         self._list_by_traceback(pending)
 
     def remove(self, pending: PendingError) -> None:
@@ -89,6 +96,11 @@ class PendingErrors:
             self._by_clue[clue].remove(pending)
             if not self._by_clue[clue]:
                 del self._by_clue[clue]
+        for waiting_task in pending.waiting_tasks:
+            if waiting_task not in self._by_clue:
+                self._snapshots_by_waiter.pop(waiting_task, None)
+            elif (waiting_task, pending.existing_tasks) not in self._by_clue:
+                self._snapshots_by_waiter[waiting_task].discard(pending.existing_tasks)
 
     def seen_by(self, branch: Branch) -> list[PendingError]:
         """Return the errors that have reached the calling coroutine or thread, which ``branch`` must represent.
@@ -143,6 +155,11 @@ class PendingErrors:
         # The caller's stack frames are searched only until the caller has called its first step.
         if not branch.has_called_step:
             yield from current_frames()
+            waiting_tasks = waiting_asyncio_tasks()
+            for waiter in waiting_tasks:
+                for tasks in self._snapshots_by_waiter.get(waiter, ()):
+                    if branch.task not in tasks and find_starter(waiting_tasks, tasks) is waiter:
+                        yield waiter, tasks
         # Each snapshot holds the tasks that existed when an error was raised. A task outside it started later.
         self._task_snapshots = {tasks for tasks in self._task_snapshots if tasks in self._by_clue}
         yield from [tasks for tasks in self._task_snapshots if branch.task not in tasks]
