@@ -34,7 +34,9 @@ async def await_with_timeout(function: Callable[[], Awaitable[Any]], name: str, 
         with sys.modules["trio"].move_on_after(timeout_ms / 1000):
             return await function()
         raise _timeout_error(name, timeout_ms)
-    timeout = sys.modules["asyncio"].timeout(timeout_ms / 1000)
+    asyncio = sys.modules["asyncio"]
+    timeout, task = asyncio.timeout(timeout_ms / 1000), asyncio.current_task()
+    earlier_cancellations = task.cancelling()
     try:
         async with timeout:
             return await function()
@@ -42,6 +44,12 @@ async def await_with_timeout(function: Callable[[], Awaitable[Any]], name: str, 
         # Unless this timeout has expired, the function raised the TimeoutError itself, so it propagates unchanged.
         if timeout.expired():
             raise _timeout_error(name, timeout_ms) from error.__cause__
+        raise
+    except asyncio.CancelledError as error:
+        # Before Python 3.11.3, a timeout raises CancelledError if the task was cancelled earlier, as in cleanup code.
+        # That would be recorded as a cancellation, which no replay could repeat.
+        if timeout.expired() and task.cancelling() <= earlier_cancellations:
+            raise _timeout_error(name, timeout_ms) from error
         raise
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -187,6 +188,32 @@ def test_timeout_cancels_each_try_of_a_coroutine(runtime: Any) -> None:
     with memory_broker() as broker:
         broker.run(app)
         assert job.submit().result() == 2
+
+
+def test_timeout_raises_timeout_error_during_the_cleanup_of_a_cancelled_asyncio_task() -> None:
+    app = App()
+
+    @step(name="release", timeout=10)
+    async def release() -> None:
+        await asyncio.sleep(60)
+
+    async def reserve() -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await release()
+
+    @app.durable_task(name="job", runtime="asyncio", retry=ONCE)
+    async def job() -> str:
+        branch = asyncio.create_task(reserve())
+        await asyncio.sleep(0)
+        branch.cancel()
+        (error,) = await asyncio.gather(branch, return_exceptions=True)
+        return type(error).__name__
+
+    with memory_broker() as broker:
+        broker.run(app)
+        assert job.submit().result() == "TimeoutError"
 
 
 def test_timeout_abandons_a_blocked_thread() -> None:
