@@ -7,7 +7,8 @@
 - A replay repeats a recorded cancellation without waiting for its timeout again.
 - An unchanged program pauses only because a retry resembles the failed attempt.
 - A deployment that changes or removes a stored step pauses the task. A task that a deployment pauses has written
-  nothing, so it continues when the deployment is rolled back.
+  nothing, so it continues when the deployment is rolled back. There is one exception: if the deployment reorders the
+  branches that take a lock, it can replay a failed attempt, record the retry, and only then block at the lock.
 
 A plain ``@app.task`` never pauses, and promises nothing for changed code except that it does not hang. Hangs are
 detected in ``runtimes.py``, ``broker.py`` and ``execution.py``.
@@ -50,6 +51,8 @@ class Checker:
         self.has_error = self.has_failed_attempt = self.is_mutated = self.is_deployment_new = False
         self._generation += 1
         self._must_pause = False
+        # Whether a deployment has reordered the branches that take the lock, and has recorded nothing but retries.
+        self._is_lock_order_new = False
         self._submitted: dict[bytes, tuple[int, int]] = {}
         self._first_step_ids: dict[tuple[int, int], str] = {}
         self._failed_tries: dict[bytes, int] = {}
@@ -101,6 +104,7 @@ class Checker:
         """Check a new row of the history, and note the work that it proves."""
         self._expect(not self._must_pause, "the task continued although a stored step was changed")
         self.is_deployment_new = False
+        self._is_lock_order_new &= record.kind is Kind.RETRY
         if record.is_signal:
             value = json.loads(record.result or b"")
             self._expect(value not in self._all_received, f"signal {value} was received twice")
@@ -129,12 +133,16 @@ class Checker:
         self.is_mutated = self.is_deployment_new = True
         changed_steps = {node for node in old.walk() if node.kind in KEYED_STEPS} - set(new.walk())
         self._must_pause = self._is_durable and any(node.site in self.stored for node in changed_steps)
+        old_locks, new_locks = ([node.site for node in tree.walk() if node.kind == "lock"] for tree in (old, new))
+        self._is_lock_order_new = old_locks != new_locks and sorted(old_locks) == sorted(new_locks)
 
     def on_rolled_back(self) -> None:
-        self.is_mutated = self.is_deployment_new = self._must_pause = False
+        self.is_mutated = self.is_deployment_new = self._must_pause = self._is_lock_order_new = False
 
     def on_paused(self, divergence: Divergence) -> None:
         self._expect(self._is_durable, "a plain task paused")
+        # A retried step can now hold the lock that an earlier record needs. The rollback must still resume the task.
+        self.is_deployment_new |= self._is_lock_order_new and divergence.cause == Cause.BLOCKED
         is_allowed = self.is_deployment_new or (divergence.cause == Cause.RESEMBLES and self.has_failed_attempt)
         self._expect(is_allowed, f"the task paused: {divergence.describe()}")
 
