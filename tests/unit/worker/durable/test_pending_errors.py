@@ -11,7 +11,15 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.unit.app.durable.test_replay import Deployment, both_decorators, concurrently, effects, flaky, slow_at_first, work
+from tests.unit.app.durable.test_replay import (
+    Deployment,
+    both_decorators,
+    concurrently,
+    effects,
+    flaky,
+    slow_at_first,
+    work,
+)
 from tq import step
 from tq.worker.durable import branches
 
