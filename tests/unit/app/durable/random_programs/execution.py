@@ -121,7 +121,7 @@ class Execution:
         broker = self._broker
         raw_spec, attempt, crashes, fence, *_more = broker.claim("default")
         spec, (rows, cursor) = parse(raw_spec), queries.read_steps(broker.txn, TASK_ID, b"")
-        context = Context(
+        context = self._latest_context = Context(
             TASK_ID, spec.type, spec.queue, attempt, crashes, fence, None, dict(spec.headers), None, self,
             spec.content_type, max_attempts=spec.retry.attempts_max,
             remembered=[broker.now_ms(), rows, cursor] if rows else None,
@@ -173,7 +173,9 @@ class Execution:
                     self._on_stored(row)
         if crash:
             if not context.cancelled:
-                context.cancel(lost=True)
+                # The write can come from a branch that an earlier run left behind. The crash ends the latest run too.
+                for killed in (context, self._latest_context):
+                    killed.cancel(lost=True)
                 self.runtime.kill()
             done(StaleFence("the worker was killed"))
         elif self._random.random() < 0.75:
