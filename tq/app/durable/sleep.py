@@ -172,6 +172,6 @@ class _CompletedAwaitable:
     """An awaitable that finishes immediately, so that a ``def`` function can ignore what ``sleep`` returns."""
 
     def __await__(self) -> Generator[Any, None, None]:
-        """Finish immediately. The unreachable ``yield`` makes this method a generator, as ``await`` requires."""
+        # The unreachable `yield` makes this method a generator, as `await` requires.
         return
         yield
