@@ -240,11 +240,14 @@ class Worker:
         """Return whether a task that this worker can run is ready."""
         return self.is_up and not self._is_frozen and machine.has_ready(self._queues, self._types)
 
-    def has_leases(self, lease_counts_by_session: Mapping[bytes, int]) -> bool:
-        """Return whether the leader has assigned tasks to this worker, even if the worker has not received them yet."""
+    def has_leases(self, held: Mapping[bytes, int]) -> bool:
+        """Return whether the leader has assigned tasks to this worker, even if the worker has not received them yet.
+
+        ``held`` maps each worker session to its number of leases.
+        """
         if not self.is_up or self._is_frozen or self.core.session is None:
             return False
-        return bool(lease_counts_by_session.get(self.core.session))
+        return bool(held.get(self.core.session))
 
     def due_ms(self) -> int | None:
         """Return the virtual time of the worker's next timer, or None if no timer needs to run."""

@@ -68,7 +68,7 @@ class SnapshotWriter:
         """Write the copy.
 
         Raises:
-            ReaderEnded, CopyFailed, DataDamaged: The store could not provide the copy.
+            CopyAborted, CopyFailed, DataDamaged: The store could not provide the copy.
             LowDiskSpace, OSError: The file could not be written.
         """
         next_check_size = 0

@@ -72,7 +72,7 @@ def ca(
     """Create a certificate authority (CA) for a cluster.
 
     This command writes the CA certificate to ca.pem and its private key to ca.key. Nodes and clients need ca.pem.
-    Anyone who has ca.key can issue certificates that they trust, so do not store it on a cluster node.
+    Anyone who has ca.key can issue certificates for the cluster, so do not store that file on a node.
 
     Example: tq certs ca
     """
