@@ -140,29 +140,30 @@ class Authenticator:
             on_success()
             return
 
-        def accept_client(principal: Principal) -> None:
-            """Give the connection its identity, track its login token so that it is closed on expiry, and report
-            success.
+        def accept_client(principal: Principal, admin_key: ApiKey | None = None) -> None:
+            """Give the connection its identity, and report success.
+
+            The connection's login token and ``admin_key``, its entry in the admin key file, are recorded so that the
+            connection is closed when the token expires or the entry is removed.
             """
             self._register(requester, principal)
             if isinstance(key, Login) and not requester.is_closed:
                 self._logins[requester] = key
+            if admin_key is not None and not requester.is_closed:
+                self._admin_key_users[requester] = admin_key
             on_success()
 
         if isinstance(key, PasswordKey):
             self._authenticate_password(requester, rid, key, accept_client)
             return
-        principal = self._resolve(key)
+        principal, admin_key = self._resolve(key)
         if principal is not None:
-            accept_client(principal)
-            # Record a key from the admin key file, so that the connection is closed if the key is removed from it.
-            if principal is ADMIN_KEY_FILE_CLIENT and not requester.is_closed:
-                self._admin_key_users[requester] = self._matching_admin_keys(key)[0]
+            accept_client(principal, admin_key)
             return
 
         def caught_up(error: TqError | None) -> None:
             run_or_send_error(
-                requester, rid, lambda: accept_client(self._resolve_after_catch_up(requester, key, error))
+                requester, rid, lambda: accept_client(*self._resolve_after_catch_up(requester, key, error))
             )
 
         self._follower_read.catch_up(caught_up)
@@ -233,9 +234,10 @@ class Authenticator:
         if text is None:
             return UNAUTHENTICATED if self.is_required else UNRESTRICTED
         try:
-            return self._resolve(api_keys.parse(text)) or UNAUTHENTICATED
+            principal, _admin_key = self._resolve(api_keys.parse(text))
         except InvalidRequest:
             return UNAUTHENTICATED
+        return principal or UNAUTHENTICATED
 
     def create_login(self, requester: Requester) -> Login | None:
         """Create a temporary login token for a connection that authenticated with an API key.
@@ -258,9 +260,13 @@ class Authenticator:
             if self._signer.has_expired(login):
                 requester.close_with_error(Unauthenticated(LOGIN_EXPIRED_MESSAGE))
 
-    def _resolve_after_catch_up(self, requester: Requester, key: ApiKey | Login, error: TqError | None) -> Principal:
-        """Check a credential again after this node has tried to catch up with the leader, and return the client's
-        identity.
+    def _resolve_after_catch_up(
+        self, requester: Requester, key: ApiKey | Login, error: TqError | None
+    ) -> tuple[Principal, ApiKey | None]:
+        """Check a credential again after this node has tried to catch up with the leader.
+
+        Returns:
+            The client's identity, and the matching key if the credential is from the admin key file.
 
         Raises:
             BrokerUnavailable: Catching up failed with ``error``, so the credential may still be valid.
@@ -268,7 +274,7 @@ class Authenticator:
         """
         if error is not None:
             raise _cannot_validate_error(key.id, error)
-        principal = self._resolve(key)
+        principal, admin_key = self._resolve(key)
         if principal is None:
             rejection = (
                 Unauthenticated(LOGIN_EXPIRED_MESSAGE)
@@ -277,7 +283,7 @@ class Authenticator:
             )
             self.log_rejection(requester, rejection)
             raise rejection
-        return principal
+        return principal, admin_key
 
     def log_rejection(self, requester: Requester, error: TqError) -> None:
         """Log a rejected client in this node's process log, at most once per ``REJECTION_LOG_INTERVAL_MS``.
@@ -292,8 +298,11 @@ class Authenticator:
             )
             self._unlogged_rejections, self._next_log_ms = 0, now_ms + REJECTION_LOG_INTERVAL_MS
 
-    def _resolve(self, key: ApiKey | Login) -> Principal | None:
-        """Return the identity and permissions (the principal) for an API key or login token, or None if it is invalid.
+    def _resolve(self, key: ApiKey | Login) -> tuple[Principal | None, ApiKey | None]:
+        """Return the identity and permissions (the principal) for an API key or login token, and its admin key.
+
+        The principal is None if the credential is invalid. The admin key is the matching key in the admin key file, or
+        None if the credential is not from that file.
 
         This checks this node's copy of the stored API keys, which may be out of date. An ID that is not among them is
         looked up in the admin key file.
@@ -303,12 +312,11 @@ class Authenticator:
             matching_hashes = [
                 secret_hash for _, secret_hash, _ in stored_key.secrets if self._matches_hash(key, secret_hash)
             ]
-            return (
-                _principal_for(stored_key, matching_hashes[0])
-                if matching_hashes and stored_key.ended_ms is None
-                else None
-            )
-        return ADMIN_KEY_FILE_CLIENT if self._matching_admin_keys(key) else None
+            if matching_hashes and stored_key.ended_ms is None:
+                return _principal_for(stored_key, matching_hashes[0]), None
+            return None, None
+        admin_keys = self._matching_admin_keys(key)
+        return (ADMIN_KEY_FILE_CLIENT, admin_keys[0]) if admin_keys else (None, None)
 
     def _matching_admin_keys(self, key: ApiKey | Login) -> list[ApiKey]:
         """Return the keys in the admin key file that match this API key, or for which this login token was signed."""

@@ -156,6 +156,22 @@ def test_removing_an_admin_key_closes_its_connections(monkeypatch: pytest.Monkey
     assert not second.is_closed
 
 
+@pytest.mark.parametrize("reads", [[(ADMIN,)], [(), (ADMIN,)]], ids=["immediately", "after catching up"])
+def test_admin_key_removed_right_after_its_acceptance_closes_the_connection(
+    monkeypatch: pytest.MonkeyPatch, reads: list[tuple[ApiKey, ...]]
+) -> None:
+    """``reads`` holds the file's keys at each successive read. Afterwards, the file is empty."""
+    remaining_reads: list[tuple[ApiKey, ...]] = []
+    monkeypatch.setattr(Guarded, "admin_keys", lambda _self: remaining_reads.pop(0) if remaining_reads else ())
+    rig = Guarded()
+    remaining_reads.extend(reads)
+    admin = rig.come(ADMIN)
+    assert admin.connection.principal is ADMIN_KEY_FILE_CLIENT
+    rig.clock.advance_ms(61_000)
+    rig.tick()
+    assert isinstance(admin.fatal, Unauthenticated)
+
+
 def test_login_replaces_its_key_for_twelve_hours() -> None:
     rig = Guarded()
     admin = rig.come(ADMIN)
