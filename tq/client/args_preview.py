@@ -39,10 +39,9 @@ def _format_call(prefix: bytes) -> str:
     try:
         value = json.loads(prefix)
     except (RecursionError, ValueError):  # The payload is truncated or is not JSON.
-        text = prefix.decode(errors="ignore")
-        # The data is text if it has no NUL, and if decoding dropped bytes only at its end, where a character may be
-        # cut.
-        return text if text.encode() == prefix[: len(text.encode())] and "\0" not in text else ""
+        value = None
     if isinstance(value, dict):
         return ", ".join([f"{name}={item!r}" for name, item in value.items()])
-    return prefix.decode()
+    text = prefix.decode(errors="ignore")
+    # The data is text if it has no NUL, and if decoding dropped bytes only at its end, where a character may be cut.
+    return text if text.encode() == prefix[: len(text.encode())] and "\0" not in text else ""

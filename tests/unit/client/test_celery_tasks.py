@@ -115,6 +115,11 @@ def test_preview_of_other_payloads() -> None:
     assert "xxx" not in preview_arguments(json.dumps({"key": key}).encode())
 
 
+@pytest.mark.parametrize("data", [b"\xff\xfe1\x00", "[1]".encode("utf-32"), b'"\xed\xa0\x80"'])
+def test_preview_of_json_that_is_not_utf8_is_empty(data: bytes) -> None:
+    assert preview_arguments(data) == ""
+
+
 def test_resubmission_is_detached_from_its_workflow() -> None:
     data = payload((1, 2), group_id="g", parent_id="p", retries=2, chord=CELERY.signature("total"))
     assert json.loads(celery_tasks.extract_arguments(data) or b"") == {"args": [1, 2], "kwargs": {}}
