@@ -85,11 +85,15 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
         if context.step_log is not None:
             await aload_history(context.step_log)
         result = await handler.function(payload, context)
-    except cancelled:
+    except cancelled as cancellation:
+        if forks.is_forked():
+            forks.exit_process(cancellation)
         # Stop the handler's unfinished step calls.
         _abandon(context)
         raise
     except BaseExceptionGroup as group:
+        if forks.is_forked():
+            forks.exit_process(group)
         _cancellations, errors = group.split(cancelled)
         if errors is None:
             _abandon(context)

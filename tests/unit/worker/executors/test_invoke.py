@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any
@@ -17,6 +18,7 @@ from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context, current
 from tq.worker.executors.invoke import ainvoke, invoke
 from tq.worker.handlers import Handler
+from tq.worker.process_state import forks
 
 Function = Callable[[bytes, Context], Any]
 
@@ -159,3 +161,30 @@ def test_context_variables_end_with_the_handler() -> None:
 
     for colour in (b"red", b"blue"):
         assert invoke(plain(handler), colour, create_context())[1][1] == b"none"
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ValueError(),
+        ExceptionGroup("errors", [ValueError()]),
+        asyncio.CancelledError(),
+        BaseExceptionGroup("cancellations", [asyncio.CancelledError()]),
+    ],
+    ids=["error", "error group", "cancellation", "cancellation group"],
+)
+def test_forked_async_handler_exits_on_any_exception(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None:
+    class ProcessExited(Exception):
+        """Replaces the exit, which would end the test process."""
+
+    def exit_process(cause: BaseException | None) -> None:
+        raise ProcessExited(cause)
+
+    async def handler(payload: bytes, ctx: Context) -> None:
+        raise error
+
+    monkeypatch.setattr(forks, "is_forked", lambda: True)
+    monkeypatch.setattr(forks, "exit_process", exit_process)
+    with pytest.raises(ProcessExited) as exited:
+        asyncio.run(ainvoke(plain(handler), b"", create_context(), asyncio.CancelledError))
+    assert exited.value.args == (error,)
