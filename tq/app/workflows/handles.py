@@ -246,6 +246,8 @@ class GroupHandle(WorkflowHandle[list[T]]):
     def __reduce__(self) -> Any:
         """Pickle the handle like a workflow's handle, but with its policy for failed members added."""
         factory, arguments = super().__reduce__()
+        # ``returns`` is omitted because a type can be unpicklable, for example if it contains a lambda. Without the
+        # type, a durable task fetches the results from the broker in every replay instead of storing them.
         return factory, (*arguments, self._failed)
 
     @property
@@ -294,7 +296,9 @@ class GroupHandle(WorkflowHandle[list[T]]):
         if failed is None:
             return self
         check_failure_policy(failed)
-        return GroupHandle(self.app, self._submitted, self._decode, self.steps, self._error_handlers, failed)
+        # "keep" puts errors among the results. The result type allows errors only if the group already has that policy.
+        returns = None if failed == "keep" and self._failed != "keep" else self.returns
+        return GroupHandle(self.app, self._submitted, self._decode, self.steps, self._error_handlers, failed, returns)
 
     def progress(self) -> GroupInfo:
         """Fetch a ``GroupInfo`` with the number of members in each state."""

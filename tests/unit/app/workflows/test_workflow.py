@@ -6,7 +6,7 @@ import copy
 import pickle
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 
@@ -229,6 +229,21 @@ def test_handles_can_be_copied_and_pickled(broker: MemoryBroker) -> None:
     again: Any = pickle.loads(pickle.dumps(handle))
     assert copy.copy(handle) is handle
     assert (again, again.steps, again.result()) == (handle, handle.steps, 3)
+
+
+def test_group_handle_with_an_unpicklable_result_type_can_be_pickled(broker: MemoryBroker) -> None:
+    handle = group([add.task(1, 1)]).submit()
+    handle.returns = list[Annotated[int, lambda value: value]]
+    assert pickle.loads(pickle.dumps(handle)).results() == [2]
+
+
+def test_group_handle_keeps_its_result_type_if_the_failure_policy_allows_it(broker: MemoryBroker) -> None:
+    handle = group([add.task(1, 1)]).submit()
+    assert handle._with_failure_policy("stop").returns == handle.returns
+    assert handle._with_failure_policy("skip").returns == handle.returns
+    assert handle._with_failure_policy("keep").returns is None
+    with_errors = group([add.task(1, 1)], failed="keep").submit()
+    assert with_errors._with_failure_policy("keep").returns == with_errors.returns
 
 
 def test_depends_on_option_delays_a_task(broker: MemoryBroker) -> None:
