@@ -106,8 +106,9 @@ def pick_best_round(rounds: Sequence[list[Measurement]]) -> list[Measurement]:
     def score(measurements: list[Measurement]) -> float:
         """Return the round's first value, negated if lower is better, so that the best round has the highest score."""
         first = measurements[0]
-        value = first.value or 0.0
-        return value if first.better == "higher" else -value
+        if first.value is None:  # A round without a value ranks below every measured round.
+            return float("-inf")
+        return first.value if first.better == "higher" else -first.value
 
     return max(rounds, key=score)
 

@@ -163,3 +163,10 @@ def test_all_results_come_from_the_best_round(
 def test_highest_rate_is_the_best_round() -> None:
     slow, quick = ([Measurement("N", "w", value, "/s", None, "higher")] for value in (1.0, 2.0))
     assert run.pick_best_round([slow, quick, slow]) is quick
+
+
+@pytest.mark.parametrize(("better", "value"), [("lower", 5.0), ("higher", 0.0)])
+def test_round_without_a_value_is_the_worst(better: str, value: float) -> None:
+    missing, measured = ([Measurement("N", "w", result, "ms", None, better)] for result in (None, value))
+    assert run.pick_best_round([missing, measured]) is measured
+    assert run.pick_best_round([missing]) is missing
