@@ -223,8 +223,8 @@ class Leader:
         first = prev_index + 1
         is_from_disk = journal.get_cached(first) is None
         payloads = journal.read_payloads(first, count)
-        entries = tuple((journal.term_at(first + offset), payload) for offset, payload in enumerate(payloads))
-        size = sum(len(payload) for _, payload in entries)
+        entries = tuple([(journal.term_at(index), payload) for index, payload in enumerate(payloads, first)])
+        size = sum(map(len, payloads))
         progress.next_index = prev_index + count + 1
         progress.inflight.append((progress.next_index - 1, size))
         progress.inflight_bytes += size

@@ -673,7 +673,8 @@ class Node:
         needs_tick = self._leader.handle_response(peer, message, self._now_s)
         # During a leadership transfer, the next tick must check whether the chosen successor now has the whole log.
         self._is_tick_requested |= needs_tick or self._transfer.target is not None
-        self.reads.confirm(self._leader.confirmed_round())
+        if self.reads.has_waiting:
+            self.reads.confirm(self._leader.confirmed_round())
 
     # ---- turns and ticks --------------------------------------------------------------------------
 
@@ -745,7 +746,8 @@ class Node:
             except OSError as error:
                 # The log reports its own I/O errors, so this one comes from a snapshot that the leader is sending.
                 raise StorageFailed(f"cannot read the outgoing snapshot: {error.strerror or error}") from error
-        if self.send is not None:
+        # A leader's messages are all in the outbox. Other roles may have responses that were waiting for a sync.
+        if self.send is not None and (self._outbox or self.role is not Role.LEADER):
             for peer, message in self.take_messages():
                 self.send(peer, message)
 
@@ -1047,7 +1049,7 @@ class Node:
             self._transfer.end()
             self.elections.restart_timer(self._now_s)
         # Only an established leader whose role and term are unchanged can skip the update.
-        if syncobj.role != self._syncobj_role or self.role is not Role.LEADER or syncobj.term != self.term:
+        if syncobj.role is not self._syncobj_role or self.role is not Role.LEADER or syncobj.term != self.term:
             self._syncobj_role = syncobj.role
             self._update_role()
 
@@ -1071,9 +1073,10 @@ class Node:
         On the leader, PySyncObj already has the new voters, so only the replication progress is updated. On any other
         node, the PySyncObj instance is recreated with the new voters.
         """
-        old_records = self.membership.records
-        if not self._reload_membership():
+        if self.membership.is_current:
             return
+        old_records = self.membership.records
+        self._reload_membership()
         syncobj, records = self._syncobj, self.membership.records
         # These members have a new data directory (incarnation), so their replication progress no longer applies.
         replaced = {
@@ -1090,22 +1093,20 @@ class Node:
             syncobj.recreate(self.membership.peers, self.journal.commit_index, self._now_s)
         self.elections.set_voters(len(self.membership.voters), self._now_s)
 
-    def _reload_membership(self) -> bool:
-        """Reload the membership from the log, and return whether it changed.
+    def _reload_membership(self) -> None:
+        """Reload the membership from the log, in case it has changed.
 
         The stored wall clock reading of a member is discarded if the member was removed or has a new data directory. A
         removed member is also recorded, so that it can be notified once its removal is committed.
         """
         old_records, old_members = self.membership.records, self.membership.members
-        if not self.membership.reload():
-            return False
+        self.membership.reload()
         records = self.membership.records
         for id, record in old_records.items():
             if id not in records or records[id].incarnation != record.incarnation:
                 self._peer_clock_offsets_ms.pop(id, None)
         for removed in set(old_members) - set(self.membership.members):
             self._pending_removal = removed, self.membership.list_index
-        return True
 
     def _notify_removed_member(self) -> None:
         """Notify a removed member once its removal is committed, so that it stops requesting votes."""

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, overload
 
 from pysyncobj import syncobj as library
@@ -80,17 +81,12 @@ def _check_library() -> None:
 _check_library()
 
 
-class SyncObjNode(Node):  # type: ignore[misc]
-    """A PySyncObj node whose hash is cached, because the library constantly looks nodes up in sets and dictionaries."""
+class SyncObjNode(str, Node):  # type: ignore[misc]
+    """A PySyncObj node that is also its own id.
 
-    def __init__(self, id: str) -> None:
-        super().__init__(id)
-        self._hash = hash(id)
-
-    __eq__ = Node.__eq__
-
-    def __hash__(self) -> int:
-        return self._hash
+    The library constantly looks nodes up in sets and dictionaries. A string is hashed and compared without running any
+    Python code.
+    """
 
 
 OnAppend = Callable[[str, int, int, int], bool]
@@ -125,6 +121,8 @@ class SyncObjAdapter:
         self._fallback_s = fallback_s  # A leader steps down after this long without responses from a majority.
         self._on_append = on_append  # Called when PySyncObj sends entries to a peer.
         self._syncobj: Any = None
+        # PySyncObj reads its clock a dozen times in each tick. This reads the attribute without running Python code.
+        self._clock = partial(getattr, self, "_library_time_s")
         self.recreate(peers, applied_index, now_s)
 
     def recreate(self, peers: list[str], applied_index: int, now_s: float) -> None:
@@ -137,7 +135,7 @@ class SyncObjAdapter:
             self.close()
         self.outbox.clear()
         self.role = Role.FOLLOWER
-        self._now_s = now_s
+        self._library_time_s = now_s + _CLOCK_OFFSET_S
         self._last_tick_s = 0.0
         self._nodes = {peer: SyncObjNode(peer) for peer in peers}
         # the payloads to log instead of PySyncObj's queued membership changes
@@ -181,10 +179,6 @@ class SyncObjAdapter:
         self.term: int = self._syncobj.raftCurrentTerm
         self.commit_index: int = self._syncobj.raftCommitIndex
 
-    def _clock(self) -> float:
-        """Return the time that PySyncObj sees. It is offset because the library expects time 0 to be in the past."""
-        return self._now_s + _CLOCK_OFFSET_S
-
     def _on_state(self, _old: int, new: int) -> None:
         """Record the new role when PySyncObj reports a change of its numeric Raft state."""
         self.role = _ROLES[new]
@@ -209,7 +203,7 @@ class SyncObjAdapter:
             # PySyncObj sends only if its clock has advanced since the last send, so move the clock by at least one
             # step.
             self._last_tick_s = max(now_s, self._last_tick_s + _TICK_STEP_S)
-        self._now_s = self._last_tick_s
+        self._library_time_s = self._last_tick_s + _CLOCK_OFFSET_S
         # The library cannot be given a clock, so its time function is replaced for the duration of the call.
         clock = library.monotonicTime
         library.monotonicTime = self._clock
@@ -259,7 +253,7 @@ class SyncObjAdapter:
 
     def _feed(self, member: SyncObjNode | None, message: dict[str, Any], now_s: float) -> None:
         """Deliver a message to PySyncObj as if it had arrived from ``member`` at ``now_s``."""
-        self._now_s = now_s
+        self._library_time_s = now_s + _CLOCK_OFFSET_S
         # The library cannot be given a clock, so its time function is replaced for the duration of the call.
         clock = library.monotonicTime
         library.monotonicTime = self._clock
@@ -461,10 +455,10 @@ class SyncObjLog:
         if item == 0:
             return NO_OP, journal.base_index, journal.base_term
         if isinstance(item, slice):
-            start, stop, _step = item.indices(len(self))
-            first, count = journal.base_index + start, max(0, stop - start)
+            start, stop, _step = item.indices(journal.last_index - journal.base_index + 1)
+            first, count = journal.base_index + start, stop - start
             if count <= 1:
-                return [_get_entry(journal, first)] if count else []
+                return [_get_entry(journal, first)] if count == 1 else []
             return EntrySlice(
                 journal, first, count if item.stop is not None else count_batch_entries(journal, first, count)
             )

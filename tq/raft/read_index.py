@@ -56,6 +56,10 @@ class ReadIndexQueue:
         self._waiting.clear()
 
     @property
+    def has_waiting(self) -> bool:
+        return bool(self._waiting)
+
+    @property
     def has_results(self) -> bool:
         return bool(self._results)
 

@@ -18,7 +18,7 @@ have to merge them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final
 
 from tq import limits
@@ -30,12 +30,14 @@ Done = Callable[[object, int], None]
 SMALL_TASKS_MAX: Final = 16
 
 
-def merge_submissions(commands: Iterable[tuple[Command, Done]]) -> list[tuple[Command, Done]]:
+def merge_submissions(commands: list[tuple[Command, Done]]) -> list[tuple[Command, Done]]:
     """Merge adjacent small submissions into one command, which is cheaper to apply. Keep the order of all commands.
 
     Each command is paired with the callback for its result. A merged command's callback passes each original callback
     the results of its own tasks.
     """
+    if len(commands) == 1:
+        return commands
     merged: list[tuple[Command, Done]] = []
     specs: list[bytes] = []  # The encoded tasks of the submissions that are being merged.
     # The number of tasks and the callback of each of those submissions.

@@ -110,19 +110,23 @@ class Membership:
         # The log index of the current list, until it is reported as committed.
         self._uncommitted_index = self.list_index
 
-    def reload(self) -> bool:
-        """Adopt the latest membership list in the Raft log, and return whether it differs from the previous one.
+    @property
+    def is_current(self) -> bool:
+        """Whether this object reflects the latest membership list in the Raft log."""
+        return self._journal.membership.current == self._current_list
+
+    def reload(self) -> None:
+        """Adopt the latest membership list in the Raft log, if it differs from the previous one.
 
         A list takes effect even while it is uncommitted. Its index is kept in ``_uncommitted_index``, so that
         ``on_committed`` can report when the list becomes committed.
         """
-        if self._journal.membership.current == self._current_list:
-            return False
+        if self.is_current:
+            return
         self._current_list = self._journal.membership.current
         self._derive_state()
         self._uncommitted_index = self.list_index
         self.on_change()
-        return True
 
     def on_committed(self, index: int) -> bool:
         """Record a new commit index. Return True if the latest membership list has just become committed.

@@ -59,7 +59,8 @@ def test_replacement_takes_two_sequential_lists(journal):
     voting = voting_on(journal)
     assert next_list(voting, 1, waits=False) is None
     first = append(journal, voting.encode_replacement("n2", NEW, 1, has_queued_change=False))
-    assert voting.reload()
+    assert not voting.is_current
+    voting.reload()
     assert (voting.voters, voting.rejoining, voting.records["n2"]) == (("n1", "n3"), ["n2"], MemberRecord(NEW, first))
     assert next_list(voting, first - 1, waits=False) is None
     assert next_list(voting, first, waits=True) is None
@@ -70,10 +71,12 @@ def test_replacement_takes_two_sequential_lists(journal):
     payload = next_list(voting, first, waits=False)
     assert payload is not None
     append(journal, payload)
-    assert voting.reload()
+    assert not voting.is_current
+    voting.reload()
     assert (voting.voters, voting.rejoining, voting.records["n2"]) == (("n1", "n2", "n3"), [], MemberRecord(NEW, first))
     journal.truncate_from(first)
-    assert voting.reload()
+    assert not voting.is_current
+    voting.reload()
     assert voting.records["n2"] == MemberRecord(OLD["n2"], 0)
 
 
