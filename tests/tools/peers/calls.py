@@ -1,6 +1,6 @@
 """Counts the function calls that one operation costs each of tq's processes.
 
-Unlike a duration, a count hardly depends on the speed of the machine, so it reveals a change of a few percent. The
+Unlike a duration, a count depends little on the speed of the machine, so it reveals smaller changes. The
 count is not exact, because timers also run code, and because slower operations share fewer messages.
 """
 
