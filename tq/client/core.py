@@ -297,7 +297,7 @@ class ClientCore:
     def give_up(self, call: Call) -> None:
         """Fail a pending call with a timeout error, because its deadline has passed or its caller has stopped waiting.
 
-        If the request is in flight, the broker is told to stop holding it open. A reply that arrives later is dropped.
+        If the request is in flight, the client asks the broker to drop it. A reply that arrives later is dropped.
         """
         if call.done:
             return
@@ -305,14 +305,14 @@ class ClientCore:
             self._send_give_up(call)
         self._remove_call(call)
         self._finish(call, error=self.timeout_error(call))
-        # ``finished`` lists the calls whose callers must be woken, and nobody is waiting for this one.
+        # ``finished`` lists the calls whose callers must be woken, and this call has no waiting caller.
         self.finished.remove(call)
 
     def abandon(self, call: Call) -> None:
         """Clean up after a caller that has stopped waiting for its request (``call``).
 
         A call without a reply is failed with a timeout. A worker's claim may already have a reply that leases tasks to
-        the worker. Nobody will run those tasks, so the broker is asked to release them.
+        the worker. Those tasks will not be run, so the broker is asked to release them.
         """
         if not call.done:
             self.give_up(call)

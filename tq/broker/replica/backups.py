@@ -142,7 +142,7 @@ class BackupManager:
         file in the background. The finished file (``source``) is kept until the backup expires or the disk runs low.
         Any failure discards the backup.
 
-        A client that has waited for ``BACKUP_REPLY_MS`` is told to ask again.
+        A client that has waited for ``BACKUP_REPLY_MS`` gets a reply that requests a retry.
         """
         now_ms = self._clock.monotonic_ms()
         try:

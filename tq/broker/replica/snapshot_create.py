@@ -36,7 +36,7 @@ class OfferedSnapshot(FileSource):
         self.last_read_ms = clock.monotonic_ms()
 
     def read(self, offset: int, count: int) -> bytes:
-        """Read part of the snapshot and note the time, because a snapshot that nobody reads is eventually deleted."""
+        """Read part of the snapshot and note the time, because an unused snapshot is eventually deleted."""
         self.last_read_ms = self._clock.monotonic_ms()
         return super().read(offset, count)
 
@@ -257,7 +257,7 @@ class SnapshotCreator:
     def _retire_if_unused(self, snapshot: OfferedSnapshot) -> None:
         """Withdraw the snapshot that is offered to followers if it is outdated or unused, and later delete its file.
 
-        The snapshot is outdated if the Raft node wants a new one. It is unused if nobody has read it for
+        The snapshot is outdated if the Raft node wants a new one. It is unused if it has not been read for
         ``SNAPSHOT_KEEP_MS``. The Raft node may still read a withdrawn snapshot for ``RELEASE_ITERATIONS`` iterations of
         its loop, so a later call deletes the file.
         """

@@ -2,7 +2,7 @@
 
 Parts arrive as published messages (see ``pubsub.py``) whose topic and key are a task's queue and ID. They never enter
 the Raft log, so a leader change loses them. A stream's offsets start at the time of its first part, in microseconds.
-An offset from an earlier leader or from an evicted stream is therefore recognized, and the listener is told of the gap.
+An offset from an earlier leader or from an evicted stream is therefore recognized and reported as a gap.
 """
 
 from __future__ import annotations

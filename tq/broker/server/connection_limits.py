@@ -192,7 +192,7 @@ def _host_of(peer: str) -> str:
 def _evict(connection: Connection) -> None:
     """Close a connection that has never sent a request, to make room for another one, after telling the client why."""
     reason = "the broker reached its connection limit and closed this connection because it had not sent a request"
-    # A client that has completed its handshake (OPEN) is told to go away. Any other client gets a retryable error.
+    # A client that has completed its handshake (OPEN) receives GOAWAY. Any other client gets a retryable error.
     if connection.protocol.state is State.OPEN:
         connection.send(GoAway(reason, None))
     else:

@@ -309,7 +309,7 @@ class SyncDriver(Runner):
 
     def _pause(self, wait_ms: int) -> None:
         """Sleep for ``wait_ms``, and then raise if the client has been closed or is otherwise unusable."""
-        _new_waiter().acquire(timeout=wait_ms / 1000)  # Nobody releases this lock, so this is just a sleep.
+        _new_waiter().acquire(timeout=wait_ms / 1000)  # The lock is never released, so this is a sleep.
         self._check_usable()
 
     def _post_command(self, command: Callable[[Any], object], argument: Any) -> None:
