@@ -257,7 +257,7 @@ def _question_of(promise: Promise[Any], key: str | None) -> BoundTask[..., Any]:
 def _make_signature_stub(name: str, hint: Any) -> Callable[..., Any]:
     """Return a function whose signature declares the promise's argument and result types. It is never called.
 
-    The parameter ``question`` is the prompt for whoever completes the promise, and ``hint`` is the type of the value.
+    The parameter ``question`` is the prompt that is shown for the promise, and ``hint`` is the type of its value.
     """
 
     def stub(question: Any = None) -> Any: ...

@@ -185,7 +185,7 @@ async def _serve(
             nursery.cancel_scope.cancel()
     if shutdown.cause is not None:
         return shutdown.cause.exit_code
-    # Nobody requested a shutdown, so the brokers must have failed to become ready.
+    # No shutdown was requested, so the brokers must have failed to become ready.
     if not shutdown.requested.is_set():
         return EXIT_FAILED
     return EXIT_INTERRUPTED if shutdown.is_forced else EXIT_OK

@@ -479,8 +479,8 @@ class Leader:
     def _pause(self, peer: str, progress: PeerProgress) -> None:
         """Stop sending log entries to a peer until ``_resume`` is called. Heartbeats continue.
 
-        The Raft library (PySyncObj) selects the entries to send to voters, so it is told too. It does not track
-        non-voters.
+        The Raft library (PySyncObj) selects the entries to send to voters, so this method also notifies the library.
+        The library does not track non-voters.
         """
         progress.is_paused = True
         if progress.is_voter:
@@ -489,8 +489,8 @@ class Leader:
     def _resume(self, peer: str, progress: PeerProgress) -> None:
         """Allow log entries to be sent to a paused peer again.
 
-        The Raft library (PySyncObj) selects the entries to send to voters, so it is told too. It does not track
-        non-voters.
+        The Raft library (PySyncObj) selects the entries to send to voters, so this method also notifies the library.
+        The library does not track non-voters.
         """
         progress.is_paused = False
         if progress.is_voter:

@@ -542,7 +542,7 @@ class Node:
     def _process_term(self, peer: str, message: m.Message) -> bool:
         """Apply Raft's term rules to a message, and return whether the message should be processed further.
 
-        A message from a lower term is dropped. If it is a request, the sender is told the current term.
+        A message from a lower term is dropped. If it is a request, this node responds with its current term.
 
         A message from a higher term makes this node a follower in that term, with two exceptions. A PreVote never
         changes the term. A vote request is ignored while this node has a live leader, unless the election is a

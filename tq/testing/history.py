@@ -243,8 +243,8 @@ class HistoryRecorder:
         No client submitted such a task, so the guarantee checkers would otherwise report it as invented. Its options
         are unknown, so the record allows for a delay, an expiry and a deadline.
 
-        A possible cancellation is recorded too. A schedule's next run may cancel the task, and the checkers reject a
-        cancellation that nobody requested.
+        A possible cancellation is recorded too. A schedule's next run may cancel the task, and the checkers reject any
+        unrequested cancellation.
         """
         spec = Spec(attempt.id, attempt.context.type, attempt.payload, attempt.context.queue)
         submit = _submit_record(self.next_timestamp(), self.next_timestamp(), None, encode(spec), spec, "created", None)

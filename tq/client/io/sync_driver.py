@@ -373,7 +373,7 @@ class SyncDriver(Runner):
         """Start the background I/O thread. Calling this more than once is safe, because surplus threads exit
         immediately.
 
-        That matters because an exception can interrupt a caller here, and nobody then knows whether the thread started.
+        That matters because an exception can interrupt a caller here, leaving it unknown whether the thread started.
 
         This uses the low-level ``_thread`` module, because ``threading.Thread.start`` can hang. It hangs if it is
         called from a signal handler that has interrupted another thread start. Up to Python 3.12, it also hangs if an

@@ -358,8 +358,8 @@ class PeerTable:
     def _get_duplicate_activity_ms(self, ident: Ident) -> int | None:
         """Return when data last arrived from another connected broker that uses the same node ID as ``ident``.
 
-        ``ident`` is the identity that a connecting broker has presented. Two brokers with one node ID are told apart by
-        the IDs of their data directories (``incarnation``). Return None if no such broker is connected.
+        ``ident`` is the identity that a connecting broker has presented. The ID of its data directory
+        (``incarnation``) distinguishes brokers with the same node ID. Return None if no such broker is connected.
         """
         rival = self._inbound.get(ident.node_id)
         if rival is None or rival.protocol.peer is None or rival.protocol.peer.incarnation == ident.incarnation:

@@ -60,7 +60,7 @@ class WaitGenerator:
         completes.
 
         The broker cancels a promise when the task that waits for it finishes. The history checker rejects any
-        cancellation that nobody requested, so this also records a cancel request with an unknown outcome.
+        unrequested cancellation, so this also records a cancel request with an unknown outcome.
         """
         workload, random = self._worker.workload, self._worker.random
         if workload.promises and self._worker.chance(30):
