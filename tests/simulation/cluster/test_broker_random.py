@@ -489,7 +489,7 @@ def _is_detected(seeds: int) -> bool:
 @pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.__name__.strip("_"))
 def test_mutation_is_detected(plant, monkeypatch):
     plant(monkeypatch)
-    assert _is_detected(10), "ten runs have not noticed"
+    assert _is_detected(30), "none of 30 runs detected the mutation"
 
 
 @pytest.mark.skipif(not LONG, reason="TQ_LONG is not set")

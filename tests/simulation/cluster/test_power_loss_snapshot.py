@@ -108,7 +108,7 @@ def test_power_loss_during_receipt_and_installation(late: bool) -> None:
     steps = brokers[behind].disk.steps - before
     assert steps > 25
     met: set[str] = set()
-    for step in range(1, steps) if LONG else range(1 + late, steps, 2):
+    for step in range(1, steps) if LONG else range(1, steps, 2):
         for loss in range(LOSSES):
             brokers, behind = with_one_behind(2, late=late)
             brokers.random = SeededRandom(1000 * step + loss)

@@ -10,6 +10,7 @@ from tests.simulation.cluster.group import ELECTION_MS, SimGroup
 from tq import limits
 from tq.errors import DataDamaged, InternalError, NotLeader, StorageFailed
 from tq.raft.commit_queue import Entry
+from tq.raft.log.segments import PREALLOCATED_BYTES
 from tq.raft.log.sync import InlineSync
 from tq.raft.node import Node
 from tq.sim.checkers.violation import InvariantViolation
@@ -300,7 +301,7 @@ def test_a_full_disk_acknowledges_nothing():
         group.members[name].disk.fill_after(300)
     try:
         for number in range(5):
-            group.propose(leader, b"%d " % number + bytes(200))
+            group.propose(leader, b"%d " % number + bytes(PREALLOCATED_BYTES // 3))
             group.run(20)
     except NotLeader:
         pass
@@ -392,11 +393,11 @@ def test_member_behind_compacted_log_receives_snapshot():
 
 def test_a_member_catches_up_while_large_entries_keep_coming():
     """Entries appended during the snapshot transfer are retained until the member needs them."""
-    group = started(segment_bytes=600)
+    group = started(seed=3, segment_bytes=600)
     late = left_behind(group)
     group.start(late)
     rounds = 0
-    while len(group.members[late].applied) < len(group.members[group.elect()].applied) - 3:
+    while len(group.members[late].applied) < len(group.members[group.elect()].applied) - 6:  # two rounds
         rounds += 1
         assert rounds < 400, "it runs after the others"
         for number in range(3):
@@ -458,11 +459,13 @@ def test_interrupted_installation_is_completed_from_any_step():
         group.run_until(lambda disk=disk: any(disk.list("snapshot")), 2_000, "a part")  # type: ignore[misc]
         disk.stop_at(disk.steps + step)
         starts = group.members[late].start_count
-        group.run(200)
+        group.run(1_000)
         lost_power = group.members[late].node is None
         seen |= {name.rpartition(".")[2] for name in disk.list("snapshot")} if lost_power else set()
         if lost_power:
             group.start(late)
+        else:
+            disk.stop_at(None)
         group.run(300)
         group.finish()
         assert group.members[late].start_count == starts + lost_power

@@ -12,6 +12,7 @@ from tq.errors import DataDamaged, StorageFailed
 from tq.protocol import messages as m
 from tq.protocol.codec import encode
 from tq.protocol.connection import ClientConnection
+from tq.raft.log.segments import PREALLOCATED_BYTES
 from tq.sim.disk import PowerLoss
 from tq.sim.random import SeededRandom
 
@@ -120,7 +121,7 @@ def test_full_disk_stops_the_node_without_responses():
     peer = rig.connect()
     peer.submit(task(1))
     rig.disk.fill_after(50)
-    rid = peer.ask(m.SubmitTask, [task(2, payload=bytes(1_000))])
+    rid = peer.ask(m.SubmitTask, [task(2, payload=bytes(PREALLOCATED_BYTES))])
     with pytest.raises(StorageFailed):
         rig.settle()
     assert rid not in peer.answers

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.group import SimGroup
-from tests.unit.raft.rig import commit, open_leader, open_node, take_all
+from tests.unit.raft.rig import SEGMENT_BYTES, commit, open_leader, open_node, take_all
 from tq import limits
 from tq.errors import DataDamaged, InternalError, NotLeader, StorageFailed, Unsupported
 from tq.raft.commit_queue import Entry
@@ -132,7 +132,7 @@ def test_a_failing_disk_stops_the_node_before_it_commits(late, fault):
         sync.run()
         node.turn()
     take_all(node)
-    node.propose(b"a")
+    node.propose(bytes(SEGMENT_BYTES))  # too large for the preallocated space
     if fault == "sync":
         disk.fail_sync()
     else:

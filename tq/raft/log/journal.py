@@ -10,6 +10,8 @@ Nothing is reported as durable until it would survive a power loss.
 - Entries are stored in segment files. When the active segment is full, a job creates the next one under a temporary
   name, syncs and renames it, and syncs the directory. All older segments are fully synced, so only the last one can
   have a torn tail.
+- The active segment is **preallocated** with zeros, a little at a time. Recovery treats them as a torn tail, so they
+  are removed before the next segment is created.
 - At startup, records that are not known to be synced are rewritten in place and synced. After a failed sync, the page
   cache can show bytes that are not on the disk.
 - A failed write or sync is never retried. Every later operation raises StorageFailed.
@@ -75,10 +77,11 @@ class SyncJob:
         "_disk",
         "_term_store",
         "data",
-        "is_new_segment",
         "last_index",
+        "previous_segment",
         "record_lengths",
         "segment",
+        "size_max",
         "term_vote",
     )
 
@@ -89,7 +92,8 @@ class SyncJob:
         # The term and vote to write, or None if they are unchanged.
         self.term_vote: tuple[int, str | None] | None = None
         self.segment: Segment | None = None  # The log file to append to, or None if there are no new entries.
-        self.is_new_segment = False  # Whether the job must create that file first.
+        self.previous_segment: Segment | None = None  # The segment before it, if the job must create that file first.
+        self.size_max = 0  # How far the file may be preallocated.
         self.data = b""  # The encoded records of the new entries.
         self.record_lengths: list[int] = []  # The size of each record in ``data``.
 
@@ -100,9 +104,11 @@ class SyncJob:
         segment = self.segment
         if segment is None:
             return
-        if self.is_new_segment:
+        if (previous := self.previous_segment) is not None:
+            if previous.size > previous.end:
+                previous.truncate(previous.end)
             segment.file = create_segment(self._disk, segment.path, segment.header.encode())
-        segment.file.append(self.data)
+        segment.write(self.data, self.size_max)
         segment.file.sync()
 
 
@@ -346,9 +352,8 @@ class Journal:
             # Use smaller segments when the disk is nearly full. Compaction can free space only by deleting whole
             # segments.
             if segment.end >= self._segment_bytes or (self.is_disk_low and segment.end >= LOW_DISK_SEGMENT_BYTES):
-                segment = self._prepare_segment(segment)
-                job.is_new_segment = True
-            job.segment = segment
+                job.previous_segment, segment = segment, self._prepare_segment(segment)
+            job.segment, job.size_max = segment, 0 if self.is_disk_low else self._segment_bytes
             # Each record also stores the commit index. A crash can lose the entries that are not synced yet, and the
             # stored commit index must not point beyond the remaining log. It is therefore capped at the last synced
             # entry.
@@ -384,7 +389,7 @@ class Journal:
             raise self._fail("write or sync", path, error) from error
         segment = job.segment
         if segment is not None:
-            if job.is_new_segment:
+            if job.previous_segment is not None:
                 self._segments.append(segment)
             offset = segment.end
             for length in job.record_lengths:
@@ -477,9 +482,7 @@ class Journal:
         position = index - segment.header.base_index - 1
         # Cut the last remaining segment at the first removed entry, unless that entry was never written to it.
         if position < len(segment.offsets):
-            segment.end = segment.offsets[position]
-            segment.file.truncate(segment.end)
-            segment.file.sync()
+            segment.truncate(segment.offsets[position])
             del segment.offsets[position:]
 
     def compact(self, index: int, keep_bytes: int = 0) -> int:

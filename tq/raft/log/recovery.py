@@ -14,7 +14,7 @@ from tq import limits
 from tq.errors import DataDamaged, StorageFailed
 from tq.raft.log.damage_messages import describe_corruption
 from tq.raft.log.journal import FIRST_BASE_INDEX, Journal
-from tq.raft.log.records import BadHeader, SegmentScan, find_synced_index_after, scan_segment
+from tq.raft.log.records import RECORD_HEADER_BYTES, BadHeader, SegmentScan, find_synced_index_after, scan_segment
 from tq.raft.log.segments import (
     DIRECTORY,
     SEGMENT_SUFFIX,
@@ -252,7 +252,9 @@ def _validate_tail(file: File, scan: SegmentScan, path: str, applied_index: int,
     the entry was synced.
     """
     index = scan.last_index + 1
-    if not is_last or index <= applied_index or index <= find_synced_index_after(file, scan):
+    # Preallocated zeros are not a record. If the store is ahead of such a log, the caller reports that.
+    is_applied = index <= applied_index and any(file.read(scan.end, RECORD_HEADER_BYTES))
+    if not is_last or is_applied or index <= find_synced_index_after(file, scan):
         raise DataDamaged(
             describe_corruption(path, scan.end, f"entry {index} was synced, but its record is now invalid")
         )

@@ -11,19 +11,24 @@ from tq.system import Disk, File, Random
 DIRECTORY = "raft"
 SEGMENT_SUFFIX = ".seg"
 TEMPORARY_SUFFIX = ".tmp"
+PREALLOCATED_BYTES = 64 * limits.KIB
+SMALL_WRITE_BYTES = PREALLOCATED_BYTES // 8
 
 
 class Segment:
-    """One segment file, with the offset of each record. ``end`` is the offset after the last record."""
+    """One segment file, with the offset of each record.
 
-    __slots__ = ("end", "file", "header", "offsets", "path")
+    ``end`` is the offset after the last record. Preallocated zeros fill the file from there up to ``size``.
+    """
+
+    __slots__ = ("end", "file", "header", "offsets", "path", "size")
 
     def __init__(self, path: str, file: File, header: SegmentHeader, offsets: array[int], end: int) -> None:
         self.path = path
         self.file = file
         self.header = header
         self.offsets = offsets
-        self.end = end
+        self.end = self.size = end
 
     @property
     def last_index(self) -> int:
@@ -36,6 +41,25 @@ class Segment:
         position = index - self.header.base_index - 1
         end = self.offsets[position + 1] if position + 1 < len(self.offsets) else self.end
         return self.offsets[position], end
+
+    def write(self, records: bytes, size_max: int) -> None:
+        """Write records at ``end``, without syncing. If they extend the file, preallocate up to ``size_max``.
+
+        A sync is much faster if it need not store a new file size. Large writes would use up the preallocated space
+        immediately, so they get none.
+        """
+        end = self.end + len(records)
+        if end > self.size:
+            padding_bytes = max(0, min(PREALLOCATED_BYTES, size_max - end)) if len(records) < SMALL_WRITE_BYTES else 0
+            records += bytes(padding_bytes)
+            self.size = end + padding_bytes
+        self.file.write(self.end, records)
+
+    def truncate(self, end: int) -> None:
+        """Durably remove everything from the offset ``end`` on."""
+        self.end = self.size = end
+        self.file.truncate(end)
+        self.file.sync()
 
 
 def create_segment(disk: Disk, path: str, header: bytes) -> File:

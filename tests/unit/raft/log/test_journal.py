@@ -68,6 +68,40 @@ def test_nothing_is_durable_before_the_sync():
     assert (journal.last_index, journal.durable_index, journal.needs_sync) == (5, 4, True)
 
 
+def test_small_writes_rarely_change_the_file_size():
+    disk = SimDisk()
+    journal = open_test_journal(disk, segment_bytes=1 << 20)
+    file, sizes = disk.open(segment_paths(disk)[0]), set()
+    for _ in range(1_000):
+        fill(journal, 1)
+        sizes.add(file.size())
+    assert len(sizes) == 2
+    assert stored(reopened(disk)) == expected(2, 1_001)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_preallocated_space_is_removed_before_the_next_segment(monkeypatch, seed):
+    """A nearly full disk ends a segment early. Zeros at the end of any segment but the last would be corruption."""
+    monkeypatch.setattr("tq.raft.log.journal.LOW_DISK_SEGMENT_BYTES", 2 * RECORD)
+    disk = SimDisk()
+    journal = open_test_journal(disk, segment_bytes=1 << 20)
+    fill(journal, 3)
+    journal.is_disk_low = True
+    fill(journal, 1)
+    assert len(segment_paths(disk)) == 2
+    disk.power_loss(SeededRandom(seed))
+    assert stored(open_test_journal(disk)) == expected(2, 5)
+
+
+def test_entries_survive_in_preallocated_space_after_a_truncation():
+    disk = SimDisk()
+    journal = open_test_journal(disk, segment_bytes=1 << 20)
+    fill(journal, 5)
+    journal.truncate_from(4)
+    fill(journal, 1, term=2)
+    assert stored(reopened(disk)) == expected(2, 3) + expected(4, 4, term=2)
+
+
 def test_batch_takes_one_write_and_one_sync():
     disk = SimDisk()
     journal = open_test_journal(disk, segment_bytes=1 << 20)
@@ -285,7 +319,7 @@ def test_torn_tail_is_truncated_at_any_length():
     journal = open_test_journal(disk, segment_bytes=1 << 20)
     fill(journal, 5)
     path = segment_paths(disk)[0]
-    full_size = disk.open(path).size()
+    full_size = HEADER_BYTES + 5 * RECORD
     for size in range(full_size - 1, full_size - RECORD - 1, -1):
         twin = disk.clone()
         twin.open(path).truncate(size)
@@ -471,6 +505,7 @@ def assert_refuses_everything(journal: Journal) -> None:
 def test_full_disk_fails_journal_without_durable_changes():
     disk = SimDisk()
     journal = open_test_journal(disk)
+    journal.is_disk_low = True  # Nothing is preallocated, so the next record needs free space.
     fill(journal, 2)
     disk.fill_after(30)
     fill(journal, 1, synced=False)
@@ -530,6 +565,7 @@ def test_journal_opens_on_full_disk():
     """A node with a full disk must start and vote, or no data could be deleted to free space."""
     disk = SimDisk()
     journal = open_test_journal(disk)
+    journal.is_disk_low = True
     journal.set_term(1, "n1")
     fill(journal, 2)
     fill(journal, 3, synced=False)
