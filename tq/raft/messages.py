@@ -5,13 +5,17 @@ connection identifies the sender. ``decode`` raises ProtocolError unless each fi
 other module checks types. ``docs/raft.md`` lists the fields.
 
 Entries include their type byte. It must be 1, which prevents PySyncObj from unpickling them.
+
+Every write waits for an append with one entry, and for its acknowledgement. These two are encoded with integers of a
+fixed width. That is still valid CBOR, but ``struct`` can write and read it much faster than the CBOR library.
 """
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
 from itertools import takewhile
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 import attrs
@@ -192,13 +196,14 @@ def _is_entries(value: object) -> bool:
         return False
     for position in range(0, len(value), 2):
         term, payload = value[position], value[position + 1]
-        if type(term) is not int or not 0 <= term <= INT_MAX or type(payload) is not bytes:
-            return False
-        # Each payload starts with the type byte that PySyncObj requires (``ENTRY_FIRST_BYTE``), which does not count
-        # toward the size limit. PySyncObj would unpickle an entry with any other type.
-        if not 1 <= len(payload) <= limits.ENTRY_BYTES_MAX + 1 or payload[0] != ENTRY_FIRST_BYTE:
+        if type(term) is not int or not 0 <= term <= INT_MAX or type(payload) is not bytes or not _is_payload(payload):
             return False
     return True
+
+
+def _is_payload(payload: bytes) -> bool:
+    """Return whether an entry has a valid size and starts with the type byte, which does not count toward the size."""
+    return 1 <= len(payload) <= limits.ENTRY_BYTES_MAX + 1 and payload[0] == ENTRY_FIRST_BYTE
 
 
 def _is_number(value: object) -> bool:
@@ -262,8 +267,57 @@ _BY_NUMBER: Final = {kind.number: kind for kind in _KINDS.values()}
 _VOTERS_POSITION: Final = 1 + [field.name for field in attrs.fields(SnapshotPart)].index("voters")
 
 
+# The CBOR headers of an array of 0 items, and of an integer and a byte string whose number follows in 8 and 4 bytes.
+_ARRAY, _UINT, _BYTES = 0x80, 0x1B, 0x5A
+_FIXED_ACK = struct.Struct(">BB" + "Bq" * 5)
+_FIXED_ACK_HEADERS: Final = (_ARRAY + 6, _KIND_NUMBERS[Ack], *[_UINT] * 5)
+_FIXED_APPEND = struct.Struct(">BB" + "Bq" * 7 + "BBqBI")  # The entry's payload follows.
+_FIXED_APPEND_HEADERS: Final = (_ARRAY + 9, _KIND_NUMBERS[Append], *[_UINT] * 7, _ARRAY + 2, _UINT, _BYTES)
+_get_ack_headers = itemgetter(0, 1, *range(2, 12, 2))
+_get_append_headers = itemgetter(0, 1, *range(2, 16, 2), 16, 17, 19)
+
+
+def _encode_fixed_ack(ack: Ack) -> bytes:
+    return _FIXED_ACK.pack(
+        _ARRAY + 6, _KIND_NUMBERS[Ack], _UINT, ack.term, _UINT, ack.sequence, _UINT, ack.round, _UINT, ack.wall_ms,
+        _UINT, ack.matched_index,
+    )  # fmt: skip
+
+
+def _encode_fixed_append(append: Append) -> bytes:
+    ((term, payload),) = append.entries
+    head = _FIXED_APPEND.pack(
+        _ARRAY + 9, _KIND_NUMBERS[Append], _UINT, append.term, _UINT, append.sequence, _UINT, append.round,
+        _UINT, append.wall_ms, _UINT, append.prev_index, _UINT, append.prev_term, _UINT, append.commit_index,
+        _ARRAY + 2, _UINT, term, _BYTES, len(payload),
+    )  # fmt: skip
+    return head + payload
+
+
+def _decode_fixed(data: bytes) -> Ack | Append | None:
+    """Return the message if it is valid and has one of the two fixed-width forms, or else None.
+
+    The integers are read as signed, so one above ``INT_MAX`` appears negative.
+    """
+    if len(data) == _FIXED_ACK.size:
+        values = _FIXED_ACK.unpack(data)
+        if _get_ack_headers(values) == _FIXED_ACK_HEADERS and min(values) >= 0:
+            return Ack(*values[3::2])
+    elif len(data) > _FIXED_APPEND.size:
+        values = _FIXED_APPEND.unpack_from(data)
+        if _get_append_headers(values) == _FIXED_APPEND_HEADERS and min(values) >= 0:
+            term, size, payload = values[-3], values[-1], data[_FIXED_APPEND.size :]
+            if len(payload) == size and _is_payload(payload):
+                return Append(*values[3:16:2], ((term, payload),))  # type: ignore[call-arg]
+    return None
+
+
 def encode(message: Message) -> bytes:
     """Encode a Raft message as a CBOR array of its kind number and its fields. Appended entries are flattened."""
+    if type(message) is Ack:
+        return _encode_fixed_ack(message)
+    if type(message) is Append and len(message.entries) == 1:
+        return _encode_fixed_append(message)
     kind = _KINDS[type(message)]
     values = [kind.number, *kind.get_fields(message)]
     if type(message) is Append:
@@ -272,20 +326,19 @@ def encode(message: Message) -> bytes:
 
 
 def encode_all(outgoing: list[tuple[str, Message]]) -> list[tuple[str, bytes]]:
-    """Sort the (peer, message) pairs by peer, and encode each distinct message once.
+    """Sort the (peer, message) pairs by peer, and encode the messages.
 
     Sorting makes the order deterministic, which the iteration order of PySyncObj's sets is not.
     """
-    outgoing.sort(key=lambda item: item[0])
-    encoded: dict[int, bytes] = {}
-    for _, message in outgoing:
-        if id(message) not in encoded:
-            encoded[id(message)] = encode(message)
-    return [(peer, encoded[id(message)]) for peer, message in outgoing]
+    if len(outgoing) > 1:
+        outgoing.sort(key=itemgetter(0))
+    return [(peer, encode(message)) for peer, message in outgoing]
 
 
 def decode(data: bytes) -> Message:
     """Parse and validate a message. Any invalid input raises ProtocolError."""
+    if (message := _decode_fixed(data)) is not None:
+        return message
     try:
         values = cbor.loads_shaped(data)
     except ValueError as error:

@@ -35,6 +35,7 @@ ONE_OF_EACH = [
     RequestVote(4, 20, 2, False),
     Vote(4),
     Append(4, 9, 2, 1_700_000_000_000, 20, 2, 18, ((3, b"\x01a"), (4, b"\x01"))),
+    Append(4, 9, 2, 1_700_000_000_000, 20, 2, 18, ((3, b"\x01a"),)),
     Append(4, 9, 2, 1_700_000_000_000, 20, 2, 18, ()),
     Ack(4, 9, 2, 1_700_000_000_000, 20),
     Reject(4, 9, 2, 1_700_000_000_000, 20, 12),
@@ -51,6 +52,27 @@ ONE_OF_EACH = [
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
 def test_message_round_trips(message):
     assert decode(encode(message)) == message
+
+
+@pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
+def test_message_is_the_same_in_its_shortest_cbor_form(message):
+    """Older nodes read and write every message with the CBOR library."""
+    assert decode(cbor2.dumps(cbor2.loads(encode(message)))) == message
+
+
+@pytest.mark.parametrize("message", [Ack(4, 9, 2, 77, 20), Append(4, 9, 2, 77, 20, 2, 18, ((3, b"\x01abc"),))])
+def test_fixed_width_forms_are_validated_like_any_other(message, monkeypatch):
+    def outcome(data):
+        try:
+            return decode(data)
+        except ProtocolError:
+            return None
+
+    data = encode(message)
+    altered = [data[:at] + bytes([data[at] ^ 1 << bit]) + data[at + 1 :] for at in range(len(data)) for bit in range(8)]
+    outcomes = list(map(outcome, altered))
+    monkeypatch.setattr(messages, "_decode_fixed", lambda _data: None)
+    assert outcomes == list(map(outcome, altered))
 
 
 def test_every_message_has_a_case():
