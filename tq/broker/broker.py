@@ -225,6 +225,7 @@ class Broker:
         if channel == CHANNEL_FORWARD:
             connection = self.remote_nodes.relay.on_message(peer, message)
             if connection is not None:
+                self.node.on_relayed_request(peer)
                 self._relayed_with_requests[connection] = None
                 self._serve_relayed()
         # A notice is a one-way message. It announces a node's address, asks to join the cluster, or reports whether a

@@ -70,6 +70,8 @@ class Candidate:
                 )
                 if granted:
                     self._elections.on_prevote_granted(now_s)
+                elif not self._is_up_to_date(message):
+                    self._elections.on_outdated_candidate(now_s)
                 self._send(peer, PreVoteReply(syncobj.term, message.round, granted))
             case PreVoteReply():
                 if not message.granted or syncobj.role is Role.LEADER:

@@ -26,6 +26,7 @@ from tq.raft.commit_queue import Entry
 from tq.raft.node import Node
 from tq.raft.read_index import ReadResult
 
+_ROUNDING_S = 0.001
 _FAILURE_GRACE_S = 1.0  # time for the original exception, which is more informative, to end the process
 
 
@@ -74,10 +75,11 @@ class Wakeup:
 
         A background task implements the timeout by sleeping until the deadline of ``_alarm_scope``. To avoid changing
         that deadline on every call, it is left alone if it falls in the second half of the timeout. The background task
-        then wakes early, and sleeps again for the remaining time.
+        then wakes early, and sleeps again for the remaining time. The deadline is also left alone if it is late by less
+        than the millisecond to which timeouts are rounded.
         """
         deadline_s = self._deadline_s = trio.current_time() + timeout_s
-        if not 0 <= deadline_s - self._alarm_scope.deadline <= timeout_s / 2:
+        if not -_ROUNDING_S < deadline_s - self._alarm_scope.deadline <= timeout_s / 2:
             self._alarm_scope.deadline = deadline_s
 
     def close(self) -> None:

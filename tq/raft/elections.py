@@ -9,8 +9,9 @@
 - **Fast failover.** When the leader's process exits, its connections close and its port refuses new ones
   (``transport/tcp.py``). A node that detects this drops stickiness and does not wait for its timer. The remaining
   voters request prevotes in separate time slots, in the order of their names, so that they do not split the vote. A
-  delay before the first slot lets all of them detect the exit. A node that grants a prevote skips its own slot. After
-  the minimum timeout, the random timers take over again.
+  delay before the first slot lets all of them detect the exit. A node that grants a prevote skips its own slot. A node
+  that rejects the only other candidate's outdated log campaigns immediately. After the minimum timeout, the random
+  timers take over again.
 - **Fast failover is only a hint**, and safety does not depend on it. A false alarm costs one PreVote round, which every
   node in contact with the leader rejects. A connection that breaks and is reestablished does not trigger it, and any
   message from the leader cancels it. A machine that is powered off gives no such signal, so the timer applies.
@@ -168,6 +169,15 @@ class ElectionState:
         """
         if now_s < self._fast_failover_end_s:
             self.deadline_s = max(self.deadline_s, now_s + self._fast_failover_interval_s)
+
+    def on_outdated_candidate(self, now_s: float) -> None:
+        """Campaign now during a fast failover, if the only other remaining voter cannot win because it lacks entries.
+
+        That is common, because the leader delays the entries of a trailing voter. In a larger cluster, the candidate
+        could still win with other votes, so the slots remain in force.
+        """
+        if self._quorum == 2 and now_s < self._fast_failover_end_s:
+            self.deadline_s = min(self.deadline_s, now_s)
 
     # ---- votes -------------------------------------------------------------------------------------
 

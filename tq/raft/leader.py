@@ -9,10 +9,15 @@ during a *tick*, a call that the node makes when there is work to do.
 - PySyncObj assumes that the leader has all of its own entries. It therefore receives an acknowledgement only up to the
   index that is **synced on the leader**, and the rest after the leader's sync. PySyncObj resets the next index on each
   acknowledgement, so this module restores it to avoid sending entries twice.
+- **Trailing voters get entries in batches** (decision 0016). A voter is *trailing* if a quorum had stored an entry
+  before the voter acknowledged it. After an append to a trailing voter, its next entries are *held* for
+  ``FOLLOWER_DELAY_MS``. If the faster voter stalls, the trailing one completes the quorum after that delay, and the two
+  swap roles.
 - A heartbeat is an empty append at the next index. It is sent after a heartbeat interval without messages, when a read
-  is waiting, and ``COMMIT_NOTIFY_MS`` after the commit index advances. Under load, the next append carries the commit
-  index before that delay ends. Sending it immediately took a third of the cost of a single request. If an append is
-  lost, the peer rejects the next heartbeat.
+  is waiting, and ``FOLLOWER_DELAY_MS`` after the commit index advances. Under load, the next append carries the commit
+  index before that delay ends. If an append is lost, the peer rejects the next heartbeat.
+- A peer with clients answers their reads and waits from its own state. Its entries are therefore never held, and it is
+  sent a new commit index after ``COMMIT_NOTIFY_MS``.
 - A rejection resets the next index once. Rejections of appends that were sent before the reset are ignored.
 - A peer has lost data if it rejects an entry that it had acknowledged before the rejected append was sent.
 - **Linearizable reads** use ReadIndex: a heartbeat round starts after the read arrives. Once a majority has responded
@@ -24,13 +29,14 @@ during a *tick*, a call that the node makes when there is work to do.
 
 from __future__ import annotations
 
-from collections import deque
+import math
 from collections.abc import Callable, Collection
 
 from tq import limits
 from tq.errors import InternalError
 from tq.raft.log.journal import Journal
 from tq.raft.messages import Ack, Append, Lost, Message, Reject, SnapshotAck
+from tq.raft.peer_progress import CAUGHT_UP_LAG_S, PeerProgress
 from tq.raft.pysyncobj_adapter import SyncObjAdapter, count_batch_entries
 from tq.raft.snapshot_sender import SnapshotSender
 from tq.raft.snapshots import SnapshotId, SnapshotSource
@@ -38,105 +44,11 @@ from tq.raft.snapshots import SnapshotId, SnapshotSource
 _ACTIVE_HEARTBEATS = 10
 _QUORUM_HEARTBEATS = 3
 _SNAPSHOT_RESTARTS_MAX = 2
-_CAUGHT_UP_LAG_S = 1.0
 _PROGRESS_REPORT_TIMEOUT_S = 10.0
+_CLIENT_IDLE_S = 5.0  # A peer counts as having clients for this long after it has relayed a request.
+_HOLD_BYTES_MAX = 64 * limits.KIB  # Combining appends that are larger than this gains nothing.
 
 Send = Callable[[str, Message], None]
-
-
-class PeerProgress:
-    """The leader's replication state for one peer.
-
-    Attributes:
-        next_index: the index after the last entry sent.
-        match_index: the last index that the peer has acknowledged.
-        reported_index: the match index that was last reported to PySyncObj.
-        sequence: the sequence number of the last append sent.
-        match_sequence: the value of ``sequence`` when ``match_index`` last increased.
-        reset_sequence: the value of ``sequence`` when a rejection last reset ``next_index``.
-        acked_round, sent_round: the latest read round that the peer confirmed, and that was sent to it.
-        target_index, target_set_s: a recent end of the log that the peer must reach to count as caught up, and when it
-            was set.
-    """
-
-    __slots__ = (
-        "acked_round",
-        "catch_up_progress_s",
-        "caught_up_s",
-        "commit_due_s",
-        "commit_sent",
-        "inflight",
-        "inflight_bytes",
-        "is_paused",
-        "is_voter",
-        "last_response_s",
-        "last_sent_s",
-        "match_index",
-        "match_sequence",
-        "next_index",
-        "reported_index",
-        "reset_sequence",
-        "sent_round",
-        "sequence",
-        "snapshot_sender",
-        "target_index",
-        "target_set_s",
-    )  # fmt: skip
-
-    def __init__(self, next_index: int, now_s: float, *, is_voter: bool = True) -> None:
-        self.is_voter = is_voter
-        self.next_index = next_index  # The next entry to send.
-        self.match_index = 0  # The last entry that the peer has acknowledged.
-        self.sequence = 0  # Appends to this peer are numbered, and this is the number of the last one.
-        self.match_sequence = 0  # The value of ``sequence`` when ``match_index`` last increased.
-        self.reset_sequence = 0  # The value of ``sequence`` when a rejection last moved ``next_index`` back.
-        self.reported_index = 0  # The match index that was last passed to the PySyncObj library.
-        self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of each unacknowledged append
-        self.inflight_bytes = 0
-        self.is_paused = False  # No entries are sent, because of flow control or because the peer needs a snapshot.
-        self.snapshot_sender: SnapshotSender | None = None
-        # After installing a snapshot, the peer fetches the later entries. This is when it last made progress on them,
-        # or None if it is not doing so.
-        self.catch_up_progress_s: float | None = None
-        self.last_response_s = now_s
-        self.last_sent_s = float("-inf")
-        self.commit_sent = 0  # The commit index in the last append.
-        self.commit_due_s = float("inf")  # when the peer must be sent the new commit index
-        self.acked_round = 0  # The latest heartbeat round for linearizable reads that the peer has confirmed.
-        self.sent_round = 0  # The latest such round that was sent to the peer.
-        self.caught_up_s: float | None = None  # since when the peer has been caught up
-        # A recent end of the log that the peer must reach to count as caught up, and when it was chosen.
-        self.target_index, self.target_set_s = next_index - 1, now_s
-
-    def update_caught_up(self, last_index: int, now_s: float) -> None:
-        """Update ``caught_up_s``, the time since which the peer has kept up with the leader's log.
-
-        A peer may never reach the end of a busy log, because the end keeps moving. The peer is therefore given a fixed
-        target index. Whenever it reaches the target, it counts as caught up, and the current end of the log becomes the
-        next target. The peer stops counting as caught up if it takes more than ``_CAUGHT_UP_LAG_S`` to reach a target.
-        """
-        if self.match_index >= self.target_index:
-            self.caught_up_s = now_s if self.caught_up_s is None else self.caught_up_s
-            self.target_index, self.target_set_s = last_index, now_s
-        elif now_s > self.target_set_s + _CAUGHT_UP_LAG_S:
-            self.caught_up_s = None
-
-    def acknowledge(self, index: int) -> None:
-        """Remove the appends up to ``index`` from the in-flight window."""
-        while self.inflight and self.inflight[0][0] <= index:
-            self.inflight_bytes -= self.inflight.popleft()[1]
-
-    def clear_inflight(self) -> None:
-        """Forget the unacknowledged appends, so that they no longer count against the flow control limits."""
-        self.inflight.clear()
-        self.inflight_bytes = 0
-
-    def is_full(self, divisor: int = 1) -> bool:
-        """Return whether the data in flight has reached ``1 / divisor`` of either in-flight limit."""
-        return (
-            self.inflight_bytes * divisor >= limits.PEER_INFLIGHT_BYTES_MAX
-            or len(self.inflight) * divisor >= limits.PEER_INFLIGHT_MESSAGES_MAX
-        )
 
 
 class Leader:
@@ -233,19 +145,46 @@ class Leader:
             progress.catch_up_progress_s = None
         # Read one message at a time from disk, to avoid stalling the event loop.
         progress.is_paused = is_from_disk or progress.is_full()
+        if not progress.is_paused and self._should_hold(progress, size):
+            progress.is_paused, progress.hold_until_s = True, self._now_s + limits.FOLLOWER_DELAY_MS / 1000
         return not progress.is_paused
+
+    def _should_hold(self, progress: PeerProgress, sent_bytes: int) -> bool:
+        """Return whether a peer that was just sent an append should get its next entries later, in one batch."""
+        return (
+            progress.is_trailing
+            and progress.next_index > self._journal.last_index
+            and self._now_s >= progress.clients_until_s
+            and sent_bytes < _HOLD_BYTES_MAX
+        )
+
+    def end_due_holds(self) -> None:
+        """Resume sending to the trailing voters whose entries have been held for long enough."""
+        for peer, progress in self.progress.items():
+            if self._now_s >= progress.hold_until_s:
+                self._resume(peer, progress)
+
+    def on_relayed_request(self, peer: str, now_s: float) -> bool:
+        """Record that a peer has clients. Return whether it may be waiting for delayed entries or a commit index."""
+        progress = self.progress.get(peer)
+        if progress is None:
+            return False
+        had_clients, progress.clients_until_s = now_s < progress.clients_until_s, now_s + _CLIENT_IDLE_S
+        if progress.is_held:
+            self._resume(peer, progress)
+        return not had_clients
 
     @property
     def has_unsent_entries(self) -> bool:
         """Whether the log has entries that can be sent to a voter now.
 
-        Paused voters do not count. Sending to a voter is paused by flow control, or while the voter needs a snapshot.
+        Paused voters do not count.
         """
         last_index = self._journal.last_index
-        return any(
-            progress.next_index <= last_index and not progress.is_paused and progress.is_voter
-            for progress in self.progress.values()
-        )
+        for progress in self.progress.values():
+            if progress.next_index <= last_index and not progress.is_paused and progress.is_voter:
+                return True
+        return False
 
     def replicate_to_non_voters(self) -> None:
         """Send each non-voting member the log entries that it lacks, up to the last entry that the leader has synced.
@@ -269,7 +208,8 @@ class Leader:
         commit_index = self._syncobj.commit_index
         for peer, progress in self.progress.items():
             if commit_index > progress.commit_sent:
-                progress.commit_due_s = min(progress.commit_due_s, now_s + limits.COMMIT_NOTIFY_MS / 1000)
+                delay_ms = limits.COMMIT_NOTIFY_MS if now_s < progress.clients_until_s else limits.FOLLOWER_DELAY_MS
+                progress.commit_due_s = min(progress.commit_due_s, now_s + delay_ms / 1000)
             if (
                 now_s >= progress.last_sent_s + self._heartbeat_s
                 or now_s >= progress.commit_due_s
@@ -288,7 +228,7 @@ class Leader:
         progress.sequence += 1
         progress.last_sent_s = self._now_s
         progress.commit_sent = self._syncobj.commit_index
-        progress.commit_due_s = float("inf")
+        progress.commit_due_s = math.inf
         progress.sent_round = self.read_round
         self._send(
             peer,
@@ -299,14 +239,14 @@ class Leader:
         )  # fmt: skip
 
     def next_deadline_s(self) -> float:
-        """Return the earliest time at which a peer needs an empty append.
+        """Return the earliest time at which a peer is due a heartbeat, a new commit index or its held entries.
 
-        A peer needs one when its heartbeat interval ends, or when it is due to be sent a new commit index. The times
-        are computed exactly as in ``send_heartbeats``, so that a call at the returned time does send the append.
+        The times are computed exactly as in ``send_heartbeats``, so that a call at the returned time does send one.
         """
-        return min(
-            min(progress.last_sent_s + self._heartbeat_s, progress.commit_due_s) for progress in self.progress.values()
-        )
+        due_s = math.inf
+        for progress in self.progress.values():
+            due_s = min(due_s, progress.last_sent_s + self._heartbeat_s, progress.commit_due_s, progress.hold_until_s)
+        return due_s
 
     def set_members(self, peers: list[str], non_voters: list[str], replaced: Collection[str], now_s: float) -> None:
         """Update the replication progress of each peer for a new membership list.
@@ -324,6 +264,8 @@ class Leader:
             progress = self.progress[peer]
             if not progress.is_voter:
                 self._promote(peer, progress)
+            elif progress.is_held:  # A membership list takes effect when it is received, so it is not delayed.
+                self._resume(peer, progress)
 
     def _promote(self, peer: str, progress: PeerProgress) -> None:
         """Turn a non-voter into a voter, and tell the PySyncObj library how much of the log the peer already has.
@@ -374,12 +316,24 @@ class Leader:
                 progress.catch_up_progress_s = now_s
             progress.acknowledge(ack.matched_index)
             progress.next_index = max(progress.next_index, ack.matched_index + 1)
+            progress.is_trailing = progress.is_voter and self._has_quorum_without(progress)
         progress.update_caught_up(self._journal.last_index, now_s)
         has_work = self._report_match_index(peer, progress)
-        if progress.is_paused and not progress.is_full(divisor=2) and not self._needs_snapshot(progress):
-            self._resume(peer, progress)
-            return True
-        return has_work
+        if not progress.is_paused or (progress.is_held and progress.is_trailing):
+            return has_work
+        if progress.is_full(divisor=2) or self._needs_snapshot(progress):
+            return has_work
+        self._resume(peer, progress)
+        return True
+
+    def _has_quorum_without(self, voter: PeerProgress) -> bool:
+        """Return whether this node and the other voters form a quorum for the entries that ``voter`` has stored."""
+        voter_count = stored_count = 1
+        for progress in self.progress.values():
+            if progress.is_voter:
+                voter_count += 1
+                stored_count += progress is not voter and progress.match_index >= voter.match_index
+        return stored_count > voter_count // 2
 
     def _handle_reject(self, peer: str, reject: Reject, now_s: float) -> None:
         """Handle a peer's rejection of an append, by resuming replication after the last entry that the peer has
@@ -445,7 +399,7 @@ class Leader:
         silent for too long stops counting as caught up.
         """
         progress = self.progress[peer]
-        if now_s > progress.last_response_s + _CAUGHT_UP_LAG_S:
+        if now_s > progress.last_response_s + CAUGHT_UP_LAG_S:
             progress.caught_up_s = None
         progress.last_response_s = now_s
         progress.acked_round = max(progress.acked_round, response.round)
@@ -482,7 +436,7 @@ class Leader:
         The Raft library (PySyncObj) selects the entries to send to voters, so this method also notifies the library.
         The library does not track non-voters.
         """
-        progress.is_paused = True
+        progress.is_paused, progress.hold_until_s = True, math.inf
         if progress.is_voter:
             self._syncobj.pause(peer)
 
@@ -492,7 +446,7 @@ class Leader:
         The Raft library (PySyncObj) selects the entries to send to voters, so this method also notifies the library.
         The library does not track non-voters.
         """
-        progress.is_paused = False
+        progress.is_paused, progress.hold_until_s = False, math.inf
         if progress.is_voter:
             self._syncobj.resume(peer)
 

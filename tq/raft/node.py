@@ -527,6 +527,10 @@ class Node:
             case _:
                 return not self.membership.is_only_voter  # a single voter neither follows nor elects another node
 
+    def on_relayed_request(self, peer: str) -> None:
+        """Record that ``peer`` has clients, so that the leader keeps it up to date without delay."""
+        self._is_tick_requested |= self._leader.on_relayed_request(peer, self._clock.monotonic_s())
+
     def on_peer_exit(self, peer: str) -> None:
         """Handle the exit of a peer's process. If that peer was the leader, the next election starts sooner than usual.
 
@@ -746,6 +750,10 @@ class Node:
             except OSError as error:
                 # The log reports its own I/O errors, so this one comes from a snapshot that the leader is sending.
                 raise StorageFailed(f"cannot read the outgoing snapshot: {error.strerror or error}") from error
+        self._flush()
+
+    def _flush(self) -> None:
+        """Pass the outgoing messages to the ``send`` callback, if there is one."""
         # A leader's messages are all in the outbox. Other roles may have responses that were waiting for a sync.
         if self.send is not None and (self._outbox or self.role is not Role.LEADER):
             for peer, message in self.take_messages():
@@ -763,6 +771,8 @@ class Node:
         if result is not None:
             job, self._sync_job = self._sync_job, None
             self.journal.end_sync(job, result.error)
+            if self.role is Role.FOLLOWER:
+                self._flush()  # The leader is waiting for the acknowledgement.
             self.on_synced()
 
     def on_synced(self) -> None:
@@ -889,6 +899,7 @@ class Node:
         """
         syncobj, now_s = self._syncobj, self._now_s
         self._leader.set_time(now_s, self._wall_ms)
+        self._leader.end_due_holds()
         # Run the periodic quorum check. An empty progress table means that replication has not started in this term.
         if not self.membership.is_only_voter and (now_s >= self._quorum_check_due_s or not self._leader.progress):
             self._quorum_check_due_s = now_s + self._heartbeat_s / 2
@@ -987,7 +998,12 @@ class Node:
         """
         if self._leader.term != self._syncobj.term:
             self._start_leader_term()
-        return self._leader.send_entries(peer, prev_index, prev_term, count)
+        can_send_more = self._leader.send_entries(peer, prev_index, prev_term, count)
+        # Let the followers start their syncs before the tick ends. Waiting for the last append keeps the order of the
+        # messages independent of the order in which PySyncObj visits the peers.
+        if count and self.role is Role.LEADER and not self._leader.has_unsent_entries:
+            self._flush()
+        return can_send_more
 
     def _start_leader_term(self) -> None:
         """Initialize the replication state for the term that this node has just won, and stop counting votes."""

@@ -14,6 +14,7 @@ import pytest
 import structlog
 
 from tests.unit.broker.rig import cancelled, complete, id_of, lease, task, task_id
+from tq import limits
 from tq.errors import BrokerUnavailable, NotLeader, from_wire
 from tq.model.enums import SubmitOutcome
 from tq.protocol import messages as m
@@ -1079,3 +1080,15 @@ def test_diverging_apply_results_are_detected():
     ScriptClient(cluster, leader).ask(m.SubmitTask, [task(1)])
     with pytest.raises(InvariantViolation, match="different result"):
         cluster.run(500)
+
+
+def test_client_of_a_follower_is_not_slowed_by_batched_replication(monkeypatch):
+    monkeypatch.setattr(limits, "FOLLOWER_DELAY_MS", HEARTBEAT_MS - 1)
+    cluster = started()
+    _leader, *followers = leader_and_followers(cluster)
+    for first, follower in zip((0, 10), followers, strict=True):
+        client = ScriptClient(cluster, follower)
+        for number in range(first + 1, first + 10):
+            client.submit(number)
+            read = client.ask(m.GetTask, task_id(number), min_index=client.last_index)
+            assert client.answer(read, within_ms=HEARTBEAT_MS // 3).task["state"] == "pending"

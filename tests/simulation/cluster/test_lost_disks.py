@@ -100,6 +100,7 @@ def test_follower_is_idle_after_leader_dies_between_membership_entries():
     group.commit(b"x")
     lost = others(group, leader)[0]
     group.lose_disk(lost)
+    group.network.delay_ms = (2, 2)  # All followers get the first list before any gets the second.
     group.admit(lost)
     group.run_until(
         lambda: all(lost not in group.node(name).membership.voters for name in others(group, lost)),

@@ -132,10 +132,14 @@ class Group:
     def stop_and_compare(self, log: Callable[[str], None]) -> tuple[int, set[bytes]]:
         """Stop all nodes, and return their applied index and the set of their digests, which should have one element.
 
-        A node can apply an entry while the others are already stopping. In that case, restart all nodes and try again.
+        A stopping leader transfers leadership, so a node can apply the new leader's entries while the others are
+        already stopping. In that case, restart all nodes and try again, and stop the followers first.
         """
-        for _ in range(SETTLE_TRIES):
+        for attempt in range(SETTLE_TRIES):
             self._settle()
+            if attempt:
+                for follower in [broker for broker in self.brokers if not broker.is_leader()]:
+                    follower.stop()
             self.stop()
             states = [_state(broker) for broker in self.brokers]
             indexes = {index for index, _digest in states}
@@ -146,15 +150,16 @@ class Group:
         raise TortureFailed("the nodes never stopped at one index")
 
     def _settle(self) -> None:
-        """Wait until all nodes have applied the whole log."""
+        """Wait until all nodes have applied the whole log, and it has stopped growing."""
         if len(self.brokers) == 1:
             return
         deadline = time.monotonic() + SETTLED_SECONDS_MAX
+        positions = None
         with Client(self.addresses) as client:
             while True:
                 nodes = client.cluster_status()["nodes"]
-                positions = {(node.get("applied"), node.get("last")) for node in nodes}
-                if all(node["reachable"] for node in nodes) and len(positions) == 1:
+                previous, positions = positions, {(node.get("applied"), node.get("last")) for node in nodes}
+                if all(node["reachable"] for node in nodes) and len(positions) == 1 and positions == previous:
                     return
                 if time.monotonic() > deadline:
                     raise TortureFailed(f"the nodes did not reach the same index: {nodes}")

@@ -335,6 +335,21 @@ def test_granting_prevote_skips_own_slot():
     assert asks_in_ms(harness) >= 600
 
 
+@pytest.mark.parametrize(("size", "in_ms"), [(3, 0), (5, 30)])
+def test_last_possible_winner_does_not_wait_for_its_slot(size, in_ms):
+    harness = following(size)
+    harness.node.on_peer_exit("n2")
+    harness.receive("n3", PreVote(1, 1, 1, 0))
+    assert not harness.only_sent(PreVoteReply).granted
+    assert asks_in_ms(harness) == in_ms
+
+
+def test_outdated_candidate_starts_no_election_while_the_leader_is_live():
+    harness = following()
+    harness.receive("n3", PreVote(1, 1, 1, 0))
+    assert asks_in_ms(harness) >= 600
+
+
 def test_leader_message_cancels_fast_election():
     harness = following()
     harness.node.on_peer_exit("n2")

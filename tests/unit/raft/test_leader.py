@@ -8,8 +8,8 @@ from pysyncobj import SyncObj
 from tests.unit.raft.scripted_peers import ScriptedPeers, ack, reject
 from tq import limits
 from tq.errors import InternalError, NotLeader
-from tq.raft.leader import PeerProgress
 from tq.raft.messages import Ack, Append, Lost, Stale, Vote
+from tq.raft.peer_progress import PeerProgress
 from tq.raft.pysyncobj_adapter import Role
 from tq.raft.read_index import ReadResult
 
@@ -296,8 +296,10 @@ def test_heartbeats_are_sent_when_idle(harness):
     assert [message.term for message in [beats[0][1]]] == [term]
 
 
-def test_commit_index_is_sent_promptly(harness):
+def test_commit_index_is_sent_promptly_to_followers_with_clients(harness):
     term = harness.become_leader()
+    for peer in harness.peers:
+        harness.node.on_relayed_request(peer)
     harness.propose(b"a")
     harness.sync()
     harness.sent()
@@ -312,7 +314,7 @@ def test_commit_index_is_sent_promptly(harness):
 
 
 def test_single_entry_takes_one_tick(harness, monkeypatch):
-    """One tick appends the entry, sends it to both followers and commits earlier acknowledged entries."""
+    """One tick appends the entry, sends it and commits earlier acknowledged entries."""
     term = harness.become_leader()
     harness.propose(b"a")
     harness.sync()
@@ -325,7 +327,7 @@ def test_single_entry_takes_one_tick(harness, monkeypatch):
     sent = [
         (message.commit_index, message.prev_index, len(message.entries)) for _, message in harness.sent_of_type(Append)
     ]
-    assert sent == [(3, 3, 1)] * 2
+    assert sent == [(3, 3, 1)]
     assert len(ticks) == 1
 
 
@@ -337,12 +339,9 @@ def test_commit_index_is_sent_with_next_entry(harness):
     harness.receive("n2", ack(term, 3))
     harness.tick()
     harness.propose(b"b")
-    assert [(message.commit_index, len(message.entries)) for _, message in harness.sent_of_type(Append)] == [
-        (3, 1),
-        (3, 1),
-    ]
-    harness.wait(limits.COMMIT_NOTIFY_MS / 1000)
-    assert harness.sent() == []
+    assert [(message.commit_index, len(message.entries)) for message in appends(harness)] == [(3, 1)]
+    harness.wait(limits.FOLLOWER_DELAY_MS / 1000)
+    assert appends(harness) == []
 
 
 def test_redundant_acknowledgement_needs_no_turn(harness):
