@@ -27,7 +27,7 @@ TaskId = str | bytes | uuid.UUID
 
 _TAIL_BITS = 62
 _START_RANGE = 1 << _TAIL_BITS - 1  # Random starts use the lower half of the range, which leaves room for counting.
-_COUNTERS_MAX = 8  # Old milliseconds' counters are kept for threads that were delayed.
+_COUNTERS_KEPT = 8  # Old milliseconds' counters are kept for threads that were delayed.
 _VERSION = 7 << 76
 _VARIANT = 2 << 62
 
@@ -80,8 +80,9 @@ class IdGenerator:
         ids = counters.setdefault(ms, counter(head | (random_bits >> 12) % _START_RANGE))
         if ms > self._latest_ms:
             self._latest_ms = ms
-        for old_ms in sorted(counters)[:-_COUNTERS_MAX]:
-            counters.pop(old_ms, None)
+        if len(counters) > 2 * _COUNTERS_KEPT:
+            for old_ms in sorted(counters)[:-_COUNTERS_KEPT]:
+                counters.pop(old_ms, None)
         return ids
 
 

@@ -12,13 +12,12 @@ from typing import Final, NoReturn
 
 import attrs
 
-from tq import limits
 from tq.client.validation import check_encodable
 from tq.errors import InvalidRequest, ProtocolError, Unsupported
 from tq.protocol import messages as m
 from tq.protocol.codec import REPLY_BIT, decode, encode
 from tq.protocol.connection import ClientConnection, State
-from tq.protocol.frames import HEADER_BYTES, FrameReader
+from tq.protocol.frames import HEADER_BYTES, encode_header
 
 PREVALIDATED: Final = frozenset(
     {
@@ -81,13 +80,11 @@ def encode_request(message: m.Message) -> tuple[int, bytes]:
 
 def parse_single_reply(data: bytes, rid: int, reply_type: int) -> m.Message | None:
     """Return the reply to request ``rid`` if ``data`` is exactly that one frame, otherwise None."""
-    reader = FrameReader(limits.FRAME_BYTES_MAX)
-    reader.receive(data)
+    body = data[HEADER_BYTES:]
+    if data[:HEADER_BYTES] != encode_header(reply_type, len(body)):
+        return None
     try:
-        frame = reader.next_frame()
-        if frame is None or frame[0] != reply_type or not reader.is_at_boundary:
-            return None
-        reply = decode(*frame)
+        reply = decode(reply_type, body)
     except ProtocolError:
         return None  # The I/O thread will parse the data again and report the error.
     return reply if reply.rid == rid else None  # type: ignore[attr-defined]  # Every reply has a rid.

@@ -52,7 +52,9 @@ def dumps_uint(number: int) -> bytes:
     """
     if number > 0xFFFF_FFFF:
         return _pack_u64(0x1B, number)
-    return _pack_u32(0x1A, number) if number > 0xFFFF else dumps(number)
+    if number > 0xFFFF:
+        return _pack_u32(0x1A, number)
+    return _SMALL_UINTS[number] if 0 <= number < 256 else dumps(number)
 
 
 def array_header(count: int) -> bytes:
@@ -68,6 +70,7 @@ def array_header(count: int) -> bytes:
 
 _pack_u32 = struct.Struct(">BI").pack
 _pack_u64 = struct.Struct(">BQ").pack
+_SMALL_UINTS = [dumps(number) for number in range(256)]
 _BYTES_HEADERS = [dumps(bytes(size))[: 1 if size < 24 else 2] for size in range(256)]
 
 

@@ -225,10 +225,14 @@ def _plain_rows(encoded_tasks: Sequence[bytes]) -> list[list[Any]] | None:
             row += _QUEUE_AND_PRIORITY[count - 3 :]
         task_id, name, payload, queue, priority = row
         if name != last_name or queue != last_queue or priority != last_priority or count != last_count:
-            if not (_is_valid_name(name) and _is_valid_name(queue) and _is_priority(priority)):
+            if name.__class__ is not str or queue.__class__ is not str or priority.__class__ is not int:
+                return None
+            if len(name) + len(queue) > 2 * limits.NAME_CHARS_MAX:  # Keep large strings out of the cache.
+                return None
+            overhead_bytes = _overhead_bytes(name, queue, priority, count)
+            if not overhead_bytes:
                 return None
             last_name, last_queue, last_priority, last_count = name, queue, priority, count
-            overhead_bytes = _ID_AND_ARRAY_HEADER_BYTES + sum([len(dumps(field)) for field in (name, *row[3:count])])
         if (
             task_id.__class__ is not bytes
             or len(task_id) != limits.ID_BYTES
@@ -242,6 +246,14 @@ def _plain_rows(encoded_tasks: Sequence[bytes]) -> list[list[Any]] | None:
         if overhead_bytes + header_bytes + size != len(raw) or size > limits.PAYLOAD_BYTES_MAX:
             return None
     return rows
+
+
+@lru_cache(maxsize=1_024)
+def _overhead_bytes(name: str, queue: str, priority: int, field_count: int) -> int:
+    """Return the encoded size of a spec without options, excluding its payload, or 0 if a field is invalid."""
+    if not (_is_valid_name(name) and _is_valid_name(queue) and _is_priority(priority)):
+        return 0
+    return _ID_AND_ARRAY_HEADER_BYTES + sum([len(dumps(field)) for field in (name, queue, priority)[: field_count - 2]])
 
 
 def _is_valid_name(text: object) -> bool:
@@ -276,6 +288,9 @@ def format_of(encoded_tasks: Iterable[bytes], format_by_option: Mapping[int, int
     if not with_options:
         return 1
     after_ids = b"".join([raw[_ID_END:] for raw in with_options])
+    # One regular expression is faster for a single small task, and one search per marker is faster for a batch.
+    if len(after_ids) <= _PATTERN_SEARCH_BYTES_MAX and _NEWER_OPTION_PATTERN.search(after_ids) is None:
+        return 1
     markers = [marker for marker in _NEWER_OPTION_MARKERS if after_ids.find(marker) >= 0]  # `in` takes twice as long
     candidates = {raw for marker in markers for raw in with_options if raw.find(marker, _ID_END) > 0}
     return max([_format_of(raw, format_by_option) for raw in candidates], default=1)
@@ -833,6 +848,8 @@ _ROWS_MAX = 0xFFFF  # The most specs that `loads_joined` can decode together.
 _ID_AND_ARRAY_HEADER_BYTES = len(dumps([bytes(limits.ID_BYTES)]))
 _ID_END = 18  # The earliest offset after the ID: two headers and 16 bytes.
 _NEWER_OPTION_MARKERS = [mark for number in FIRST_FORMAT for mark in _encoded_suffixes(number)]
+_NEWER_OPTION_PATTERN = re.compile(b"|".join(map(re.escape, _NEWER_OPTION_MARKERS)))
+_PATTERN_SEARCH_BYTES_MAX = 512
 _new_tuple = tuple.__new__
 _DEFAULT = Spec(bytes(limits.ID_BYTES), "", b"")
 FIELD_OF: Final = {number: at for at, (number, _check, _pack) in enumerate(_OPTIONS, 5)}

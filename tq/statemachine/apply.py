@@ -57,19 +57,15 @@ from tq.store.txn import Txn
 __all__ = ["Settings", "StateMachine", "encode_entry"]
 
 _SETTINGS_DEFAULT: Final = Settings()
+_ENTRY_HEADER: Final = cbor.array_header(3)
 
 
 def encode_entry(time_ms: int, commands: Iterable[c.Command], format_: int | None = None) -> bytes:
     """Encode a log entry with the leader's log time. ``format_`` defaults to the lowest that supports the commands."""
     commands = list(commands)
-    return b"".join(
-        (
-            # The last byte encodes the placeholder None. Dropping it leaves room for the array of commands.
-            cbor.dumps([format_ or required_format(commands), time_ms, None])[:-1],
-            cbor.array_header(len(commands)),
-            *map(encode, commands),
-        )
-    )
+    # The entry is the array [format, time, commands].
+    head = _ENTRY_HEADER + cbor.dumps_uint(format_ or required_format(commands)) + cbor.dumps_uint(time_ms)
+    return b"".join((head, cbor.array_header(len(commands)), *map(encode, commands)))
 
 
 class StateMachine:

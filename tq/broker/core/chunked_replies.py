@@ -110,6 +110,8 @@ class ChunkedReplies:
         if self._poll_deadline is not None:
             self._poll_deadline.cancel()
             self._poll_deadline = None
+        if not self._jobs:
+            return
         advanced_count = 0
         for _ in range(len(self._jobs)):
             requester, chunks = self._jobs.popleft()

@@ -200,7 +200,8 @@ class Leadership:
         # Each batch of new leases is (session, first fencing token, task IDs).
         for leased_batch in applied.grant_runs:
             leases.add_leases(*leased_batch)
-        leases.remove_leases(applied.released)
+        if applied.released:
+            leases.remove_leases(applied.released)
 
     def notify_workers(self, applied: ApplyResult) -> None:
         """Act on an applied log entry after its responses were sent.

@@ -9,7 +9,6 @@ leader's own, has no effect. A single node uses its own clock.
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Callable, Iterable
 
 from tq.system import Clock
@@ -88,5 +87,5 @@ class LogTime:
     def _median_wall_ms(self) -> int:
         """Return the median of all voters' wall clocks, so that one wrong clock has no effect."""
         # Each offset is how far another voter's clock is ahead of this node's. The 0 stands for this node.
-        offset_ms = statistics.median_low([0, *self._offsets_ms()])
-        return self._clock.wall_ms() + offset_ms
+        offsets_ms = sorted([0, *self._offsets_ms()])
+        return self._clock.wall_ms() + offsets_ms[(len(offsets_ms) - 1) // 2]  # The lower of two medians.

@@ -208,7 +208,7 @@ class PeerConnection:
     @property
     def has_output(self) -> bool:
         """Whether ``data_to_send`` may return any bytes."""
-        return self._handshake is not None or bool(self._handshake_output) or not self.send_queue.is_empty
+        return self._handshake is not None or self._handshake_output != b"" or not self.send_queue.is_empty
 
     def build_bye(self, reason: str) -> bytes:
         """Close the connection, and return the last bytes to send. An unauthenticated peer is sent nothing."""

@@ -70,26 +70,20 @@ class SendQueue:
 
     def take(self) -> bytes:
         """Remove and return the next bytes to send, which are empty if nothing is queued."""
-        if self.is_empty:
-            return b""
         parts: list[bytes] = []
         size = 0
-        while size < TAKE_BYTES:
+        while (self._urgent or self._bulk) and size < TAKE_BYTES:
             frame = self._next_frame()
-            if frame is None:
-                break
             parts.append(frame)
             size += len(frame)
         return b"".join(parts)
 
-    def _next_frame(self) -> bytes | None:
-        """Remove and return the next urgent frame, or else the next frame of the first bulk message, or None."""
+    def _next_frame(self) -> bytes:
+        """Remove and return the next urgent frame, or else the next frame of the first bulk message."""
         if self._urgent:
             size, frame = self._urgent.popleft()
             self._queued_bytes -= size
             return frame
-        if not self._bulk:
-            return None
         channel, message = self._bulk[0]
         if len(message) <= limits.PEER_CHUNK_BYTES:
             self._bulk.popleft()

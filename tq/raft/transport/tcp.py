@@ -46,7 +46,8 @@ class Writer:
         If bytes remain, the background task ``run`` is woken to send them. A socket error is ignored here, because
         ``run`` gets the same error when it retries.
         """
-        while not self._unsent and not self._protocol.is_closed and (data := self._protocol.data_to_send()):
+        protocol = self._protocol
+        while protocol.has_output and not self._unsent and not protocol.is_closed and (data := protocol.data_to_send()):
             try:
                 sent = self._stream.send_now(data)
             except OSError:

@@ -114,12 +114,12 @@ def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
     ids, kinds = plain
     txn = ctx.txn
     # A bulk write is possible only if no ID is repeated or already used by a task, a purged task (a tombstone) or a
-    # group. The last two lookups are skipped if the store has no such rows. The new queue and type names must also be
+    # group. The last lookup is skipped if the store has no groups. The new queue and type names must also be
     # within the cluster's limits, and no queue setting may affect the tasks.
     if (
         len(set(ids)) < len(ids)
         or txn.get_many(Table.TASKS, ids)
-        or (txn.count(Table.TOMBSTONES) and txn.get_many(Table.TOMBSTONES, ids))
+        or txn.get_many(Table.TOMBSTONES, ids)
         or (ctx.counts.value(keys.COUNT_GROUPS) and txn.get_many(Table.KEYS, list(map(keys.group, ids))))
         or not has_name_capacity(ctx, kinds)
         or not _is_unaffected_by_settings(ctx, kinds)
@@ -138,9 +138,11 @@ def has_name_capacity(ctx: ApplyContext, kinds: list[Kind]) -> bool:
     Each item of ``kinds`` is a task's ``(type, queue, priority)``.
     """
     queues, types = ctx.queues.numbers, ctx.types.numbers
-    distinct = set(kinds)
-    new_queues = {queue for _, queue, _ in distinct if queue not in queues}
-    new_types = {type_ for type_, _, _ in distinct if type_ not in types}
+    new_kinds = [(type_, queue) for type_, queue, _ in kinds if queue not in queues or type_ not in types]
+    if not new_kinds:
+        return True
+    new_queues = {queue for _, queue in new_kinds if queue not in queues}
+    new_types = {type_ for type_, _ in new_kinds if type_ not in types}
     return ctx.queues.has_capacity(len(new_queues)) and ctx.types.has_capacity(len(new_types))
 
 

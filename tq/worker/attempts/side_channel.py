@@ -175,7 +175,9 @@ class SideChannel:
     @property
     def is_busy(self) -> bool:
         """Whether there may be something to collect or send."""
-        return self._is_woken or bool(self._progress_pending) or any(queue.has_unsent for queue in self.queues)
+        if self._is_woken or self._progress_pending:
+            return True
+        return self.checkpoints.has_unsent or self.page_requests.has_unsent or self.step_writes.has_unsent
 
     @property
     def queues(
