@@ -77,7 +77,8 @@ class Run:
         self.steps = steps
         self.random = SeededRandom(seed)
         self.faults: Counter[str] = Counter()
-        self.rig = BrokerRig(seed, has_late_sync=self.random.below(2) == 0)
+        # Small segments limit the preallocated space, so that a full disk soon fails a write to the journal.
+        self.rig = BrokerRig(seed, has_late_sync=self.random.below(2) == 0, segment_bytes=2_048)
         self.workload = Workload(OneBroker(self.rig), self.random.fork())
         self.queues = QueueChecker()
         self.rig.on_broker = self._watch

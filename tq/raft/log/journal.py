@@ -108,7 +108,7 @@ class SyncJob:
             if previous.size > previous.end:
                 previous.truncate(previous.end)
             segment.file = create_segment(self._disk, segment.path, segment.header.encode())
-        segment.write(self.data, self.size_max)
+        segment.write(self.data, self._disk, self.size_max)
         segment.file.sync()
 
 
@@ -353,7 +353,7 @@ class Journal:
             # segments.
             if segment.end >= self._segment_bytes or (self.is_disk_low and segment.end >= LOW_DISK_SEGMENT_BYTES):
                 job.previous_segment, segment = segment, self._prepare_segment(segment)
-            job.segment, job.size_max = segment, 0 if self.is_disk_low else self._segment_bytes
+            job.segment, job.size_max = segment, self._segment_bytes
             # Each record also stores the commit index. A crash can lose the entries that are not synced yet, and the
             # stored commit index must not point beyond the remaining log. It is therefore capped at the last synced
             # entry.

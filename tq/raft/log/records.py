@@ -224,6 +224,8 @@ def scan_segment(file: File) -> SegmentScan:
                 return scan
             window_start = scan.end
             window = memoryview(file.read(window_start, max(WINDOW_BYTES, needed_bytes)))
+            if len(window) < min(needed_bytes, size - scan.end):  # A running broker has shortened the file.
+                size = scan.size = scan.end + len(window)
             continue
         # A record stores how far the log was committed and synced when it was written. Both must precede the record.
         if record.index != index + 1 or record.term < term or not record.commit_index <= record.durable_index <= index:

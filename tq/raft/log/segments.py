@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from array import array
 
 from tq import limits
@@ -13,6 +14,7 @@ SEGMENT_SUFFIX = ".seg"
 TEMPORARY_SUFFIX = ".tmp"
 PREALLOCATED_BYTES = 64 * limits.KIB
 SMALL_WRITE_BYTES = PREALLOCATED_BYTES // 8
+FREE_BYTES_MIN = 64 * limits.MIB  # Nothing is preallocated on a disk with less free space.
 
 
 class Segment:
@@ -42,18 +44,29 @@ class Segment:
         end = self.offsets[position + 1] if position + 1 < len(self.offsets) else self.end
         return self.offsets[position], end
 
-    def write(self, records: bytes, size_max: int) -> None:
+    def write(self, records: bytes, disk: Disk, size_max: int) -> None:
         """Write records at ``end``, without syncing. If they extend the file, preallocate up to ``size_max``.
 
-        A sync is much faster if it need not store a new file size. Large writes would use up the preallocated space
-        immediately, so they get none.
+        A sync is faster if it need not store a new file size. Large writes would use up the preallocated space
+        immediately, so they get none. Neither does a nearly full disk, whose last bytes the store may need.
         """
+        self.file.write(self.end, records)
         end = self.end + len(records)
         if end > self.size:
-            padding_bytes = max(0, min(PREALLOCATED_BYTES, size_max - end)) if len(records) < SMALL_WRITE_BYTES else 0
-            records += bytes(padding_bytes)
-            self.size = end + padding_bytes
-        self.file.write(self.end, records)
+            self.size = end
+            if len(records) < SMALL_WRITE_BYTES and end < size_max and disk.free_bytes() >= FREE_BYTES_MIN:
+                self._preallocate(min(PREALLOCATED_BYTES, size_max - end))
+
+    def _preallocate(self, count: int) -> None:
+        """Extend the file with ``count`` zeros, unless the disk or a quota has no room for them."""
+        try:
+            self.file.write(self.size, bytes(count))
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+                raise
+            self.file.truncate(self.size)
+        else:
+            self.size += count
 
     def truncate(self, end: int) -> None:
         """Durably remove everything from the offset ``end`` on."""

@@ -7,7 +7,8 @@ import pytest
 from tests.unit.raft.rig import content, fill, open_test_journal, segment_paths
 from tq.errors import DataDamaged, InternalError, StorageFailed
 from tq.raft.log.journal import FIRST_BASE_INDEX, LOW_DISK_SEGMENT_BYTES, Journal
-from tq.raft.log.records import HEADER_BYTES, RECORD_HEADER_BYTES
+from tq.raft.log.records import HEADER_BYTES, RECORD_HEADER_BYTES, scan_segment
+from tq.raft.log.segments import PREALLOCATED_BYTES
 from tq.sim.disk import PowerLoss, SimDisk
 from tq.sim.random import SeededRandom
 
@@ -99,7 +100,43 @@ def test_entries_survive_in_preallocated_space_after_a_truncation():
     fill(journal, 5)
     journal.truncate_from(4)
     fill(journal, 1, term=2)
+    assert disk.open(segment_paths(disk)[0]).size() == HEADER_BYTES + 3 * RECORD + PREALLOCATED_BYTES
     assert stored(reopened(disk)) == expected(2, 3) + expected(4, 4, term=2)
+
+
+def test_large_write_preallocates_nothing():
+    disk = SimDisk()
+    fill(open_test_journal(disk, segment_bytes=1 << 20), 1, size=50_000)
+    assert disk.open(segment_paths(disk)[0]).size() == HEADER_BYTES + RECORD_HEADER_BYTES + 50_001
+
+
+@pytest.mark.parametrize("is_quota", [False, True])
+def test_preallocation_leaves_the_last_free_space(monkeypatch, is_quota):
+    """A broker must start on a nearly full disk. The free space that a disk reports ignores quotas."""
+    disk = SimDisk()
+    journal = open_test_journal(disk, segment_bytes=1 << 20)
+    journal.set_term(1, "n1")
+    journal.sync()
+    free_bytes = 4_096 if is_quota else 2 * PREALLOCATED_BYTES
+    disk.fill_after(free_bytes)
+    with monkeypatch.context() as patch:
+        if is_quota:
+            patch.setattr(disk, "free_bytes", lambda: 1 << 40)
+        fill(journal, 3)
+    assert disk.free_bytes() == free_bytes - 3 * RECORD
+    assert stored(reopened(disk)) == expected(2, 4)
+
+
+def test_scan_ends_if_the_segment_shrinks(monkeypatch):
+    """``tq doctor`` scans the log of a running broker."""
+    disk = SimDisk()
+    fill(open_test_journal(disk, segment_bytes=1 << 20), 3)
+    file = disk.open(segment_paths(disk)[0])
+    old_size = file.size()
+    file.truncate(HEADER_BYTES + 3 * RECORD)
+    monkeypatch.setattr(file, "size", lambda: old_size)
+    scan = scan_segment(file)
+    assert (scan.last_index, scan.end) == (4, scan.size)
 
 
 def test_batch_takes_one_write_and_one_sync():
@@ -505,7 +542,7 @@ def assert_refuses_everything(journal: Journal) -> None:
 def test_full_disk_fails_journal_without_durable_changes():
     disk = SimDisk()
     journal = open_test_journal(disk)
-    journal.is_disk_low = True  # Nothing is preallocated, so the next record needs free space.
+    disk.fill_after(1 << 20)  # Nothing is preallocated, so every record needs free space.
     fill(journal, 2)
     disk.fill_after(30)
     fill(journal, 1, synced=False)
@@ -565,7 +602,7 @@ def test_journal_opens_on_full_disk():
     """A node with a full disk must start and vote, or no data could be deleted to free space."""
     disk = SimDisk()
     journal = open_test_journal(disk)
-    journal.is_disk_low = True
+    disk.fill_after(1 << 20)
     journal.set_term(1, "n1")
     fill(journal, 2)
     fill(journal, 3, synced=False)
