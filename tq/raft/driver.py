@@ -75,11 +75,11 @@ class Wakeup:
 
         A background task implements the timeout by sleeping until the deadline of ``_alarm_scope``. To avoid changing
         that deadline on every call, it is left alone if it falls in the second half of the timeout. The background task
-        then wakes early, and sleeps again for the remaining time. The deadline is also left alone if it is late by less
-        than the millisecond to which timeouts are rounded.
+        then wakes early, and sleeps again for the remaining time. The deadline is also left alone if it is slightly
+        late, because timeouts are rounded up to whole milliseconds.
         """
         deadline_s = self._deadline_s = trio.current_time() + timeout_s
-        if not -_ROUNDING_S < deadline_s - self._alarm_scope.deadline <= timeout_s / 2:
+        if not -min(_ROUNDING_S, timeout_s / 4) <= deadline_s - self._alarm_scope.deadline <= timeout_s / 2:
             self._alarm_scope.deadline = deadline_s
 
     def close(self) -> None:

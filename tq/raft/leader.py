@@ -9,10 +9,9 @@ during a *tick*, a call that the node makes when there is work to do.
 - PySyncObj assumes that the leader has all of its own entries. It therefore receives an acknowledgement only up to the
   index that is **synced on the leader**, and the rest after the leader's sync. PySyncObj resets the next index on each
   acknowledgement, so this module restores it to avoid sending entries twice.
-- **Trailing voters get entries in batches** (decision 0016). A voter is *trailing* if a quorum had stored an entry
-  before the voter acknowledged it. After an append to a trailing voter, its next entries are *held* for
-  ``FOLLOWER_DELAY_MS``. If the faster voter stalls, the trailing one completes the quorum after that delay, and the two
-  swap roles.
+- **A trailing voter gets entries in batches** (decision 0016). Among three voters, the follower that acknowledges an
+  entry last is *trailing*. After an append to it, its next entries are *held* for ``FOLLOWER_DELAY_MS``. If the faster
+  follower stalls, the trailing one completes the quorum after that delay, and the two swap roles.
 - A heartbeat is an empty append at the next index. It is sent after a heartbeat interval without messages, when a read
   is waiting, and ``FOLLOWER_DELAY_MS`` after the commit index advances. Under load, the next append carries the commit
   index before that delay ends. If an append is lost, the peer rejects the next heartbeat.
@@ -158,10 +157,10 @@ class Leader:
             and sent_bytes < _HOLD_BYTES_MAX
         )
 
-    def end_due_holds(self) -> None:
-        """Resume sending to the trailing voters whose entries have been held for long enough."""
+    def end_holds(self, *, is_urgent: bool) -> None:
+        """Resume sending to a trailing voter if its entries have been held for long enough, or if that is urgent."""
         for peer, progress in self.progress.items():
-            if self._now_s >= progress.hold_until_s:
+            if self._now_s >= progress.hold_until_s or (is_urgent and progress.is_held):
                 self._resume(peer, progress)
 
     def on_relayed_request(self, peer: str, now_s: float) -> bool:
@@ -264,8 +263,8 @@ class Leader:
             progress = self.progress[peer]
             if not progress.is_voter:
                 self._promote(peer, progress)
-            elif progress.is_held:  # A membership list takes effect when it is received, so it is not delayed.
-                self._resume(peer, progress)
+            progress.is_trailing = False
+        self.end_holds(is_urgent=True)  # A membership list takes effect when it is received, so it is not delayed.
 
     def _promote(self, peer: str, progress: PeerProgress) -> None:
         """Turn a non-voter into a voter, and tell the PySyncObj library how much of the log the peer already has.
@@ -316,7 +315,7 @@ class Leader:
                 progress.catch_up_progress_s = now_s
             progress.acknowledge(ack.matched_index)
             progress.next_index = max(progress.next_index, ack.matched_index + 1)
-            progress.is_trailing = progress.is_voter and self._has_quorum_without(progress)
+            progress.is_trailing = self._is_trailing(progress)
         progress.update_caught_up(self._journal.last_index, now_s)
         has_work = self._report_match_index(peer, progress)
         if not progress.is_paused or (progress.is_held and progress.is_trailing):
@@ -326,14 +325,13 @@ class Leader:
         self._resume(peer, progress)
         return True
 
-    def _has_quorum_without(self, voter: PeerProgress) -> bool:
-        """Return whether this node and the other voters form a quorum for the entries that ``voter`` has stored."""
-        voter_count = stored_count = 1
-        for progress in self.progress.values():
-            if progress.is_voter:
-                voter_count += 1
-                stored_count += progress is not voter and progress.match_index >= voter.match_index
-        return stored_count > voter_count // 2
+    def _is_trailing(self, peer: PeerProgress) -> bool:
+        """Return whether ``peer`` is one of three voters, and the other follower has stored at least as much.
+
+        In a larger cluster, trailing voters would slow down a failover, because each would campaign in vain.
+        """
+        others = [progress for progress in self.progress.values() if progress.is_voter and progress is not peer]
+        return peer.is_voter and len(others) == 1 and others[0].match_index >= peer.match_index
 
     def _handle_reject(self, peer: str, reject: Reject, now_s: float) -> None:
         """Handle a peer's rejection of an append, by resuming replication after the last entry that the peer has
@@ -492,8 +490,10 @@ class Leader:
         A peer that is receiving a snapshot will need the log entries that follow the snapshot. A peer that has just
         installed a snapshot is still fetching those entries. Compacting them would force the peer to start again with
         another snapshot. A peer that has made no progress for ``SNAPSHOT_HOLD_MS`` no longer limits compaction.
+
+        The entries that are being held for a trailing voter are kept too.
         """
-        indexes = []
+        indexes = [progress.next_index - 1 for progress in self.progress.values() if progress.is_held]
         for progress in self.progress.values():
             if progress.snapshot_sender is not None:
                 last_progress_s, index = (

@@ -899,7 +899,7 @@ class Node:
         """
         syncobj, now_s = self._syncobj, self._now_s
         self._leader.set_time(now_s, self._wall_ms)
-        self._leader.end_due_holds()
+        self._leader.end_holds(is_urgent=self._transfer.target is not None)
         # Run the periodic quorum check. An empty progress table means that replication has not started in this term.
         if not self.membership.is_only_voter and (now_s >= self._quorum_check_due_s or not self._leader.progress):
             self._quorum_check_due_s = now_s + self._heartbeat_s / 2

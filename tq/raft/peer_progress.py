@@ -64,7 +64,7 @@ class PeerProgress:
         self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of each unacknowledged append
         self.inflight_bytes = 0
         self.is_paused = False  # No entries are sent, because of flow control, a hold, or a missing snapshot.
-        self.is_trailing = False  # A quorum stored the peer's latest acknowledged entry before the peer did.
+        self.is_trailing = False  # The quorum did not need the peer's latest acknowledgement.
         self.hold_until_s = math.inf  # When the hold on a trailing voter's entries ends, if there is one.
         self.clients_until_s = -math.inf  # Until when the peer counts as having clients.
         self.snapshot_sender: SnapshotSender | None = None

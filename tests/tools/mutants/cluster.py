@@ -294,7 +294,7 @@ MUTANTS = (
     # ---- time -------------------------------------------------------------------------------------------
     _broker(
         "log time follows the leader's clock",
-        ("broker/replica/log_time.py", "statistics.median_low([0, *self._offsets_ms()])", "statistics.median_low([0])"),
+        ("broker/replica/log_time.py", "sorted([0, *self._offsets_ms()])", "[0]"),
     ),
     _broker(
         "a local clock jump is attributed to unresponsive members",

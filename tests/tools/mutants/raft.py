@@ -107,7 +107,7 @@ MUTANTS = (
     mutant("the match index starts at the end of the log", ("follower.py", 'self.match_index = commit_index ', 'self.match_index = self._journal.last_index ')),
     mutant("a rejection reports the end of the log", ("follower.py", 'message.prev_index, self.match_index\n', 'message.prev_index, journal.last_index\n')),
     mutant("a conflict overwrites matched entries", ("follower.py", '                if index <= self.match_index:\n', '                if index <= 1:\n'), ("follower.py", '        if prev_index <= self.match_index:\n', '        if prev_index <= 1:\n')),
-    mutant("entries of any type are accepted", ("messages.py", " or payload[0] != ENTRY_FIRST_BYTE:", ":")),
+    mutant("entries of any type are accepted", ("messages.py", " and payload[0] == ENTRY_FIRST_BYTE", "")),
     mutant("a follower accepts two leaders in one term", ("follower.py", "        elif self.leader_id != leader_id:\n", "        elif self.leader_id == '':\n")),
     # ---- a leader -----------------------------------------------------------------------------------------
     mutant("a cluster leader counts its unsynced entries", ("leader.py", "durable_index = min(progress.match_index, self._journal.durable_index)", "durable_index = progress.match_index")),
@@ -135,7 +135,7 @@ MUTANTS = (
     mutant("entries are written before their term", ("log/journal.py", "        if self.term_vote is not None:\n            self._term_store.write(*self.term_vote)\n        segment = self.segment\n        if segment is None:\n            return\n", "        segment = self.segment\n        if segment is None:\n            if self.term_vote is not None:\n                self._term_store.write(*self.term_vote)\n            return\n"), ("log/journal.py", "        segment.file.sync()\n\n\n@attrs.frozen\nclass JournalStatistics", "        segment.file.sync()\n        if self.term_vote is not None:\n            self._term_store.write(*self.term_vote)\n\n\n@attrs.frozen\nclass JournalStatistics")),
     mutant("a sync covers writes made after it started", ("log/journal.py", 'self.durable_index = job.last_index', 'self.durable_index = self.last_index')),
     mutant("truncation keeps the durable index", ("log/journal.py", "        self.durable_index = min(self.durable_index, index - 1)\n", "")),
-    mutant("the journal is never synced", ("log/journal.py", "        segment.file.append(self.data)\n        segment.file.sync()\n", "        segment.file.append(self.data)\n")),
+    mutant("the journal is never synced", ("log/journal.py", "        segment.file.sync()\n", "")),
     # ---- snapshots ----------------------------------------------------------------------------------------
     mutant("a snapshot's digest is not verified", ("snapshots.py", 'is_intact = self._digest.digest() == snapshot_id.digest', 'is_intact = True')),
     mutant("a corrupt snapshot is installed on startup", ("snapshots.py", '        if not source.is_intact():\n', '        if source is None:\n')),
@@ -153,9 +153,9 @@ MUTANTS = (
     mutant("proposals continue during leadership transfer", ("node.py", '        self._transfer.check_inactive()\n', "")),
     mutant("leadership transfer never times out", ("leadership_transfer.py", '        if now_s >= self._deadline_s:\n', '        if now_s >= self._deadline_s + 1e9:\n')),
     # ---- voter changes ----------------------------------------------------------------------------------------
-    mutant("a voter change takes effect only on commit", ("node.py", '        if not self._reload_membership():\n'
+    mutant("a voter change takes effect only on commit", ("node.py", '        if self.membership.is_current:\n'
 '            return\n', '        listed = self.journal.membership.current\n'
-'        if (listed is not None and listed.index > self.commit_queue.commit_index) or not self._reload_membership():\n'
+'        if (listed is not None and listed.index > self.commit_queue.commit_index) or self.membership.is_current:\n'
 '            return\n'), ("node.py", '            self._proposals.on_committed(commit_index)\n', '            self._proposals.on_committed(commit_index)\n'
 '            self._apply_membership()\n')),
     mutant("two voter changes overlap", ("membership/changes.py", 'if has_queued_change or self.list_index > committed_index or self.rejoining:', 'if has_queued_change and committed_index == 0:')),

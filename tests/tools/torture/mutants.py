@@ -60,7 +60,7 @@ MUTANTS = (
         (
             (
                 "tq/raft/log/journal.py",
-                "        segment.file.append(self.data)\n",
+                "        segment.write(self.data, self._disk, self.size_max)\n",
                 '        segment.file.append(globals().get("held", b""))\n        globals()["held"] = self.data\n',
             ),
         ),

@@ -602,6 +602,7 @@ def test_log_is_retained_until_follower_catches_up():
     assert harness.node._leader.get_compaction_limit(harness.now_s + 601) is None
     harness.tick()
     assert "n2" in [peer for peer, message in harness.sent_of_type(Append) if message.entries]
+    harness.wait(limits.FOLLOWER_DELAY_MS / 1000)
     assert harness.node._leader.get_compaction_limit(harness.now_s) is None
 
 

@@ -99,9 +99,27 @@ def test_trailing_voter_is_asked_for_its_vote_in_the_next_election(harness):
     assert commit(harness, "n2", "n3") == {"n2": 1, "n3": 1}
 
 
-def test_five_voters_keep_two_followers_up_to_date():
+def test_leadership_transfer_ends_the_delay(harness):
+    commit(harness, "n2")
+    harness.node.transfer_leadership("n3")
+    harness.tick()
+    assert sent_counts(harness) == {"n3": 1}
+
+
+def test_held_entries_are_not_compacted():
+    harness = ScriptedPeers(segment_bytes=100, keep_bytes=0)
+    harness.become_leader()
+    commit(harness, "n2", "n3")
+    for _ in range(5):
+        commit(harness, "n2", data=bytes(100))
+    harness.node.commit_queue.take(limits.MIB)
+    harness.node.compact(harness.journal.last_index)
+    harness.wait(DELAY_S)
+    assert sent_counts(harness) == {"n3": 5}
+
+
+def test_nothing_is_delayed_with_five_voters():
     harness = ScriptedPeers(size=5)
     harness.become_leader()
     commit(harness, *harness.peers)
-    assert commit(harness, "n2", "n3") == {"n2": 1, "n3": 1}
-    assert harness.node.commit_queue.commit_index == harness.journal.last_index
+    assert commit(harness, "n2", "n3") == dict.fromkeys(harness.peers, 1)
