@@ -10,6 +10,7 @@ from tq.bench.processes import Process, ProcessFailed, Sandbox, start_all
 
 ROOT = Path(__file__).resolve().parents[3]
 SILENT_SECONDS_MAX = 30.0
+QUIET_SECONDS = 0.2
 
 
 class Runs:
@@ -25,6 +26,11 @@ class Runs:
         if not select.select([self._pipe], [], [], SILENT_SECONDS_MAX)[0] or not process.alive:
             raise ProcessFailed(f"{process.name} exited or stopped running tasks\n{process.tail()}")
         return len(os.read(self._pipe, limit))
+
+    def discard_until_quiet(self) -> None:
+        """Discard runs until none has arrived for ``QUIET_SECONDS``."""
+        while select.select([self._pipe], [], [], QUIET_SECONDS)[0]:
+            os.read(self._pipe, 4_096)
 
     def wait(self, count: int, process: Process) -> None:
         """Wait for ``count`` more runs."""

@@ -89,9 +89,10 @@ class Testbed:
         worker = self._start_worker()
         with self._start_submitter(0) as submitter:
             runs.wait(1, worker)  # The worker has run the submitter's warm-up task, so it is ready.
+            runs.discard_until_quiet()  # A worker that was killed in the previous round can leave tasks behind.
             latencies_ms = [measure_start_latency(submitter, runs, worker) for _ in range(LATENCY_SAMPLES)]
             submitter.communicate()
-        worker.stop()
+        stop(worker)
         with self._start_submitter(SECONDS) as submitter:
             count = int(submitter.communicate()[0])
         worker = self._start_worker()
@@ -99,7 +100,7 @@ class Testbed:
         started_s = time.perf_counter()
         runs.wait(count, worker)  # The submitter's warm-up task was the one counted above.
         drain_s = time.perf_counter() - started_s
-        worker.stop()
+        stop(worker)
         return count / SECONDS, count / drain_s, statistics.median(latencies_ms)
 
     def _start_worker(self) -> Process:
@@ -119,6 +120,15 @@ class Testbed:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
         return process
+
+
+def stop(worker: Process) -> None:
+    """Stop a worker gracefully, or else kill it. Celery's graceful shutdown occasionally hangs."""
+    try:
+        worker.stop()
+    except ProcessFailed:
+        print(f"killing a worker that did not stop: {worker.argv}", file=sys.stderr)
+        worker.kill_group()
 
 
 def measure_start_latency(submitter: subprocess.Popen[str], runs: Runs, worker: Process) -> float:
