@@ -15,8 +15,8 @@ during a *tick*, a call that the node makes when there is work to do.
 - A heartbeat is an empty append at the next index. It is sent after a heartbeat interval without messages, when a read
   is waiting, and ``FOLLOWER_DELAY_MS`` after the commit index advances. Under load, the next append carries the commit
   index before that delay ends. If an append is lost, the peer rejects the next heartbeat.
-- A peer with clients answers their reads and waits from its own state. Its entries are therefore never held, and it is
-  sent a new commit index after ``COMMIT_NOTIFY_MS``.
+- A peer that has recently relayed a request has clients that read their own writes from its state. Its entries are
+  therefore not held, and it is sent a new commit index after ``COMMIT_NOTIFY_MS``.
 - A rejection resets the next index once. Rejections of appends that were sent before the reset are ignored.
 - A peer has lost data if it rejects an entry that it had acknowledged before the rejected append was sent.
 - **Linearizable reads** use ReadIndex: a heartbeat round starts after the read arrives. Once a majority has responded
@@ -240,7 +240,7 @@ class Leader:
     def next_deadline_s(self) -> float:
         """Return the earliest time at which a peer is due a heartbeat, a new commit index or its held entries.
 
-        The times are computed exactly as in ``send_heartbeats``, so that a call at the returned time does send one.
+        The times are computed exactly as in ``send_heartbeats``, so that a tick at the returned time has work to do.
         """
         due_s = math.inf
         for progress in self.progress.values():

@@ -10,8 +10,8 @@ Nothing is reported as durable until it would survive a power loss.
 - Entries are stored in segment files. When the active segment is full, a job creates the next one under a temporary
   name, syncs and renames it, and syncs the directory. All older segments are fully synced, so only the last one can
   have a torn tail.
-- The active segment is **preallocated** with zeros, a little at a time. Recovery treats them as a torn tail, so they
-  are removed before the next segment is created.
+- The active segment is **preallocated** with zeros, a little at a time. Recovery treats the zeros as a torn tail,
+  which only the last segment may have. They are therefore removed before the next segment is created.
 - At startup, records that are not known to be synced are rewritten in place and synced. After a failed sync, the page
   cache can show bytes that are not on the disk.
 - A failed write or sync is never retried. Every later operation raises StorageFailed.

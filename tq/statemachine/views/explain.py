@@ -139,7 +139,7 @@ def _explain_waiting(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is
     if task.reason == Reason.DIVERGED:
         next_try = format_duration(max(0, task.due_ms - now_ms))
         return f"paused: {facts['divergence']['message']}; it is tried again in {next_try}"
-    # The task is a promise, such as an approval, that nobody has completed yet.
+    # The task is an open promise, such as a pending approval.
     if task.reason == Reason.UNANSWERED:
         return f"waiting: this promise was created {format_duration(max(0, now_ms - task.created_ms))} ago and is not completed yet"
     # The time at which a timer resumes the task, or None if it has no timer.
