@@ -34,7 +34,8 @@ class Release:
 FIRST = Release("be9228d", 2, has_workflows=False)  # 0.1.0: store format 1, protocol 1
 SECOND = Release("25ce1269", 3, has_workflows=True)  # 0.2.0: backup format 1
 THIRD = Release("440c2742", 4, has_workflows=True, has_steps=True)  # 0.3.0: step records, the outbox table
-RELEASES = [FIRST, SECOND, THIRD]
+FOURTH = Release("98f96599", 5, has_workflows=True, has_steps=True)  # 0.4.0: checked histories, signals
+RELEASES = [FIRST, SECOND, THIRD, FOURTH]
 
 
 def unpack(directory: Path, commit: str) -> Path:
