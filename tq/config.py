@@ -388,6 +388,13 @@ class RetentionSection:
         "The oldest are purged first. Each task's payload and result use disk space.",
         validator=Between(0, 100_000_000),
     )
+    finished_keep_bytes: int = _setting(
+        0,
+        "The maximum total size of the completed, cancelled, expired and skipped tasks to keep, or 0 for no limit.",
+        "The oldest are purged first. See [what the limit counts](guarantees.md#retention-and-purging). It takes "
+        "effect once every node runs 0.5.0 or later, and then prevents a downgrade to 0.4.0.",
+        validator=Between(0, limits.FINISHED_KEEP_BYTES_MAX),
+    )
     dead_keep_ms: int = _setting(
         limits.DEAD_KEEP_MS_DEFAULT, "How long dead tasks are kept.", validator=Between(0, limits.DURATION_MS_MAX)
     )

@@ -194,6 +194,8 @@ PROMISE_MS_DEFAULT: Final = 365 * DAY_MS  # How long a promise waits to be compl
 EARLY_PROMISE_KEEP_MS: Final = 30 * DAY_MS  # Retention of a promise that is completed before a task awaits it.
 FINISHED_KEEP_MS_DEFAULT: Final = DAY_MS
 FINISHED_KEEP_TASKS_DEFAULT: Final = 1_000_000
+FINISHED_KEEP_BYTES_MAX: Final = 1 << 50
+FINISHED_TASK_OVERHEAD_BYTES: Final = 400  # What `finished_keep_bytes` counts for a task's header and index rows.
 DEAD_KEEP_MS_DEFAULT: Final = 30 * DAY_MS
 TOMBSTONE_KEEP_MS_DEFAULT: Final = DAY_MS  # Also the deduplication window for task and operation IDs.
 
