@@ -10,6 +10,7 @@ MINUTES ?= 10
 NODES ?= 1
 SEED ?=
 RUNS ?=
+ROUNDS ?=
 KIND ?=
 LINKS ?=
 HOSTS ?=
@@ -90,11 +91,11 @@ $(DOCS)/.installed: docs/site/requirements.txt
 bench: $(INSTALLED)  ## run the benchmarks and update docs/performance.md [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES) --output docs/performance.md
 
-bench-peers:  ## compare tq with other systems and update docs/performance.md [PART=tasks, steps or calls]; needs redis-server, rabbitmq-server, PostgreSQL, npm
+bench-peers:  ## compare tq with other systems and update docs/performance.md [PART=loopback, zones, tasks, steps or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
 	@$(MAKE) --no-print-directory install VENV=$(PEERS) PYTHON="$$($(PYTHON) tests/tools/peers/python.py)"
 	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement tests/tools/peers/requirements.txt
-	npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64
-	$(PEERS)/bin/python -m tests.tools.peers $(PART) --output docs/performance.md
+	$(if $(filter steps,$(or $(PART),steps)),npm install --silent --ignore-scripts --prefix $(PEERS)/npm @restatedev/restate-server-linux-x64)
+	$(PEERS)/bin/python -m tests.tools.peers $(PART) $(if $(ROUNDS),--rounds $(ROUNDS)) --output docs/performance.md
 
 torture: $(INSTALLED)  ## kill, pause and partition real brokers and workers, and verify the results [MINUTES=10] [NODES=3] [HOSTS=1] [SEED=n]
 	$(BIN)/python -m tests.tools.torture --nodes $(NODES) --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) \

@@ -209,7 +209,7 @@ def accepts_submission(client: Client, queue: str) -> bool:
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
 def test_slow_disk_loses_no_tasks(cluster: Cluster, queue: str, role: str) -> None:
-    """Each sync on one node takes 300 ms longer."""
+    """Each sync on one node takes 300 ms."""
     slow = cluster.leader() if role == "leader" else cluster.followers()[0]
     cluster.machine(slow).sync_ms = 300
     with cluster.client() as client:

@@ -12,23 +12,32 @@ from __future__ import annotations
 import mmap
 import struct
 import subprocess
+from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from tests.system.powerloss.preload import compiler, skip_reason
-from tq.bench.processes import Broker
+from tq.bench.processes import Broker, Process
 
-__all__ = ["Machine", "Machines", "skip_reason"]
+__all__ = ["Delays", "Machine", "Machines", "compile_c", "skip_reason"]
 
 SOURCE = Path(__file__).with_name("faulty.c")
 
-_FAULTS = struct.Struct("=qqqq")  # as in faulty.c: wall_offset_ms, sync_ms, full, low
+_FAULTS = struct.Struct("=6q")  # as in faulty.c: wall_offset_ms, sync_ms, full, low, slow_syncs, slow_syncs_ns
+
+
+class Delays(NamedTuple):
+    """The number of operations that were delayed, and their measured total duration."""
+
+    count: int
+    total_ns: int
 
 
 class Machine:
     """The faults of one broker's machine. Each fault can be changed at any time."""
 
     def __init__(self, control: Path) -> None:
-        control.write_bytes(_FAULTS.pack(0, 0, 0, 0))
+        control.write_bytes(bytes(_FAULTS.size))
         with control.open("r+b") as file:
             self._memory = mmap.mmap(file.fileno(), _FAULTS.size)
 
@@ -49,7 +58,7 @@ class Machine:
 
     @property
     def sync_ms(self) -> int:
-        """The delay that is added to each sync in the data directory."""
+        """The minimum duration of each sync in the data directory."""
         return self._get(1)
 
     @sync_ms.setter
@@ -74,6 +83,11 @@ class Machine:
     def is_low(self, is_low: bool) -> None:
         self._set(3, int(is_low))
 
+    @property
+    def slow_syncs(self) -> Delays:
+        """The syncs that finished while ``sync_ms`` was set."""
+        return Delays(self._get(4), self._get(5))
+
     def repair(self) -> None:
         self.wall_offset_ms = self.sync_ms = 0
         self.is_full = self.is_low = False
@@ -85,16 +99,30 @@ class Machines:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._library = folder / "faulty.so"
-        argv = [compiler(), "-shared", "-fPIC", "-O1", "-D_LARGEFILE64_SOURCE", "-o", str(self._library), str(SOURCE)]
-        compilation = subprocess.run([*argv, "-ldl"], capture_output=True, text=True, check=False)
-        assert compilation.returncode == 0, compilation.stderr
+        compile_c(SOURCE, self._library, "-shared", "-fPIC", "-D_LARGEFILE64_SOURCE", "-ldl")
 
     def under(self, broker: Broker) -> Machine:
         """Make ``broker`` run on a faulty machine from its next start, and return that machine."""
-        assert not broker.alive, f"{broker.name} is already running"
-        control = self._folder / f"{broker.name}.faults"
+        return self.under_process(broker, broker.data, {})
+
+    def under_process(self, process: Process, data: Path, detours: Mapping[int, int]) -> Machine:
+        """Make any server run on a faulty machine from its next start, and return that machine.
+
+        Disk faults affect the directory ``data``. ``detours`` maps a port to the one to connect to instead.
+        """
+        assert not process.alive, f"{process.name} is already running"
+        control = self._folder / f"{process.name}.faults"
         machine = Machine(control)
-        broker.environ.update(
-            LD_PRELOAD=str(self._library), TQ_FAULTY_CONTROL=str(control), TQ_FAULTY_FOLDER=str(broker.data)
+        process.environ.update(
+            LD_PRELOAD=str(self._library),
+            TQ_FAULTY_CONTROL=str(control),
+            TQ_FAULTY_FOLDER=str(data),
+            TQ_FAULTY_DETOURS=" ".join(f"{port}:{detour}" for port, detour in detours.items()),
         )
         return machine
+
+
+def compile_c(source: Path, output: Path, *options: str) -> None:
+    argv = [compiler(), "-O1", "-o", str(output), str(source), *options]
+    compilation = subprocess.run(argv, capture_output=True, text=True, check=False)
+    assert compilation.returncode == 0, compilation.stderr

@@ -1,24 +1,28 @@
 """Benchmarks tq against other systems in one run on one machine. Run it with ``make bench-peers``.
 
 Each system runs the same workload with the settings that suit it best. Requires redis-server, rabbitmq-server,
-PostgreSQL, Restate's server from npm, and the packages in requirements.txt.
+a C compiler, PostgreSQL, Restate's server from npm, and the packages in requirements.txt.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import shutil
 import sys
 from itertools import chain
 from pathlib import Path
 
-from tests.tools.peers import calls, tasks
+from tests.tools.peers import calls, clusters, tasks
+from tests.tools.peers.common import ROOT
 from tests.tools.peers.python import is_optimized
 from tests.tools.peers.steps import measure, restate
 from tq.bench import report
 from tq.bench.processes import interrupt_on_sigterm
 
 PARTS = {
+    "loopback": (clusters.loopback_table, "clusters on loopback", ("rabbitmq-server",)),
+    "zones": (clusters.zones_table, "clusters in zones", ("rabbitmq-server", "cc")),
     "tasks": (tasks.table, "peers", ("redis-server", "rabbitmq-server")),
     "steps": (measure.table, "peers with steps", (str(restate.PROGRAM),)),
     "calls": (calls.table, "calls", ()),
@@ -35,6 +39,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=5, help="how often to measure each system (default: 5)")
     options = parser.parse_args()
     interrupt_on_sigterm()
+    os.environ["PYTHONPATH"] = str(ROOT)  # The brokers must run this checkout, even if another tq is installed.
     selected = [PARTS[options.part]] if options.part else list(PARTS.values())
     for program in (program for _table, _mark, programs in selected for program in programs):
         if shutil.which(program) is None:

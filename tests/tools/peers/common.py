@@ -6,6 +6,7 @@ import os
 import select
 from pathlib import Path
 
+from tests.tools.peers.zones import Node, Zones
 from tq.bench.processes import Process, ProcessFailed, Sandbox, start_all
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -38,9 +39,11 @@ class Runs:
             count -= self.read_count(count, process)
 
 
-def tq(sandbox: Sandbox, count: int) -> str:
+def tq(sandbox: Sandbox, count: int, zones: Zones | None = None) -> str:
     """Start ``count`` nodes and return their addresses, with the leader's first."""
     settings = {"limits": {"disk_free_min_bytes": 0}}
     nodes = [sandbox.broker(settings)] if count == 1 else sandbox.brokers(count, settings)
+    if zones is not None:
+        zones.place([Node(node, node.data, int(node.peer_address.rpartition(":")[2])) for node in nodes])
     start_all(nodes)
     return ",".join(node.address for node in sorted(nodes, key=lambda node: not node.is_leader()))

@@ -8,6 +8,7 @@ import subprocess
 import time
 from pathlib import Path
 
+from tests.tools.peers.zones import Node, Zones
 from tq.bench.processes import Process, ProcessFailed, Sandbox, find_free_ports
 
 READY_SECONDS_MAX = 180.0
@@ -27,7 +28,7 @@ def version() -> str:
     return (_scripts() / "rabbitmq-server").resolve().parents[1].name.removeprefix("rabbitmq_server-")
 
 
-def start(sandbox: Sandbox, count: int) -> str:
+def start(sandbox: Sandbox, count: int, zones: Zones | None = None) -> str:
     """Start ``count`` nodes, and return the first one's URL once all have joined. Raises ``ProcessFailed``."""
     scripts = _scripts()
     home = sandbox.folder / "home"
@@ -67,9 +68,13 @@ def start(sandbox: Sandbox, count: int) -> str:
             "RABBITMQ_MNESIA_BASE": str(folder),
             "RABBITMQ_LOG_BASE": str(folder),
         }
-        nodes.append(sandbox.process(name, [str(scripts / "rabbitmq-server")], environ={**environ, **node_environ}))
-        nodes[-1].start()
-    _wait_joined([str(scripts / "rabbitmqctl"), "--node", names[0], "await_online_nodes", str(count)], nodes[0])
+        process = sandbox.process(name, [str(scripts / "rabbitmq-server")], environ={**environ, **node_environ})
+        nodes.append(Node(process, folder, distribution_port))
+    if zones is not None:
+        zones.place(nodes)
+    for node in nodes:
+        node.process.start()
+    _wait_joined([str(scripts / "rabbitmqctl"), "--node", names[0], "await_online_nodes", str(count)], nodes[0].process)
     return f"amqp://guest:guest@127.0.0.1:{ports[0]}/%2F"
 
 

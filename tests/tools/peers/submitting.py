@@ -1,4 +1,4 @@
-"""Submits one task per call for a given time, and prints the count.
+"""Submits one task per call for a given time, and prints the count and the fastest call's milliseconds.
 
 Run it as ``python -m tests.tools.peers.submitting MODULE SECONDS``. With 0 seconds, it submits one task for each line
 of input.
@@ -7,6 +7,7 @@ of input.
 from __future__ import annotations
 
 import importlib
+import math
 import sys
 import time
 
@@ -16,11 +17,12 @@ def main() -> None:
     submit()  # connects
     print("ready", flush=True)
     if seconds:
-        count, end = 0, time.monotonic() + seconds
-        while time.monotonic() < end:
+        count, fastest, end = 0, math.inf, time.monotonic() + seconds
+        while (started := time.monotonic()) < end:
             submit()
+            fastest = min(fastest, time.monotonic() - started)
             count += 1
-        print(count, flush=True)
+        print(count, fastest * 1000, flush=True)
     else:
         for _line in sys.stdin:
             submit()

@@ -26,6 +26,8 @@ SECONDS = 4.0
 LATENCY_SAMPLES = 200
 READY_SECONDS_MAX = 30.0
 BIN = Path(sys.executable).parent
+TQ_WORKER = [*TQ_COMMAND, "worker", "tests.tools.peers.on_tq"]
+RATIO_HEADINGS = ("Submissions", "Throughput", "Start latency (lower is better)")
 COLUMNS = {"Single submissions (tasks/s)": ",.0f", "Worker throughput (tasks/s)": ",.0f", "Start latency (ms)": ".1f"}
 
 
@@ -42,24 +44,18 @@ class Peer:
 
 def comparisons() -> list[list[Peer]]:
     """Return the groups of systems that are measured alternately. The first system of each group uses tq."""
-    tq_worker = [*TQ_COMMAND, "worker", "tests.tools.peers.on_tq"]
-    pika = [sys.executable, "-m", "tests.tools.peers.on_rabbitmq"]
     celery = [str(BIN / "celery"), "-A", "tests.tools.peers.on_celery", "worker", "-l", "ERROR", "-c", "2"]
     dramatiq = [str(BIN / "dramatiq"), "tests.tools.peers.on_dramatiq", "--processes", "2", "--threads", "4"]
     huey = [str(BIN / "huey_consumer"), "tests.tools.peers.on_huey.huey", "-w", "4"]
     rq = [str(BIN / "rq"), "worker-pool", "default", "-n", "2", "--worker-class", "rq.SimpleWorker"]
     return [
         [
-            Peer("tq, three nodes", "on_tq", tq_worker, lambda sandbox: tq(sandbox, 3)),
-            Peer("RabbitMQ, three nodes", "on_rabbitmq", pika, lambda sandbox: rabbitmq.start(sandbox, 3), ("pika",)),
-        ],
-        [
             Peer("Celery on tq", "on_celery", celery, lambda sandbox: f"tq://{tq(sandbox, 1)}"),
             Peer("Celery on Redis", "on_celery", celery, redis, ("celery",)),
             Peer("Celery on RabbitMQ", "on_celery", celery, lambda sandbox: rabbitmq.start(sandbox, 1), ("celery",)),
         ],
         [
-            Peer("tq, one node", "on_tq", tq_worker, lambda sandbox: tq(sandbox, 1)),
+            Peer("tq, one node", "on_tq", TQ_WORKER, lambda sandbox: tq(sandbox, 1)),
             Peer("Dramatiq on Redis", "on_dramatiq", dramatiq, redis, ("dramatiq",)),
             Peer("Huey on Redis", "on_huey", huey, redis, ("huey",)),
             Peer("RQ on Redis", "on_rq", rq, redis, ("rq",)),
@@ -85,6 +81,12 @@ class Testbed:
 
     def measure(self) -> tuple[float, float, float]:
         """Run one round, and return its figures in the order of ``COLUMNS``. The queue is empty again afterwards."""
+        latency_ms = self.measure_median_start_latency()
+        count, _fastest_ms = self.submit_singly()
+        return count / SECONDS, self.drain(count), latency_ms
+
+    def measure_median_start_latency(self) -> float:
+        """Return the median time from a submission until the task runs, in milliseconds."""
         runs = self._runs
         worker = self._start_worker()
         with self._start_submitter(0) as submitter:
@@ -93,15 +95,23 @@ class Testbed:
             latencies_ms = [measure_start_latency(submitter, runs, worker) for _ in range(LATENCY_SAMPLES)]
             submitter.communicate()
         stop(worker)
+        return statistics.median(latencies_ms)
+
+    def submit_singly(self) -> tuple[int, float]:
+        """Submit for ``SECONDS`` without a worker. Return the number of tasks and the fastest call's milliseconds."""
         with self._start_submitter(SECONDS) as submitter:
-            count = int(submitter.communicate()[0])
+            count, fastest_ms = submitter.communicate()[0].split()
+        return int(count), float(fastest_ms)
+
+    def drain(self, count: int) -> float:
+        """Run the ``count`` tasks from ``submit_singly`` on a new worker, and return the tasks per second."""
         worker = self._start_worker()
-        runs.wait(1, worker)
+        self._runs.wait(1, worker)
         started_s = time.perf_counter()
-        runs.wait(count, worker)  # The submitter's warm-up task was the one counted above.
+        self._runs.wait(count, worker)  # The submitter's warm-up task was the one counted above.
         drain_s = time.perf_counter() - started_s
         stop(worker)
-        return count / SECONDS, count / drain_s, statistics.median(latencies_ms)
+        return count / drain_s
 
     def _start_worker(self) -> Process:
         argv = self._peer.worker + (["--url", self._address] if self._peer.module == "on_rq" else [])
@@ -173,7 +183,7 @@ def table(only: str, round_count: int) -> Iterator[str]:
         packages.update(name for peer in others for name in peer.packages)
     yield from rounds.format_medians(results, COLUMNS)
     yield ""
-    yield from rounds.format_ratios(results, pairs, ("Submissions", "Throughput", "Start latency (lower is better)"))
+    yield from rounds.format_ratios(results, pairs, RATIO_HEADINGS)
     redis_version = output("redis-server", "--version").split()[2].removeprefix("v=")
     versions = [f"{name} {version(name)}" for name in ("tq", *sorted(packages))]
     yield ""
