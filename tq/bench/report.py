@@ -75,9 +75,10 @@ def format_json(host: HostInfo, measurements: Sequence[Measurement]) -> str:
 
 
 def get_markers(nodes: int = 1, scenario: str = "") -> tuple[str, str]:
-    """Return the begin and end markers of the table for this cluster size, or of a scenario's separate table."""
+    """Return the begin and end markers of this cluster size's main table, or of a scenario's separate table."""
     if scenario:
-        return BEGIN_SCENARIO.format(scenario=scenario), END_SCENARIO.format(scenario=scenario)
+        arguments = scenario if nodes == 1 else f"{scenario} --nodes {nodes}"
+        return BEGIN_SCENARIO.format(scenario=arguments), END_SCENARIO.format(scenario=arguments)
     return (BEGIN, END) if nodes == 1 else (BEGIN_NODES.format(nodes=nodes), END_NODES.format(nodes=nodes))
 
 

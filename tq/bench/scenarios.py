@@ -17,7 +17,7 @@ import attrs
 
 from tq import TaskSpec, limits
 from tq.bench import apply_cost as bench_apply_cost
-from tq.bench import failover, feature_costs, host_info
+from tq.bench import failover, feature_costs, host_info, steady_state
 from tq.bench.app_tasks import call
 from tq.bench.measurements import Measurement, summarize_latencies
 from tq.bench.null_listener import NullListener
@@ -46,9 +46,10 @@ BROWSED_QUEUES = 1_000
 BROWSERS_SECONDS_MAX = 10.0
 ONE_NODE_ONLY = ("apply", "features", "strangers")
 """Scenarios whose results do not depend on the cluster size."""
-SEPARATE_TABLES = ("features",)
+SEPARATE_TABLES = ("features", "steady")
 """Scenarios that have their own table in docs/performance.md."""
 APP_TASKS = "tq.bench.app_tasks"
+STEADY_RETENTION = steady_state.Retention(finished_keep_tasks=100_000, tombstone_keep_ms=3_000)
 
 
 @attrs.frozen
@@ -57,7 +58,8 @@ class Scale:
 
     Attributes:
         seconds: The duration of a submission load.
-        work_seconds: The duration of a load with workers (S5, S9).
+        work_seconds: The duration of a load with workers (S5, S9, steady).
+        retention: The settings that produce the steady state.
         feature_tasks: The number of tasks for each feature.
         kills: How often S7 kills the leader.
     """
@@ -73,6 +75,7 @@ class Scale:
     idle_seconds: float = 10.0
     kills: int = 20
     nodes: int = 1
+    retention: steady_state.Retention = STEADY_RETENTION
 
     def pick_target(self, *, single_node: float, cluster: float | None) -> float | None:
         """Return the performance target that applies to this number of nodes, or None if there is none."""
@@ -82,7 +85,7 @@ class Scale:
 FULL = Scale()
 QUICK = Scale(
     seconds=0.5, work_seconds=1.0, samples=20, backlog_tasks=2_000, memory_backlogs=(0, 1_000), drain_tasks=1_000, apply_tasks=500, feature_tasks=500,
-    idle_seconds=0.5, kills=2,
+    idle_seconds=0.5, kills=2, retention=steady_state.Retention(finished_keep_tasks=1_000, tombstone_keep_ms=200),
 )  # fmt: skip
 
 Scenario = Callable[[Scale], Iterator[Measurement]]
@@ -398,6 +401,28 @@ def measure_backlog(scale: Scale) -> Iterator[Measurement]:
     )
 
 
+def measure_steady_state(scale: Scale) -> Iterator[Measurement]:
+    """Compare an empty store with one that purges a task and expires a tombstone for each new task."""
+    with BenchCluster(scale.nodes, settings=steady_state.KEEP_EVERYTHING.settings) as cluster:
+        cluster.start_workers(WORKERS, SLOTS)
+        empty = steady_state.Load(cluster, steady_state.KEEP_EVERYTHING).measure_empty_store(scale.work_seconds)
+    with BenchCluster(scale.nodes, settings=scale.retention.settings) as cluster:
+        cluster.start_workers(WORKERS, SLOTS)
+        steady = steady_state.Load(cluster, scale.retention).measure_steady_state(scale.work_seconds)
+    yield Measurement(
+        "steady", "End-to-end throughput in the steady state", steady.per_second, "tasks/s", None, "higher",
+        steady.describe(), is_headline=True, without=empty.per_second,
+    )  # fmt: skip
+    yield Measurement(
+        "steady", "Broker CPU time per task in the steady state", steady.broker_us, "µs", None, "lower",
+        is_headline=True, without=empty.broker_us,
+    )  # fmt: skip
+    yield Measurement(
+        "steady", "Broker CPU time per task, steady state ÷ empty store", steady.broker_us / empty.broker_us, "", None,
+        "lower", is_headline=True,
+    )  # fmt: skip
+
+
 def measure_apply(scale: Scale) -> Iterator[Measurement]:
     """Measure the time per task that the state machine and the store take, without the broker, journal or network."""
     with bench_apply_cost.open_stores() as stores:
@@ -589,6 +614,6 @@ def sum_rates(loads: Sequence[LoadResult]) -> float:
 
 
 SCENARIOS: dict[str, Scenario] = {
-    "S1": measure_single_client, "S1c": measure_many_connections, "S2": measure_batches, "S3": measure_drain, "S4": measure_latency, "S5": measure_throughput, "S6": measure_memory, "S7": measure_failover, "S9": measure_backlog,
+    "S1": measure_single_client, "S1c": measure_many_connections, "S2": measure_batches, "S3": measure_drain, "S4": measure_latency, "S5": measure_throughput, "S6": measure_memory, "S7": measure_failover, "S9": measure_backlog, "steady": measure_steady_state,
     "tls": measure_tls, "strangers": measure_connection_flood, "browsers": measure_web_ui_load, "apply": measure_apply, "features": measure_features, "idle": measure_idle,
 }  # fmt: skip

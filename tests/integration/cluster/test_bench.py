@@ -65,6 +65,12 @@ def test_throughput_benchmark() -> None:
     assert all(line.value is not None and line.value > 0 for line in lines)
 
 
+def test_steady_state_benchmark() -> None:
+    throughput, cpu, ratio = scenarios.measure_steady_state(TINY)
+    assert min(throughput.value, throughput.without, cpu.value, cpu.without) > 0
+    assert ratio.value == cpu.value / cpu.without
+
+
 def test_tls_benchmark() -> None:
     lines = list(scenarios.measure_tls(TINY))
     assert len(lines) == 3
