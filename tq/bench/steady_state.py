@@ -19,9 +19,11 @@ from tq.bench import host_info
 from tq.bench.processes import ProcessFailed, Settings
 from tq.bench.tasks import NOOP
 from tq.bench.testbed import BenchCluster
+from tq.errors import NotFound
 
 BATCH: Final = 100
 BATCHES_PER_SAMPLE: Final = 10
+"""After this many batches, the load reads the counters and picks a task whose tombstone it will watch."""
 BACKLOG_MAX: Final = 4_000
 """The load pauses while more tasks than this are waiting for a worker, a purge or their tombstone's expiry."""
 EXPIRY_GRACE_SECONDS: Final = 1.0
@@ -89,6 +91,8 @@ class Load:
         self._submitted = 0
         self._recent: deque[Progress] = deque()  # The readings whose newest tombstones need not have expired yet.
         self._due_tombstones = 0
+        self._watched: deque[tuple[int, str]] = deque()  # The number and ID of the last task of each sample.
+        self._expired = 0
 
     def measure_empty_store(self, seconds: float) -> Progress:
         """Return the progress during ``seconds``, on a cluster that purges nothing."""
@@ -114,8 +118,9 @@ class Load:
                 time.sleep(POLL_SECONDS)
                 continue
             for _ in range(BATCHES_PER_SAMPLE):
-                self._cluster.client.submit_many([TaskSpec(NOOP, _PAYLOAD) for _ in range(BATCH)])
+                tasks = self._cluster.client.submit_many([TaskSpec(NOOP, _PAYLOAD) for _ in range(BATCH)])
                 self._submitted += BATCH
+            self._watched.append((self._submitted, tasks[-1].id))
 
     def _count_backlog(self, total: Progress) -> int:
         """Record a reading, and return the largest backlog: unfinished tasks, overdue purges or overdue tombstones."""
@@ -134,6 +139,16 @@ class Load:
         events: Counter[str] = Counter()
         for _queue, event, count in stats["events"]:
             events[event] += count
-        expired = events["purged"] - stats["store"]["rows"]["tombstones"]
+        # The broker does not count expired tombstones. They expire in order, so the watched ones show how many have.
+        while self._watched and self._watched[0][0] <= events["purged"] and self._has_expired(self._watched[0][1]):
+            self._expired = self._watched.popleft()[0]
         cpu_seconds = host_info.read_cpu_seconds(self._cluster.broker.pid)
-        return Progress(time.monotonic(), cpu_seconds, events["completed"], events["purged"], expired)
+        return Progress(time.monotonic(), cpu_seconds, events["completed"], events["purged"], self._expired)
+
+    def _has_expired(self, id: str) -> bool:
+        """Return whether neither a task nor a tombstone has this ID."""
+        try:
+            self._cluster.client.get(id, parts=0)
+        except NotFound as error:
+            return not error.detail.get("purged")
+        return False

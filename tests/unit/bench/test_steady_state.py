@@ -7,6 +7,7 @@ import pytest
 from tq.bench import steady_state
 from tq.bench.processes import ProcessFailed
 from tq.bench.steady_state import Load, Retention
+from tq.errors import NotFound
 
 RETENTION = Retention(finished_keep_tasks=5_000, tombstone_keep_ms=1_000)
 
@@ -29,10 +30,15 @@ class SlowCleaner:
     def submit_many(self, specs):
         self.completed += len(specs)
         self.sleep(len(specs) / 10_000)
+        return [SimpleNamespace(id=self.completed)]
+
+    def get(self, id, parts):
+        if id <= self.purged:
+            raise NotFound("no such task", detail={"purged": id > self.expired})
 
     def stats(self):
         events = [["default", "completed", self.completed], ["default", "purged", round(self.purged)]]
-        return {"events": events, "store": {"rows": {"tombstones": round(self.purged - self.expired)}}}
+        return {"events": events}
 
 
 def measure(monkeypatch, purge_rate, expiry_rate):
