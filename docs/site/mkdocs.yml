@@ -35,6 +35,7 @@ nav:
           - docs/examples/durable_tasks/README.md
   - Operations:
       - docs/deployment.md
+      - docs/sizing.md
       - docs/security.md
       - docs/monitoring.md
       - docs/backup.md

@@ -24,6 +24,7 @@ REAL_TIME = [
     "tests/integration/celery_guide/*",
     "tests/integration/cluster/*",
     "tests/system/deploy/*",
+    "tests/tools/sizing.py",
     "tests/tools/soak/*",
     "tests/tools/torture/*",
     "tests/system/powerloss/*",
