@@ -183,7 +183,8 @@ JOURNAL_TAIL_BYTES_MAX: Final = 8 * MIB  # Payloads cached in memory, in additio
 
 # ---- Store -------------------------------------------------------------------------------------------
 CHECKPOINT_MS_DEFAULT: Final = 100
-CHECKPOINT_DIRTY_BYTES_MAX: Final = 32 * MIB  # More unsynced data triggers an early checkpoint.
+CHECKPOINT_DIRTY_BYTES: Final = 8 * MIB  # More changes start an early checkpoint, which keeps each commit short.
+CHECKPOINT_DIRTY_BYTES_MAX: Final = 64 * MIB  # With more changes, applying waits for the checkpoint in progress.
 DISK_FREE_BYTES_MIN_DEFAULT: Final = 512 * MIB
 MAP_BYTES_INITIAL: Final = 256 * MIB
 MAP_HEADROOM_BYTES: Final = 128 * MIB
@@ -282,5 +283,5 @@ assert ENTRY_BYTES_MAX < PROPOSER_QUEUE_BYTES_MAX
 assert ENTRY_BYTES_MAX < RAFT_PROPOSALS_BYTES_MAX
 assert 2 * PEER_BATCH_BYTES <= PEER_INFLIGHT_BYTES_MAX
 assert HEARTBEAT_MS_DEFAULT * 2 <= LEASE_MS_DEFAULT
-assert CHECKPOINT_DIRTY_BYTES_MAX < MAP_HEADROOM_BYTES < MAP_BYTES_INITIAL
+assert CHECKPOINT_DIRTY_BYTES < CHECKPOINT_DIRTY_BYTES_MAX < MAP_HEADROOM_BYTES < MAP_BYTES_INITIAL
 assert BACKOFF_BASE_MS_DEFAULT <= BACKOFF_CAP_MS_DEFAULT <= DURATION_MS_MAX < TIME_MS_MAX

@@ -348,6 +348,7 @@ class BrokerProcess:
             if self.peers is not None:
                 self.peers.attach(node, broker)
                 stack.callback(self.peers.detach)
+            stack.callback(broker.replica.applier.close)
             stack.callback(broker.replica.snapshots.close)
             stack.callback(broker.authenticator.password_checker.close)
             stack.callback(broker.replica.backups.close)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import sys
 from typing import Final
 
+import attrs
 import lmdb
 import lmdb.verify
 
-from tq.errors import DataDamaged, StorageFailed
+from tq.errors import DataDamaged, StorageFailed, Unsupported
 from tq.store.store import READERS_MAX, STORE_FORMAT, STORE_FORMAT_KEY
 from tq.store.tables import Table
-from tq.system import RealDisk, RealFile
+from tq.system import File, RealDisk, RealFile
 
 FILE_NAME: Final = "data.mdb"
 LOCK_NAME: Final = "lock.mdb"
@@ -20,12 +21,14 @@ INTAKE_SUFFIX: Final = ".next"
 MAP_GROWTH_BYTES_MAX: Final = 16 << 30  # the map doubles, but grows by at most this much at a time
 READERS_FOREIGN_MAX: Final = 16  # reader slots for other processes, such as `python -m lmdb copy`
 
-# The fields of meta pages 0 and 1 that determine the file's length (LMDB 0.9, data version 1).
-META_BYTES: Final = 152
-META_MAGIC_AT: Final = slice(16, 20)
-META_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, sys.byteorder)
-META_PAGE_SIZE_AT: Final = slice(40, 44)
-META_LAST_PAGE_AT: Final = slice(136, 144)
+# The layout of the headers in pages 0 and 1 (LMDB 0.9, data version 1). ``check_header_layout`` verifies it.
+HEADER_OFFSET: Final = 16
+HEADER_BYTES: Final = 136
+_MAGIC_AT: Final = slice(0, 4)
+_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, sys.byteorder)
+_PAGE_SIZE_AT: Final = slice(24, 28)
+_LAST_PAGE_AT: Final = slice(120, 128)
+_COMMIT_ID_AT: Final = slice(128, 136)
 
 CORRUPTION_ERRORS: Final = (
     lmdb.CorruptedError,
@@ -38,12 +41,53 @@ CORRUPTION_ERRORS: Final = (
 )
 
 
+@attrs.frozen
+class Header:
+    """One of the two descriptions of a commit at the start of an LMDB file, with its position in the file."""
+
+    offset: int
+    fields: bytes
+
+    @property
+    def page_bytes(self) -> int:
+        return int.from_bytes(self.fields[_PAGE_SIZE_AT], sys.byteorder)
+
+    @property
+    def last_page(self) -> int:
+        return int.from_bytes(self.fields[_LAST_PAGE_AT], sys.byteorder)
+
+    @property
+    def commit_id(self) -> int:
+        return int.from_bytes(self.fields[_COMMIT_ID_AT], sys.byteorder)
+
+
+def read_headers(file: File, path: str) -> tuple[Header, Header]:
+    """Return the older and the newer header. Raises DataDamaged if either is invalid."""
+    first = Header(HEADER_OFFSET, file.read(HEADER_OFFSET, HEADER_BYTES))
+    second_offset = first.page_bytes + HEADER_OFFSET
+    second = Header(second_offset, file.read(second_offset, HEADER_BYTES))
+    if any(len(header.fields) < HEADER_BYTES or header.fields[_MAGIC_AT] != _MAGIC for header in (first, second)):
+        raise build_corruption_error(path, "the file has no valid LMDB header")
+    return (first, second) if first.commit_id <= second.commit_id else (second, first)
+
+
+def check_header_layout(file: File, path: str, environment: lmdb.Environment) -> None:
+    """Raise Unsupported unless ``Header`` reads the same values from the file as LMDB does."""
+    _older, newer = read_headers(file, path)
+    info = environment.info()
+    if (newer.commit_id, newer.last_page) != (info["last_txnid"], info["last_pgno"]):
+        raise Unsupported(
+            f"cannot open the store {path}: this build of the lmdb package has an unknown file layout. Run tq on a "
+            "64-bit system, with an lmdb package from PyPI"
+        )
+
+
 def table_name(table: Table) -> bytes:
     return table.name.lower().encode()
 
 
-def open_environment(real_directory: str, map_bytes: int) -> lmdb.Environment:
-    """Open the LMDB database in a directory, with the sync settings that keep commits intact after a power loss.
+def open_environment(real_directory: str, map_bytes: int, *, sync: bool = True) -> lmdb.Environment:
+    """Open the LMDB database in a directory. Without ``sync``, the caller makes commits durable (``lmdb_sync.py``).
 
     ``real_directory`` is a path in the operating system's file system. ``map_bytes`` is the size of the memory map,
     which limits the size of the database. ``lib_version=0`` selects the 0.9 series of LMDB.
@@ -54,8 +98,8 @@ def open_environment(real_directory: str, map_bytes: int) -> lmdb.Environment:
         map_size=map_bytes,
         max_dbs=len(Table),
         max_readers=READERS_MAX + READERS_FOREIGN_MAX,
-        sync=True,
-        metasync=True,
+        sync=sync,
+        metasync=sync,
         writemap=False,
         lib_version=0,
     )
@@ -99,13 +143,7 @@ def extend_file(file: RealFile, path: str) -> None:
     use, or if the declared length is implausibly large.
     """
     size = file.size()
-    head = file.read(0, META_BYTES)
-    page_bytes = int.from_bytes(head[META_PAGE_SIZE_AT], sys.byteorder)
-    metas = [head, file.read(page_bytes, META_BYTES)]
-    if any(len(meta) < META_BYTES or meta[META_MAGIC_AT] != META_MAGIC for meta in metas):
-        raise build_corruption_error(path, "the file has no valid LMDB header")
-    last_page = max(int.from_bytes(meta[META_LAST_PAGE_AT], sys.byteorder) for meta in metas)
-    required_bytes = (last_page + 1) * page_bytes
+    required_bytes = max((header.last_page + 1) * header.page_bytes for header in read_headers(file, path))
     if required_bytes <= size:
         return
     problem = find_structure_problem(path)

@@ -1,9 +1,9 @@
 """The on-disk store: one LMDB environment with one named database per table.
 
-LMDB is copy-on-write. A commit writes the changed pages to free locations, syncs them, and then writes and syncs one of
-two meta pages. After a power loss, the file therefore contains a complete commit. That requires syncing to be on and
-``writemap`` to be off, so neither is configurable. This module handles what LMDB does not:
+LMDB is copy-on-write, so a commit leaves the previous one intact. That requires ``writemap`` to be off. This module
+handles what LMDB does not:
 
+- Commits are synced outside LMDB, so that the event loop does not wait for the disk (``lmdb_sync.py``).
 - LMDB never syncs the directory, and cannot open an environment whose creation was interrupted. A new store is
   therefore created under another name, synced and renamed. Every open syncs the file and directory before it reports a
   checkpoint, because the previous process may have died between a write and its sync.
@@ -31,18 +31,19 @@ Rejected alternatives:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import Any, Final, NoReturn
 
 import lmdb
 
-from tq import limits, portability
+from tq import limits
 from tq.errors import Backpressure, DataDamaged, StorageFailed, Unsupported
-from tq.store import lmdb_copy, lmdb_file
+from tq.store import lmdb_copy, lmdb_file, lmdb_sync
 from tq.store.keys import prefix_end
 from tq.store.lmdb_copy import LmdbCopy
 from tq.store.lmdb_intake import LmdbIntake
+from tq.store.lmdb_sync import CommitSync
 from tq.store.store import (
     APPLIED_INDEX,
     LOCAL_PREFIX,
@@ -245,6 +246,9 @@ class LmdbStore:
         self._open_copies: list[LmdbCopy] = []  # The copies in progress, for snapshots and backups.
         self._aborted_copy_count = 0  # How many copies the store has aborted, for the statistics.
         self._next_reader_check_ms = 0  # When to release the LMDB reader slots of killed processes next.
+        self._sync: CommitSync | None = None  # The sync of the checkpoint in progress.
+        self._commit_ms = 0.0
+        self._sync_latency_ms = 0.0
         self._checkpoints = 0
         self._checkpoint_ms_last = 0.0
         self._checkpoint_ms_max = 0.0
@@ -287,17 +291,21 @@ class LmdbStore:
                 lmdb_file.create_store(disk, directory, self._map_bytes)
             disk.sync_directory()
             file = lmdb_file.open_file(disk, f"{directory}/{lmdb_file.FILE_NAME}")
+            lmdb_sync.revert_unsynced_commit(disk, directory, file, *lmdb_file.read_headers(file, path))
             # LMDB maps the file into memory. If the file were shorter than its header declares, a read could cause
             # SIGBUS.
             lmdb_file.extend_file(file, path)
-            environment = lmdb_file.open_environment(disk.real_path(directory), self._map_bytes)
-            environment.sync(True)
+            file.sync()
+            lmdb_sync.forget_synced_header(disk, directory)
+            self._has_synced_header = False
+            environment = lmdb_file.open_environment(disk.real_path(directory), self._map_bytes, sync=False)
+            lmdb_file.check_header_layout(file, path, environment)
             self._environment, self._file = environment, file
             self._page_bytes: int = environment.stat()["psize"]
             self._databases = [environment.open_db(lmdb_file.table_name(table), create=False) for table in Table]
             self._begin()
             self._check_format()
-            self._index = unpack_index(self._txn.get(Table.META, APPLIED_INDEX))
+            self._checkpointed_index = self._index = unpack_index(self._txn.get(Table.META, APPLIED_INDEX))
             self._ensure_capacity()
         except (lmdb.Error, OSError, DataDamaged, StorageFailed, Unsupported) as error:
             self._closed = True
@@ -317,7 +325,15 @@ class LmdbStore:
 
     @property
     def checkpointed_index(self) -> int:
+        return self._checkpointed_index
+
+    @property
+    def committed_index(self) -> int:
         return self._index
+
+    @property
+    def sync_latency_ms(self) -> float:
+        return self._sync_latency_ms
 
     @property
     def dirty_bytes(self) -> int:
@@ -325,46 +341,71 @@ class LmdbStore:
         return self._txn.dirty_bytes
 
     def checkpoint(self, applied_index: int) -> None:
-        """Durably commit all changes together with ``applied_index``, the last applied log entry, and begin a new
-        transaction.
+        self.end_checkpoint()
+        while self.begin_checkpoint(applied_index) is not None:
+            self.end_checkpoint()
 
-        Snapshot copies that have exceeded their time limit are aborted first. Raises StoreFull if the memory map must
-        grow, and StorageFailed if the disk is full or broken.
-        """
+    def begin_checkpoint(self, applied_index: int) -> Callable[[], None] | None:
+        """Commit all changes and return the sync job. Copies that have exceeded their time limit are aborted first."""
         if applied_index < self._index:
             raise AssertionError(f"the applied index decreased from {self._index} to {applied_index}")
+        assert self._sync is None, "another checkpoint is in progress"
         self._check_open()
         self._abort_copies(until_ms=self._clock.monotonic_ms())
         self._clear_stale_readers()
         if applied_index == self._index and not self._txn.dirty_bytes:
-            return
+            return None
+        # A commit is safe only once recovery can identify its predecessor, which the first sync job ensures.
+        if self._has_synced_header:
+            self._commit(applied_index)
+        try:
+            _older, newest = lmdb_file.read_headers(self._file, self._path)
+        except OSError as error:
+            raise self._record_checkpoint_failure(applied_index, error) from error
+        self._sync = CommitSync(self._disk, self._directory, self._file, newest, self._clock)
+        return self._sync.run
+
+    def _commit(self, applied_index: int) -> None:
         self._txn.put(Table.META, APPLIED_INDEX, pack_index(applied_index))
         start_s = self._clock.monotonic_s()
         try:
             self._inner.commit()
-            # LMDB syncs the data pages with F_FULLFSYNC, but writes the page that commits them with O_DSYNC. On macOS,
-            # that leaves the page in the drive's cache, while the caller may go on to delete the log entries.
-            if portability.IS_MACOS:
-                self._environment.sync(True)
         except lmdb.MapFullError as error:
             # The failed commit has ended the transaction, so begin a new one.
             self._begin()
             raise StoreFull from error
         except lmdb.Error as error:
-            is_disk_full = self._disk.free_bytes() < limits.MIB  # LMDB reports a short write as an I/O error
-            reason = "the disk is full" if is_disk_full else error
-            raise self._record_failure(
-                StorageFailed(f"cannot write the checkpoint at index {applied_index} to {self._path}: {reason}")
-            ) from error
+            raise self._record_checkpoint_failure(applied_index, error) from error
         self._index = applied_index
-        self._checkpoints += 1
-        self._checkpoint_ms_last = (self._clock.monotonic_s() - start_s) * 1000
-        self._checkpoint_ms_max = max(self._checkpoint_ms_max, self._checkpoint_ms_last)
+        self._commit_ms = (self._clock.monotonic_s() - start_s) * 1000
         self._begin()
         self._ensure_capacity()
 
+    def end_checkpoint(self) -> None:
+        sync = self._sync
+        if sync is None:
+            return
+        sync.run()
+        self._sync = None
+        if sync.error is not None:
+            raise self._record_checkpoint_failure(self._index, sync.error) from sync.error
+        self._sync_latency_ms = sync.latency_ms
+        if self._has_synced_header:
+            self._checkpointed_index = self._index
+            self._checkpoints += 1
+            self._checkpoint_ms_last = self._commit_ms + sync.duration_ms
+            self._checkpoint_ms_max = max(self._checkpoint_ms_max, self._checkpoint_ms_last)
+        self._has_synced_header = True
+
+    def _record_checkpoint_failure(self, index: int, error: lmdb.Error | OSError) -> DataDamaged | StorageFailed:
+        is_disk_full = self._disk.free_bytes() < limits.MIB  # LMDB reports a short write as an I/O error
+        reason = "the disk is full" if is_disk_full else error
+        return self._record_failure(
+            StorageFailed(f"cannot write the checkpoint at index {index} to {self._path}: {reason}")
+        )
+
     def rollback(self) -> None:
-        """Discard all changes since the last checkpoint. Snapshot copies in progress are aborted."""
+        """Discard all changes since the last commit. Snapshot copies in progress are aborted."""
         self._check_open()
         # Aborting the write transaction would block until the copies have finished.
         self._abort_copies(until_ms=None)
@@ -380,7 +421,7 @@ class LmdbStore:
         self._resize(map_bytes + min(map_bytes, MAP_GROWTH_BYTES_MAX))
 
     def copy(self, limit_ms: int) -> LmdbCopy:
-        """Start a copy of the last checkpoint, for a snapshot or a backup. The caller reads and closes it.
+        """Start a copy of the last commit, for a snapshot or a backup. The caller reads and closes it.
 
         The copy holds a read transaction, which keeps LMDB from reusing pages. The first checkpoint after ``limit_ms``
         therefore aborts it. Raises Backpressure if too many copies are open.
@@ -428,11 +469,8 @@ class LmdbStore:
         """
         assert isinstance(intake, LmdbIntake)
         self._check_open()
-        self._abort_copies(until_ms=None)
-        self._inner.abort()
-        self._environment.close()
-        self._file.close()
-        self._closed = True  # stays set if the replacement fails
+        self.end_checkpoint()
+        self.close()
         try:
             intake.move_into(self._directory)
         except OSError as error:
@@ -456,7 +494,7 @@ class LmdbStore:
             used_bytes=pages * self._page_bytes,
             dirty_bytes=self._txn.dirty_bytes,
             rows={table.name.lower(): stat["entries"] for table, stat in zip(Table, stats, strict=True)},
-            checkpointed_index=self._index,
+            checkpointed_index=self._checkpointed_index,
             checkpoints=self._checkpoints,
             checkpoint_ms_last=self._checkpoint_ms_last,
             checkpoint_ms_max=self._checkpoint_ms_max,
@@ -465,16 +503,24 @@ class LmdbStore:
         )
 
     def close(self) -> None:
-        """Discard the changes since the last checkpoint, abort any copies, and close the database. This may be called
-        twice.
+        """Finish a checkpoint in progress, discard later changes, abort any copies, and close the database.
+
+        This may be called twice. Raises StorageFailed if that checkpoint fails.
         """
         if self._closed:
             return
         self._closed = True
-        self._abort_copies(until_ms=None)
-        self._inner.abort()
-        self._environment.close()
-        self._file.close()
+        try:
+            self.end_checkpoint()
+            if self._has_synced_header and self._failure is None:
+                lmdb_sync.forget_synced_header(self._disk, self._directory)
+        except OSError as error:
+            raise StorageFailed(f"cannot close the store {self._path}: {error.strerror}") from error
+        finally:
+            self._abort_copies(until_ms=None)
+            self._inner.abort()
+            self._environment.close()
+            self._file.close()
 
     # ---- internals --------------------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
 Each table is a dictionary with a sorted list of its keys. The list is updated only when the table is scanned, so a row
 that is added and deleted between two scans never reaches it. An undo log keeps the previous value of each key that has
-changed since the last checkpoint.
+changed since the last commit. That commit's own undo log is kept until it is synced, for simulated power losses.
 """
 
 from __future__ import annotations
@@ -342,7 +342,8 @@ class MemoryStore:
         self._txn = MemoryTxn(self._tables)
         self._crash_point = crash_point  # Called before and after a checkpoint, where a test may simulate a power loss.
         self._clock = clock  # Enforces the time limit of copies. Without a clock, they never expire.
-        self._checkpointed_index = 0
+        self._checkpointed_index = self._committed_index = 0
+        self._unsynced_undo: list[dict[bytes, bytes | None]] | None = None  # The undo logs of an unsynced commit.
         self._checkpoints = 0
         self._open_copies: list[MemoryCopy] = []  # The copies in progress, for snapshots and backups.
         self._aborted_copy_count = 0  # How many copies the store has aborted, for the statistics.
@@ -366,38 +367,55 @@ class MemoryStore:
         return self._checkpointed_index
 
     @property
+    def committed_index(self) -> int:
+        return self._committed_index
+
+    @property
+    def sync_latency_ms(self) -> float:
+        return 0.0
+
+    @property
     def dirty_bytes(self) -> int:
         return self._txn.dirty_bytes
 
     def checkpoint(self, applied_index: int) -> None:
-        """Make the current state, at log entry ``applied_index``, the one that survives a rollback or a simulated power
-        loss.
+        self.end_checkpoint()
+        self.begin_checkpoint(applied_index)
+        self.end_checkpoint()
 
-        Tests can inject a crash just before or after the commit, or make the checkpoint fail.
-        """
-        if applied_index < self._checkpointed_index:
-            raise AssertionError(f"the applied index decreased from {self._checkpointed_index} to {applied_index}")
+    def begin_checkpoint(self, applied_index: int) -> Callable[[], None] | None:
+        """Commit the current state, so that it survives a rollback. The returned job has nothing to do."""
+        if applied_index < self._committed_index:
+            raise AssertionError(f"the applied index decreased from {self._committed_index} to {applied_index}")
+        assert self._unsynced_undo is None, "another checkpoint is in progress"
         self._check_open()
         self._abort_expired_copies()
-        if applied_index == self._checkpointed_index and not self._txn.dirty_bytes:
-            return
+        if applied_index == self._committed_index and not self._txn.dirty_bytes:
+            return None
         self._txn.put(Table.META, APPLIED_INDEX, pack_index(applied_index))
+        self._unsynced_undo = [rows.undo for rows in self._tables]
+        self._commit()
+        self._committed_index = applied_index
+        return lambda: None
+
+    def end_checkpoint(self) -> None:
+        """Make the last commit survive a power loss. Tests can inject a crash just before or after, or a failure."""
+        if self._unsynced_undo is None:
+            return
         if self._crash_point is not None:
             self._crash_point()
         if self._should_fail_checkpoint:
             self._failed = True
             self._txn.set_tables(_FailedTables())
             raise StorageFailed("the checkpoint failed because a test injected a fault")
-        self._commit()
-        self._checkpointed_index = applied_index
+        self._unsynced_undo, self._checkpointed_index = None, self._committed_index
         self._checkpoints += 1
         if self._crash_point is not None:
             self._crash_point()
 
     def _commit(self) -> None:
-        """Make the current state the checkpoint by clearing the undo logs."""
         for rows in self._tables:
-            rows.undo.clear()
+            rows.undo = {}
         self._txn.dirty_bytes = 0
 
     def rollback(self) -> None:
@@ -420,7 +438,7 @@ class MemoryStore:
         self._abort_all_copies()
 
     def copy(self, limit_ms: int) -> MemoryCopy:
-        """Start a copy of the last checkpoint, for a snapshot or a backup. The caller reads and closes it.
+        """Start a copy of the last commit, for a snapshot or a backup. The caller reads and closes it.
 
         If the store has a clock, the first checkpoint after ``limit_ms`` aborts the copy. Raises Backpressure if too
         many copies are open.
@@ -433,7 +451,7 @@ class MemoryStore:
         deadline_ms = None if self._clock is None else self._clock.monotonic_ms() + limit_ms
         copy = MemoryCopy(
             [_Rows(rows.copy_checkpoint()) for rows in self._tables],
-            self._checkpointed_index,
+            self._committed_index,
             deadline_ms,
             self._forget_copy,
         )
@@ -459,11 +477,12 @@ class MemoryStore:
         assert isinstance(intake, MemoryIntake)
         assert intake.state is not None, "the snapshot must be finished before it is installed"
         self._check_open()
+        self.end_checkpoint()
         self._abort_all_copies()
         if self._crash_point is not None:
             self._crash_point()
         self._tables[:] = intake.state.tables
-        self._checkpointed_index = intake.state.checkpointed_index
+        self._checkpointed_index = self._committed_index = intake.state.checkpointed_index
         self._commit()
         intake.drop()
         if self._crash_point is not None:
@@ -522,6 +541,11 @@ class MemoryStore:
         """Simulate a power loss and a restart, which leave only the last checkpoint."""
         self._abort_all_copies()
         self._discard_changes()
+        if self._unsynced_undo is not None:
+            for rows, undo in zip(self._tables, self._unsynced_undo, strict=True):
+                rows.undo = undo
+            self._discard_changes()
+            self._unsynced_undo, self._committed_index = None, self._checkpointed_index
         # A failed checkpoint replaces the transaction's tables with ones that raise. Restore the real ones.
         self._txn.set_tables(self._tables)
         self._should_fail_checkpoint = self._failed = self._closed = False

@@ -5,17 +5,21 @@ stays open across many entries, and its changes are immediately visible to its t
 durable together with the index of the last applied entry. A restart applies the journal again from there. The store may
 therefore lose any changes after its last checkpoint, but nothing else, and no response waits for a checkpoint.
 
+A checkpoint has two parts. Its **commit** ends the transaction without waiting for the disk, and its **sync** can then
+run on another thread. Only one checkpoint is in progress at a time.
+
 - ``store.txn`` is the same object for the store's lifetime. Checkpoints and rollbacks replace the underlying
   transaction.
 - All calls come from one thread, except where a copy or an intake states otherwise.
 - After ``StoreFull``, the transaction is unusable. The caller must call ``rollback()`` and ``grow()``, and then reapply
-  the entries after ``checkpointed_index``. ``StorageFailed`` and ``DataDamaged`` close the store permanently.
-- A copy contains the last checkpoint. It prevents pages from being reused, so it has a time limit. Growth or a rollback
+  the entries after ``committed_index``. ``StorageFailed`` and ``DataDamaged`` close the store permanently.
+- A copy contains the last commit. It prevents pages from being reused, so it has a time limit. Growth or a rollback
   can abort it earlier. Its ``read`` then raises ``CopyAborted``, and the caller starts another copy.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from attrs import frozen
@@ -124,14 +128,26 @@ class Store(Protocol):
         ...
 
     @property
+    def committed_index(self) -> int:
+        """The last log entry in the last commit. It is above ``checkpointed_index`` until that commit is synced."""
+        ...
+
+    @property
     def dirty_bytes(self) -> int:
         """An estimate of how much the next checkpoint must write."""
         ...
 
-    def checkpoint(self, applied_index: int) -> None:
-        """Make all changes durable together with ``applied_index``, which must not decrease.
+    @property
+    def sync_latency_ms(self) -> float:
+        """How long the disk took to sync a small write during the last checkpoint."""
+        ...
 
-        Nothing is written if nothing has changed. The memory map grows if its headroom is low.
+    def begin_checkpoint(self, applied_index: int) -> Callable[[], None] | None:
+        """Commit all changes together with ``applied_index``, which must not decrease, and return the sync job.
+
+        Any thread may run the job. Call ``end_checkpoint`` before beginning another checkpoint. The result is None if
+        nothing has changed. The first checkpoint after opening may only prepare the store and commit nothing. The
+        memory map grows if its headroom is low.
 
         Raises:
             StoreFull: the map is full.
@@ -139,8 +155,19 @@ class Store(Protocol):
         """
         ...
 
+    def end_checkpoint(self) -> None:
+        """Finish the checkpoint in progress, if any. This blocks unless its job has already run.
+
+        Raises StorageFailed if the sync failed, and the node must then stop.
+        """
+        ...
+
+    def checkpoint(self, applied_index: int) -> None:
+        """Make all changes durable on the calling thread. Raises the same errors as ``begin_checkpoint``."""
+        ...
+
     def rollback(self) -> None:
-        """Discard every change since the last checkpoint. This may abort running copies."""
+        """Discard every change since the last commit. This may abort running copies."""
         ...
 
     def grow(self) -> None:
@@ -148,7 +175,7 @@ class Store(Protocol):
         ...
 
     def copy(self, limit_ms: int) -> StoreCopy:
-        """Start a copy of the last checkpoint, for a snapshot or a backup. The caller reads the copy and must close it.
+        """Start a copy of the last commit, for a snapshot or a backup. The caller reads the copy and must close it.
 
         The store may abort a copy that takes longer than ``limit_ms``. Raises Backpressure if ``READERS_MAX`` copies
         are already open.

@@ -55,12 +55,16 @@ def test_acknowledged_writes_survive_power_loss(recording: list[Call]) -> None:
     assert report.points > 20
 
 
+def is_header_write(call: Call) -> bool:
+    return isinstance(call, Write) and call.path == "store/data.mdb" and call.offset < 2 * 4096
+
+
 def kill_points(calls: list[Call]) -> list[int]:
     """Return the riskiest calls: the rename of the new store, a commit's meta page, a new segment, and random ones."""
-    meta = [n for n, call in enumerate(calls) if isinstance(call, Write) and call.is_synced]
+    meta = [n for n, call in enumerate(calls) if is_header_write(call)]
     renames = [n for n, call in enumerate(calls) if isinstance(call, Rename)]
     store = next(n for n in renames if calls[n] == Rename("store.new", "store"))
-    return [store, meta[-1], renames[len(renames) // 2], *SeededRandom(SEED).bytes(20 if LONG else 1)]
+    return [store, meta[-1], meta[-1] + 2, renames[len(renames) // 2], *SeededRandom(SEED).bytes(20 if LONG else 1)]
 
 
 @pytest.mark.timeout(600)
@@ -80,26 +84,7 @@ def test_power_loss_after_restart_of_killed_process(recording: list[Call]) -> No
     print("\n".join(report.lines()))
 
 
-def test_store_syncs_data_pages_before_meta_page(recording: list[Call]) -> None:
-    """A commit writes data pages, syncs them, and then writes one meta page synchronously."""
-    commits = 0
-    unsynced = 0
-    for call in recording:
-        if isinstance(call, Write) and call.path.endswith("data.mdb"):
-            if call.is_synced:
-                assert call.offset is not None
-                assert call.offset // 4096 in (0, 1)
-                assert len(call.data) <= 512
-                assert unsynced == 0, "a meta page was written before the pages that it refers to were synced"
-                commits += 1
-            else:
-                unsynced += 1
-        elif isinstance(call, Sync) and call.path.endswith("data.mdb"):
-            unsynced = 0
-    assert commits > 5
-
-
-@pytest.mark.parametrize("of", ["raft/", "store"])
+@pytest.mark.parametrize("of", ["raft/", "store/data.mdb", "store/synced"])
 def test_checks_fail_when_syncs_are_removed(recording: list[Call], of: str) -> None:
     """Removing the log's or the store's syncs from the recording must violate a guarantee."""
     calls = [call for call in recording if not (isinstance(call, Sync) and call.path.startswith(of))]

@@ -20,6 +20,7 @@ def test_every_table_is_documented() -> None:
 
 def test_documented_limits_match_code() -> None:
     for text in (
+        f"`CHECKPOINT_DIRTY_BYTES` ({limits.CHECKPOINT_DIRTY_BYTES // MIB} MiB)",
         f"`CHECKPOINT_DIRTY_BYTES_MAX` ({limits.CHECKPOINT_DIRTY_BYTES_MAX // MIB} MiB)",
         f"`MAP_HEADROOM_BYTES` ({limits.MAP_HEADROOM_BYTES // MIB} MiB)",
         f"begins with {limits.MAP_BYTES_INITIAL // MIB} MiB",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Protocol
 
 Job = Callable[[], None]
@@ -18,6 +18,10 @@ class BackgroundRunner(Protocol):
 
     def poll(self) -> bool:
         """Return True once when the job has finished. If the job raised an exception, raise it instead."""
+        ...
+
+    def wait(self) -> None:
+        """Block until ``poll`` can report the job's outcome."""
         ...
 
     def close(self) -> None:
@@ -46,6 +50,10 @@ class ThreadRunner:
         future.result()
         return True
 
+    def wait(self) -> None:
+        if self._future is not None:
+            wait([self._future])
+
     def close(self) -> None:
         if self._pool is not None:
             self._pool.shutdown(cancel_futures=True)
@@ -69,6 +77,9 @@ class InlineRunner:
         job, self._job = self._job, None
         job()
         return True
+
+    def wait(self) -> None:
+        pass
 
     def close(self) -> None:
         self._job = None

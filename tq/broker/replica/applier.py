@@ -6,9 +6,11 @@ Invariants:
   on this node.
 - Reads see the applied index. The checkpointed index is the last one that the store has made durable. Entries advance
   the former, and a checkpoint brings the latter up to it.
+- Entries are applied while a checkpoint is being synced. The applier waits for the disk only if the next transaction
+  reaches ``CHECKPOINT_DIRTY_BYTES_MAX`` in the meantime, which limits memory use.
 - An exception from the state machine indicates a bug or corruption. It propagates and stops the node before any
   response to that entry is sent.
-- A full LMDB map is not the entry's fault. The store rolls back to its checkpoint and grows, and the entries since then
+- A full LMDB map is not the entry's fault. The store rolls back to its last commit and grows, and the entries since then
   are replayed. Their results are discarded, because they were already delivered.
 """
 
@@ -20,6 +22,7 @@ from typing import Protocol
 import attrs
 
 from tq import limits
+from tq.broker.core.background import BackgroundRunner
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.results import ApplyResult
 from tq.store.store import Store, StoreFull
@@ -54,7 +57,7 @@ class Applier:
         store: Store,
         new_machine: Callable[[], StateMachine],
         read_log: Callable[[int, int], Iterable[LogEntry]],
-        monotonic_s: Callable[[], float],
+        background: BackgroundRunner,
         on_applied: Callable[[LogEntry, ApplyResult | None], None],
     ) -> None:
         """Create the state machine at the store's checkpoint.
@@ -62,6 +65,7 @@ class Applier:
         Args:
             new_machine: Creates a state machine on the store's open transaction.
             read_log: Returns the entries from the first index up to, but excluding, the second.
+            background: Runs the syncs of checkpoints.
             on_applied: Called after each entry, with None as the result of an entry that has no commands.
         """
         self.store = store
@@ -69,13 +73,11 @@ class Applier:
         self.applied_index = store.checkpointed_index
         self._new_machine = new_machine
         self._read_log = read_log
-        self._monotonic_s = monotonic_s
+        self._background = background
+        self._is_syncing = False
         self._on_applied = on_applied
         # The remaining attributes are only reported as statistics.
         self._entry_count = 0
-        self._checkpoint_count = 0
-        self._checkpoint_last_ms = 0.0
-        self._checkpoint_max_ms = 0.0
         # How often a full store had to be enlarged, which requires applying recent entries again.
         self._replay_count = 0
 
@@ -97,24 +99,47 @@ class Applier:
             self.applied_index = index
             self._entry_count += 1
             self._on_applied(entry, applied)
-            if self.store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
-                self.checkpoint()
+            if self.store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES:
+                if self.store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
+                    self._wait_for_sync()
+                self.start_checkpoint()
 
-    def checkpoint(self) -> bool:
-        """Make the store durable at the applied index. Return False if it already was."""
-        if self.applied_index == self.store.checkpointed_index:
+    def start_checkpoint(self) -> bool:
+        """Commit the store at the applied index, and sync it in the background.
+
+        Return False if nothing was started, because nothing has changed or the previous sync is still running.
+        """
+        self.poll_checkpoint()
+        if self._is_syncing or self.applied_index == self.store.committed_index:
             return False
-        started_s = self._monotonic_s()
         try:
-            self.store.checkpoint(self.applied_index)
+            sync = self.store.begin_checkpoint(self.applied_index)
         except StoreFull:  # The commit itself needs free pages.
             self._grow_and_replay()
-            self.store.checkpoint(self.applied_index)
-        duration_ms = (self._monotonic_s() - started_s) * 1000
-        self._checkpoint_count += 1
-        self._checkpoint_last_ms = duration_ms
-        self._checkpoint_max_ms = max(self._checkpoint_max_ms, duration_ms)
+            sync = self.store.begin_checkpoint(self.applied_index)
+        assert sync is not None
+        self._is_syncing = True
+        self._background.start(sync)
         return True
+
+    def poll_checkpoint(self) -> None:
+        """Advance the checkpointed index if the background sync has finished."""
+        if self._is_syncing and self._background.poll():
+            self._is_syncing = False
+            self.store.end_checkpoint()
+
+    def checkpoint(self) -> None:
+        """Make the store durable at the applied index, and wait for the disk."""
+        self._wait_for_sync()
+        while self.start_checkpoint():
+            self._wait_for_sync()
+
+    def _wait_for_sync(self) -> None:
+        self._background.wait()
+        self.poll_checkpoint()
+
+    def close(self) -> None:
+        self._background.close()
 
     def on_state_replaced(self) -> None:
         """Continue after this node has installed a snapshot from the leader, which replaced the store's contents.
@@ -126,13 +151,14 @@ class Applier:
         self.applied_index = self.store.checkpointed_index
 
     def statistics(self) -> ApplierStatistics:
+        store = self.store.statistics()
         return ApplierStatistics(
             self.applied_index,
-            self.store.checkpointed_index,
+            store.checkpointed_index,
             self._entry_count,
-            self._checkpoint_count,
-            self._checkpoint_last_ms,
-            self._checkpoint_max_ms,
+            store.checkpoints,
+            store.checkpoint_ms_last,
+            store.checkpoint_ms_max,
             self._replay_count,
         )
 
@@ -149,13 +175,13 @@ class Applier:
     def _grow_and_replay(self) -> None:
         """Enlarge the store after it has become full, and restore the state at the applied index.
 
-        LMDB's memory map can grow only between transactions. The changes since the last checkpoint are therefore rolled
+        LMDB's memory map can grow only between transactions. The changes since the last commit are therefore rolled
         back, and their log entries are applied again. The results are discarded, because they were already delivered.
         """
         self._replay_count += 1
         self.store.rollback()
         self.store.grow()
         self.machine = self._new_machine()
-        for entry in self._read_log(self.store.checkpointed_index + 1, self.applied_index + 1):
+        for entry in self._read_log(self.store.committed_index + 1, self.applied_index + 1):
             if entry.data:
                 self.machine.apply(entry.index, entry.data)

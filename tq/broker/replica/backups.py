@@ -152,7 +152,7 @@ class BackupManager:
                 self._check_disk_space(0)
             elif backup.writer is not None:
                 self._poll_copy(backup, backup.writer)
-            elif self._store.checkpointed_index >= backup.index:
+            elif self._store.committed_index >= backup.index:
                 self._start_copy(backup)
             elif now_ms - backup.started_ms >= limits.CLAIM_WAIT_MS_MAX:
                 # The checkpoint has not reached the index. The time limit is the same as for a worker's request for

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 import attrs
 
@@ -23,6 +24,10 @@ from tq.statemachine.apply import Settings, StateMachine
 from tq.statemachine.results import ApplyResult
 from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
+
+# A checkpoint costs two syncs however small it is. At this interval, they use a tenth of the disk's time.
+CHECKPOINT_INTERVAL_SYNCS: Final = 20
+CHECKPOINT_SLOW_DISK_MS_MAX: Final = 10 * limits.SECOND_MS
 
 
 class Replica:
@@ -45,10 +50,11 @@ class Replica:
         self.own_settings = settings = _settings_from_config(config)
         # The replicated settings that were last compared with this node's.
         self._settings_seen: Settings | None = None
-        self._checkpoint_due_ms = clock.monotonic_ms() + config.storage.checkpoint_ms
+        self._checkpoint_started_ms = clock.monotonic_ms()
+        self._compacted_for_index = store.checkpointed_index
         self.applier = applier = Applier(
-            store, lambda: StateMachine(store.txn, settings), node.commit_queue.read, clock.monotonic_s, on_applied
-        )
+            store, lambda: StateMachine(store.txn, settings), node.commit_queue.read, context.new_background(), on_applied
+        )  # fmt: skip
         self.log_time = LogTime(clock, queries.log_time_ms(store.txn), lambda: node.clock_offsets_ms.values())
         self.chunked_replies = ChunkedReplies(context)
         self.events = EventStream(applier, self.chunked_replies.run_job)
@@ -73,20 +79,32 @@ class Replica:
     def run_once(self) -> None:
         """Checkpoint the store if that is due, and advance snapshots and backups."""
         now_ms = self._context.clock.monotonic_ms()
-        if now_ms >= self._checkpoint_due_ms:
-            self._checkpoint_due_ms = now_ms + self._context.config.storage.checkpoint_ms
-            self.checkpoint()
+        self.applier.poll_checkpoint()
+        if now_ms >= self._checkpoint_started_ms + self._checkpoint_interval_ms() and self.applier.start_checkpoint():
+            self._checkpoint_started_ms = now_ms
+        self._compact_log()
         self.snapshots.tick()
         self.backups.tick()
 
-    def checkpoint(self) -> None:
-        """Make the store durable, and then compact the Raft log up to the last entry that the durable store includes.
+    def _checkpoint_interval_ms(self) -> float:
+        """Return the configured interval between checkpoints, or a longer one if the disk is slow."""
+        slow_disk_ms = min(CHECKPOINT_INTERVAL_SYNCS * self._context.store.sync_latency_ms, CHECKPOINT_SLOW_DISK_MS_MAX)
+        return max(self._context.config.storage.checkpoint_ms, slow_disk_ms)
 
-        Nothing is compacted if the store was already durable. ``compactable_index`` may lower the limit, to keep the
-        entries that a follower needs after its snapshot.
+    def checkpoint(self) -> None:
+        """Make the store durable, waiting for the disk, and compact the Raft log."""
+        self.applier.checkpoint()
+        self._compact_log()
+
+    def _compact_log(self) -> None:
+        """Compact the Raft log once after each checkpoint.
+
+        ``compactable_index`` may lower the limit, to keep the entries that a follower needs after its snapshot.
         """
-        if self.applier.checkpoint():
-            self._context.node.compact(self.snapshots.compactable_index(self._context.store.checkpointed_index))
+        index = self._context.store.checkpointed_index
+        if index > self._compacted_for_index:
+            self._compacted_for_index = index
+            self._context.node.compact(self.snapshots.compactable_index(index))
 
     @property
     def is_idle(self) -> bool:
@@ -122,7 +140,7 @@ class Replica:
         subscriptions.
         """
         self.applier.on_state_replaced()
-        index = self.applier.applied_index
+        self._compacted_for_index = index = self.applier.applied_index
         self.log_time.observe(queries.log_time_ms(self.applier.txn))
         self.events.on_state_replaced(index)
         self.waits.on_state_replaced(index)

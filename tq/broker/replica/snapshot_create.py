@@ -169,7 +169,7 @@ class SnapshotCreator:
         If the disk lacks space or the copy cannot start, log the failure and delay the next attempt.
         """
         node, store = self._node, self._store
-        index, base_index = store.checkpointed_index, node.journal.base_index
+        index, base_index = store.committed_index, node.journal.base_index
         if index < base_index:
             return  # This node is still installing a snapshot itself.
         needed_bytes = store.statistics().used_bytes

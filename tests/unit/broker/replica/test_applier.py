@@ -9,6 +9,7 @@ import pytest
 
 from tests.unit.broker.rig import BrokerRig, complete, task, task_id
 from tq import limits
+from tq.broker.core.background import InlineRunner
 from tq.broker.replica.applier import Applier
 from tq.errors import StorageFailed
 from tq.protocol import messages as m
@@ -26,14 +27,27 @@ class Entry:
     data: bytes
 
 
+class SlowDiskRunner(InlineRunner):
+    """Finishes a job only when the caller blocks, or while ``is_stalled`` is false."""
+
+    is_stalled = False
+
+    def poll(self):
+        return not self.is_stalled and super().poll()
+
+    def wait(self):
+        self.is_stalled = False
+
+
 class Rig:
     def __init__(self) -> None:
+        self.runner = SlowDiskRunner()
         self.store = MemoryStore()
         self.log: list[Entry] = []
         self.applied: list[tuple[int, Any]] = []
         self.machines = 0
         self.applier = Applier(
-            self.store, self._machine, lambda first, end: self.log[first - 1 : end - 1], lambda: 0.0, self._on_applied
+            self.store, self._machine, lambda first, end: self.log[first - 1 : end - 1], self.runner, self._on_applied
         )
 
     def _machine(self) -> StateMachine:
@@ -82,18 +96,42 @@ def test_log_gap_stops_the_node(rig):
 def test_applied_and_checkpointed_indexes_are_separate(rig):
     rig.applier.apply([rig.submit(1), rig.submit(2)])
     assert (rig.applier.applied_index, rig.store.checkpointed_index) == (2, 0)
-    assert rig.applier.checkpoint() is True
+    rig.applier.checkpoint()
     assert rig.store.checkpointed_index == 2
-    assert rig.applier.checkpoint() is False
+    rig.applier.checkpoint()
     assert rig.applier.statistics().checkpoints == 1
 
 
-def test_large_transaction_is_checkpointed_early(rig, monkeypatch):
-    monkeypatch.setattr(limits, "CHECKPOINT_DIRTY_BYTES_MAX", 5_000)
+def test_large_transaction_is_committed_early(rig, monkeypatch):
+    monkeypatch.setattr(limits, "CHECKPOINT_DIRTY_BYTES", 5_000)
     rig.applier.apply([rig.entry(Submit([task(1, payload=bytes(10_000))]))])
-    assert rig.store.checkpointed_index == 1
+    assert rig.store.committed_index == 1
     rig.applier.apply([rig.submit(2)])
-    assert rig.store.checkpointed_index == 1
+    assert rig.store.committed_index == 1
+
+
+def test_entries_are_applied_during_a_sync_until_the_transaction_is_full(rig, monkeypatch):
+    monkeypatch.setattr(limits, "CHECKPOINT_DIRTY_BYTES", 5_000)
+    monkeypatch.setattr(limits, "CHECKPOINT_DIRTY_BYTES_MAX", 25_000)
+    rig.runner.is_stalled = True
+    indexes = []
+    for number in range(1, 5):
+        rig.applier.apply([rig.entry(Submit([task(number, payload=bytes(10_000))]))])
+        indexes.append((rig.store.committed_index, rig.store.checkpointed_index))
+    assert indexes == [(1, 0), (1, 0), (1, 0), (4, 1)]
+
+
+def test_full_map_during_a_sync_replays_from_the_commit():
+    plain, full = Rig(), Rig()
+    for rig in (plain, full):
+        rig.applier.apply([rig.submit(1)])
+        rig.applier.start_checkpoint()
+        rig.applier.apply([rig.submit(2)])
+    full.store.full_after(0)
+    for rig in (plain, full):
+        rig.applier.apply([rig.submit(3)])
+    assert (full.applier.statistics().replays, full.store.checkpointed_index) == (1, 0)
+    assert state_digest(full.store.txn) == state_digest(plain.store.txn)
 
 
 def test_state_machine_bug_propagates_without_responses(rig):
@@ -170,12 +208,23 @@ def test_log_is_compacted_only_up_to_checkpoints():
     for number in range(1, 30):
         peer.submit(task(number))
         broker_rig.advance_ms(100)
-        assert broker_rig.node.statistics().base_index <= broker_rig.store.checkpointed_index
+        assert broker_rig.node.statistics().base_index <= max(1, broker_rig.store.checkpointed_index)
     assert broker_rig.node.statistics().base_index > 10, "the log is compacted"
     broker_rig.lose_power()
     broker_rig.start()
     peer = broker_rig.connect()
     assert all(peer.state(task_id(number)) == "pending" for number in range(1, 30))
+
+
+@pytest.mark.parametrize(("latency_ms", "checkpoints"), [(1, 100), (50, 10), (700, 1)])
+def test_checkpoints_are_less_frequent_on_a_slow_disk(monkeypatch, latency_ms, checkpoints):
+    monkeypatch.setattr(MemoryStore, "sync_latency_ms", latency_ms)
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect()
+    for number in range(1, 203):
+        peer.submit(task(number))
+        broker_rig.advance_ms(50)
+    assert broker_rig.store.statistics().checkpoints == checkpoints
 
 
 def test_replaced_state_resets_the_applier(rig):
