@@ -157,7 +157,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "auth.bcrypt_sha256": {"bcrypt"},
     "auth.password_scheme": {"passlib", "warnings"},
     "auth.passwords": {"importlib.util.find_spec", "passlib.context.CryptContext"},
-    "store": {"lmdb", "os", "threading"},
+    "store": {"lmdb", "mmap", "os", "threading"},
     "raft": {"socket", "ssl", "trio", "threading", "queue", "pysyncobj", "structlog.get_logger"},
     "broker": {
         "builtins.print", "concurrent.futures", "gc", "h11", "importlib.util.find_spec", "os", "resource", "shutil", "signal", "socket", "ssl", "structlog.get_logger", "subprocess", "sys",

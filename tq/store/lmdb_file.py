@@ -10,6 +10,7 @@ import lmdb
 import lmdb.verify
 
 from tq.errors import DataDamaged, StorageFailed, Unsupported
+from tq.store.lmdb_lock import check_lock_file
 from tq.store.store import READERS_MAX, STORE_FORMAT, STORE_FORMAT_KEY
 from tq.store.tables import Table
 from tq.system import File, RealDisk, RealFile
@@ -92,6 +93,7 @@ def open_environment(real_directory: str, map_bytes: int, *, sync: bool = True) 
     ``real_directory`` is a path in the operating system's file system. ``map_bytes`` is the size of the memory map,
     which limits the size of the database. ``lib_version=0`` selects the 0.9 series of LMDB.
     """
+    check_lock_file(f"{real_directory}/{LOCK_NAME}")
     return lmdb.open(
         real_directory,
         mode=0o600,

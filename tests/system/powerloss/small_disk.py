@@ -213,10 +213,25 @@ def crowd() -> None:
             check_purge_frees_space(client, broker)
 
 
+def lock_file() -> None:
+    """LMDB has no space for a new lock file. The broker exits with an error, and starts once there is space."""
+    with Sandbox("tq-small-") as sandbox:
+        broker = broker_on(sandbox, 100, 0)
+        assert broker.stop() == 0, broker.tail()
+        (sandbox.folder / "disk/data/store/lock.mdb").unlink()
+        junk = fill_up(sandbox.folder / "disk")
+        broker.start()
+        assert broker.wait(60) == 1, broker.tail()
+        assert "lock.mdb" in broker.tail()
+        junk.unlink()
+        broker.start_ready()
+
+
 SCENARIOS: dict[str, Callable[[], None]] = {
     "submissions": submissions,
     "crowd": crowd,
     "others": others,
+    "lock_file": lock_file,
     "member": member,
     "straggler": straggler,
     "results": lambda: results(5 * MIB),
