@@ -61,6 +61,10 @@ class Header:
     def commit_id(self) -> int:
         return int.from_bytes(self.fields[_COMMIT_ID_AT], sys.byteorder)
 
+    def renumbered(self, commit_id: int) -> bytes:
+        """Return the fields with another commit ID. LMDB expects even IDs in page 0, and odd ones in page 1."""
+        return self.fields[: _COMMIT_ID_AT.start] + commit_id.to_bytes(8, sys.byteorder)
+
 
 def read_headers(file: File, path: str) -> tuple[Header, Header]:
     """Return the older and the newer header. Raises DataDamaged if either is invalid."""

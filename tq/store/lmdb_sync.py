@@ -9,7 +9,7 @@ another thread. The store therefore commits without syncing, and maintains these
 - The next commit starts only after that. While the store is open, ``synced`` therefore equals one of the two headers,
   and all of that header's pages are intact on the disk.
 - If ``synced`` equals the older header at startup, the newer one may refer to pages that were never written. It is
-  replaced with a copy of the older one, and the journal supplies the entries that the lost commit contained.
+  replaced with a renumbered copy of the older one. The journal supplies the entries that the lost commit contained.
 - If ``synced`` is missing or equals neither header, no commit was in progress. The file needs no checksum, because it
   is written only while the newest commit is durable.
 - ``synced`` is removed at startup and on a clean close. The data file is then an ordinary LMDB file, which earlier
@@ -89,7 +89,7 @@ def revert_unsynced_commit(disk: Disk, directory: str, data_file: File, older: H
     if disk.exists(path):
         with closing(disk.open(path)) as file:
             if file.read(0, lmdb_file.HEADER_BYTES) == older.fields:
-                data_file.write(newer.offset, older.fields)
+                data_file.write(newer.offset, older.renumbered(older.commit_id - 1))
 
 
 def forget_synced_header(disk: Disk, directory: str) -> None:
