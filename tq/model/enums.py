@@ -283,7 +283,7 @@ class RejectionKind(enum.StrEnum):
 
 NODE_KEYS: Final = (
     "id", "address", "reachable", "reason", "role", "waits", "term", "leader", "last", "last_term", "commit", "applied", "lag", "checkpointed", "serving", "joining",
-    "disk_free_bytes", "disk_is_low", "disk_full_in_ms", "sync_p99_ms", "wall_ms", "clock_offset_ms", "clock", "log_time_ahead_ms", "uptime_ms", "version", "revision", "tzdata", "page", "certificate_ends_ms", "warnings", "clients_without_key", "without_leader_ms", "peers",
+    "disk_free_bytes", "disk_free_min_bytes", "disk_is_low", "disk_full_in_ms", "sync_p99_ms", "wall_ms", "clock_offset_ms", "clock", "log_time_ahead_ms", "uptime_ms", "version", "revision", "tzdata", "page", "certificate_ends_ms", "warnings", "clients_without_key", "without_leader_ms", "peers",
     "snapshot", "snapshot_refused", "raft", "standing", "copy", "listed", "newcomers",
 )  # fmt: skip
 """The keys of every node in the cluster status.

@@ -85,6 +85,7 @@ class StoreStats(TypedDict):
     map_bytes: int
     file_bytes: int
     used_bytes: int
+    table_bytes: dict[str, int]
     dirty_bytes: int
     rows: dict[str, int]
     checkpointed_index: int
@@ -140,6 +141,7 @@ class NodeStatus(TypedDict, total=False):
     checkpointed: int
     serving: bool
     disk_free_bytes: int
+    disk_free_min_bytes: int
     disk_is_low: bool
     disk_full_in_ms: int | None
     sync_p99_ms: float
@@ -189,7 +191,7 @@ class ClusterStatus(TypedDict):
     cluster: ClusterInfo
     may_lose: int  # The number of further node failures that the cluster tolerates.
     nodes: list[NodeStatus]
-    # The default ``finished_keep_ms`` and ``dead_keep_ms``. Older nodes and clusters that are forming omit them.
+    # The settings that limit how many tasks are kept. Older nodes and clusters that are forming omit some or all.
     retention: NotRequired[dict[str, int]]
 
 

@@ -487,11 +487,15 @@ class LmdbStore:
         self._check_open()
         info = self._environment.info()
         stats = [self._inner.stat(database) for database in self._databases]
-        pages = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
+        table_bytes = {
+            table.name.lower(): (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]) * self._page_bytes
+            for table, stat in zip(Table, stats, strict=True)
+        }
         return StoreStatistics(
             map_bytes=info["map_size"],
             file_bytes=(info["last_pgno"] + 1) * self._page_bytes,
-            used_bytes=pages * self._page_bytes,
+            used_bytes=sum(table_bytes.values()),
+            table_bytes=table_bytes,
             dirty_bytes=self._txn.dirty_bytes,
             rows={table.name.lower(): stat["entries"] for table, stat in zip(Table, stats, strict=True)},
             checkpointed_index=self._checkpointed_index,

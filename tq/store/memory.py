@@ -512,11 +512,15 @@ class MemoryStore:
         File sizes and durations are always 0. A *reader* is a copy that is in progress for a snapshot or a backup.
         """
         self._check_open()
-        used = sum(len(key) + len(value) for rows in self._tables for key, value in rows.data.items())
+        table_bytes = {
+            table.name.lower(): sum(len(key) + len(value) for key, value in self._tables[table].data.items())
+            for table in Table
+        }
         return StoreStatistics(
             map_bytes=0,
             file_bytes=0,
-            used_bytes=used,
+            used_bytes=sum(table_bytes.values()),
+            table_bytes=table_bytes,
             dirty_bytes=self._txn.dirty_bytes,
             rows={table.name.lower(): len(self._tables[table].data) for table in Table},
             checkpointed_index=self._checkpointed_index,

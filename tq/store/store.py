@@ -64,6 +64,7 @@ class StoreStatistics:
     map_bytes: int
     file_bytes: int
     used_bytes: int
+    table_bytes: dict[str, int]  # each table's part of ``used_bytes``
     dirty_bytes: int
     rows: dict[str, int]  # the row count of each table, including uncommitted changes
     checkpointed_index: int

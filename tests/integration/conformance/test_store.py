@@ -263,7 +263,7 @@ def test_statistics_count_rows(store: Store) -> None:
     assert statistics.rows["tasks"] == 2
     assert statistics.rows["ready"] == 1
     assert set(statistics.rows) == {table.name.lower() for table in Table}
-    assert statistics.used_bytes > 0
+    assert statistics.used_bytes >= statistics.table_bytes["tasks"] > statistics.table_bytes["results"] == 0
     assert statistics.checkpointed_index == 5
 
 

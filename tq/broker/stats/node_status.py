@@ -171,6 +171,7 @@ class StatusReporter:
             "checkpointed": context.store.checkpointed_index,
             "serving": context.router.is_serving,
             "disk_free_bytes": disk_watch.free_bytes,
+            "disk_free_min_bytes": context.config.limits.disk_free_min_bytes,
             "disk_is_low": disk_watch.is_low,
             "disk_full_in_ms": disk_watch.full_in_ms,
             "sync_p99_ms": raft["sync_p99_ms"],
@@ -229,7 +230,11 @@ class StatusReporter:
             context.node.membership.get_statuses(),
         )  # fmt: skip
         settings = self._replica.machine.settings
-        status["retention"] = {"finished_keep_ms": settings.finished_keep_ms, "dead_keep_ms": settings.dead_keep_ms}
+        status["retention"] = {
+            "finished_keep_ms": settings.finished_keep_ms,
+            "finished_keep_tasks": settings.finished_keep_tasks,
+            "dead_keep_ms": settings.dead_keep_ms,
+        }
         return status
 
 

@@ -20,6 +20,7 @@ from tq.cli.console import print_message, sanitize
 from tq.cli.options import completion
 from tq.cli.output import render
 from tq.cli.provisioning.node_access import use_node_credentials
+from tq.cli.retention_check import check_retention
 from tq.cli.wait_ready import normalize_status
 from tq.errors import BrokerUnavailable, ConfigError, TqError
 from tq.model.status import ClusterStatus
@@ -66,7 +67,7 @@ def doctor(
 
     The node checks (with --config) cover the configuration, certificates, resource limits, disk space, disk sync speed
     and log corruption. They work even if the broker is stopped. The cluster checks cover unreachable or lagging nodes,
-    clocks, disks and versions.
+    clocks, disks and versions, and whether retention will outgrow a disk.
 
     The exit code is 1 if the command finds a problem.
 
@@ -202,7 +203,19 @@ def _check_cluster(
         is_problem = not problem.about or problem.urgency == "now"
         subject, text = problem.code.replace("_", " "), str(problem) + format_fix(problem)
         yield _build_finding(None, subject, text, is_problem=is_problem, state_otherwise="note")
+    yield from _check_retention(client, status)
     yield from _check_schedules(client)
+
+
+def _check_retention(client: Any, status: ClusterStatus) -> Iterator[Row]:
+    """Yield a problem if retention will outgrow a disk, or a note if the data for that forecast is unavailable."""
+    try:
+        warning = check_retention(client, status)
+    except TqError as error:
+        yield _build_finding(None, "retention", f"Retention was not checked: {error.message}", state_otherwise="note")
+        return
+    if warning is not None:
+        yield _build_finding(None, "retention", warning, is_problem=True)
 
 
 def _check_schedules(client: Any) -> Iterator[Row]:

@@ -1,0 +1,39 @@
+"""``tq doctor`` forecasts the store's size on real brokers, whose clocks are advanced to imitate an hour of load."""
+
+import json
+import subprocess
+
+import pytest
+
+from tests.integration.cluster.processes import eventually
+from tests.integration.upgrade.released import FOURTH, unpack
+from tests.support.fault_injection.machine import Machines, skip_reason
+from tq import Client, TaskSpec
+from tq.bench.processes import TQ_COMMAND, Sandbox
+
+pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reason()))
+
+
+def find_retention_findings(broker):
+    argv = [*TQ_COMMAND, "doctor", "--brokers", broker.address, "--output", "json"]
+    findings = json.loads(subprocess.run(argv, capture_output=True, timeout=60).stdout)["findings"]
+    return [finding for finding in findings if finding["about"] == "retention"]
+
+
+@pytest.mark.parametrize("release", [None, FOURTH], ids=["current", "0.4.0"])
+def test_doctor_warns_if_the_disk_is_too_small(release):
+    with Sandbox() as sandbox:
+        broker = sandbox.broker({"limits": {"disk_free_min_bytes": 0}})
+        if release is not None:
+            broker.environ["PYTHONPATH"] = str(unpack(sandbox.folder / "release", release.commit))
+        machine = Machines(sandbox.folder).under(broker)
+        broker.start_ready()
+        with Client(broker.address) as client:
+            for _minute in range(65):
+                client.submit_many([TaskSpec("echo", b"x" * 1_000) for _ in range(60)])
+                machine.wall_offset_ms += 60_000
+            machine.is_low = True
+            eventually("the disk is full", lambda: not client.stats()["disk_free_bytes"], broker)
+        (finding,) = find_retention_findings(broker)
+    assert finding["state"] == "wrong"
+    assert "retention.finished_keep_tasks" in finding["text"]

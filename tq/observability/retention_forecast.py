@@ -1,0 +1,155 @@
+"""Forecasts whether retention will outgrow a node's disk, from the observed task rates and sizes.
+
+A false warning would make ``tq doctor`` fail on a healthy cluster, so every estimate here errs on the low side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from statistics import fmean, median_low
+from typing import Any, Final
+
+import attrs
+
+from tq import limits
+from tq.model.status import ClusterStatus, NodeStats
+from tq.observability import sizing
+from tq.observability.sizing import Retention, StoreSize, Traffic
+from tq.util.quantities import format_bytes
+from tq.util.time_format import format_duration
+
+OBSERVATION_MIN_S: Final = 3_600
+PERIODS: Final = 6
+TARGET_SHARE: Final = 0.8
+"""The suggested setting lets the store use this share of the available space."""
+TASK_TABLES: Final = ("tasks", "specs", "ended", "results", "history")
+FIXED_STORE_BYTES: Final = 1 << 20
+"""An allowance for the store's pages that exist regardless of the number of tasks."""
+
+
+def find_sustained_rate(counts: Sequence[int | None], step_s: float) -> float:
+    """Return the sustained rate per second of a time series, or 0 if it covers less than ``OBSERVATION_MIN_S``.
+
+    The series is divided into ``PERIODS`` equal periods. The result is their median rate, which ignores a burst, or the
+    latest period's rate if that is lower, which ignores a load that has ended. None stands for a step without data.
+    """
+    observed = [count for count in counts[:-1] if count is not None]  # The last step is still in progress.
+    if len(observed) * step_s < OBSERVATION_MIN_S:
+        return 0.0
+    length = len(observed) // PERIODS
+    means = [fmean(observed[start : start + length]) for start in range(len(observed) % PERIODS, len(observed), length)]
+    return min(median_low(means), means[-1]) / step_s
+
+
+def read_retention(status: ClusterStatus, stats: NodeStats, tombstone_keep_ms: int) -> Retention:
+    """Return the cluster's retention settings, with estimates for those that an older broker does not report."""
+    reported = {
+        name: value for name, value in status.get("retention", {}).items() if name in attrs.fields_dict(Retention)
+    }
+    retention = Retention(**{**reported, "tombstone_keep_ms": tombstone_keep_ms})
+    if _is_old_broker(status) and stats["store"]["rows"]["tombstones"]:
+        # Purging has begun, so the number of finished tasks has reached whichever limit applies.
+        finished = sum(stats["tasks"].get(state, 0) for state in ("completed", "cancelled", "expired", "skipped"))
+        return attrs.evolve(retention, finished_keep_tasks=finished)
+    return retention
+
+
+def check_disks(status: ClusterStatus, stats: NodeStats, traffic: list[Traffic], retention: Retention) -> str | None:
+    """Return a warning if the store will outgrow the smallest disk, and otherwise None.
+
+    All nodes store the same data, so the file sizes in one node's ``stats`` stand for those of every node.
+    """
+    headroom = {
+        node["id"]: node["disk_free_bytes"] - (node.get("disk_free_min_bytes") or 0)
+        for node in status["nodes"]
+        if node.get("disk_free_bytes") is not None
+    }
+    if not headroom:
+        return None
+    node_id, store = min(headroom, key=headroom.__getitem__), stats["store"]
+    # A node shortens its log when space is scarce, so the log's space is available to the store too.
+    available = max(0, headroom[node_id] + store["file_bytes"] + stats["raft"]["journal_bytes"])
+    task_bytes, tombstone_bytes = _estimate_item_bytes(store)
+    size = sizing.estimate_store_size(traffic, retention, task_bytes, tombstone_bytes)
+    if size.total <= max(available, store["used_bytes"]):
+        return None
+    parts = {
+        "finished tasks": size.finished,
+        "dead tasks": size.dead,
+        "queues with their own retention": size.queue_retention,
+        "tombstones": size.tombstones,
+    }
+    rate = sum(flow.tasks_per_s for flow in traffic)
+    text = (
+        f"Retention will outgrow the disk of {node_id}. At {rate:,.{0 if rate >= 100 else 2}f} tasks per second and "
+        f"{format_bytes(task_bytes)} per stored task, the store will grow from {format_bytes(store['used_bytes'])} to "
+        f"about {format_bytes(size.total)} "
+        f"({', '.join(f'{name}: {format_bytes(part)}' for name, part in parts.items() if part)}), but the disk has "
+        f"room for {format_bytes(available)}. {_advise(size, retention, task_bytes, available)}"
+    )
+    if _is_old_broker(status):
+        text += ". This broker is older than 0.5.0 and does not report all retention settings, so some were estimated"
+    return text
+
+
+def _is_old_broker(status: ClusterStatus) -> bool:
+    """Return whether the responding broker is older than 0.5.0."""
+    return "finished_keep_tasks" not in status.get("retention", {})
+
+
+def _estimate_item_bytes(store: Mapping[str, Any]) -> tuple[float, float]:
+    """Return the mean sizes of a stored task and of a tombstone, from a node's store statistics."""
+    rows, table_bytes = store["rows"], store.get("table_bytes")
+    if table_bytes is None:  # Before 0.5.0, only the total size is reported, and each tombstone is one row.
+        tombstones = rows["tombstones"]
+        tombstone_bytes = (
+            sizing.OLD_TOMBSTONE_BYTES + _find_key_share(rows, tombstones) * sizing.OLD_IDEMPOTENCY_KEY_BYTES
+        )
+        all_tasks_bytes = store["used_bytes"] - tombstones * tombstone_bytes
+    else:
+        tombstones = table_bytes["tombstones"] / sizing.TOMBSTONE_BYTES
+        tombstone_bytes = sizing.TOMBSTONE_BYTES + _find_key_share(rows, tombstones) * sizing.IDEMPOTENCY_KEY_BYTES
+        all_tasks_bytes = sum(table_bytes[name] for name in TASK_TABLES)
+    mean_bytes = (all_tasks_bytes - FIXED_STORE_BYTES) / rows["tasks"] if rows["tasks"] else 0
+    return max(limits.FINISHED_TASK_OVERHEAD_BYTES, mean_bytes), tombstone_bytes
+
+
+def _find_key_share(rows: Mapping[str, int], tombstones: float) -> float:
+    """Estimate the share of tasks that have an idempotency key.
+
+    These keys share their table with other rows, but only they outlive their tasks. The estimate therefore becomes
+    accurate as tombstones begin to outnumber tasks, which is also when it matters.
+    """
+    return min(1.0, rows["keys"] / max(1, rows["tasks"] + tombstones))
+
+
+def _advise(size: StoreSize, retention: Retention, task_bytes: float, available: int) -> str:
+    """Return the setting changes that make the store fit, by shrinking its largest parts to a common size."""
+    limit = _find_part_limit(attrs.astuple(size), TARGET_SHARE * available)
+    changes = []
+    if size.finished > limit:
+        changes.append(f"`retention.finished_keep_tasks` to {_round_down(limit / task_bytes)}")
+    for name, part in (("dead_keep_ms", size.dead), ("tombstone_keep_ms", size.tombstones)):
+        if part > limit:
+            keep_ms = _round_down(getattr(retention, name) * limit / part)
+            changes.append(f"`retention.{name}` to {keep_ms} ({format_duration(keep_ms / 1000)})")
+    if size.queue_retention > limit:
+        changes.append(
+            f"the queues' own retention to {int(100 * limit / size.queue_retention)}% of its current length with "
+            "`tq queues set QUEUE --keep-finished DURATION --keep-dead DURATION`"
+        )
+    return f"Enlarge the disk, or lower {' and '.join(changes)}" if available else "Enlarge the disk"
+
+
+def _find_part_limit(parts: Sequence[float], budget: float) -> float:
+    """Return the largest size to which the parts can be capped so that their sum is within ``budget``."""
+    remaining = sorted(parts)
+    while len(remaining) > 1 and remaining[0] <= budget / len(remaining):
+        budget -= remaining.pop(0)
+    return budget / len(remaining)
+
+
+def _round_down(value: float) -> int:
+    """Round down to two significant digits."""
+    unit: int = 10 ** max(0, len(str(int(value))) - 2)
+    return int(value) // unit * unit
