@@ -10,10 +10,12 @@ from typing import Final
 
 import trio
 
+from tq.raft.transport.handshake_threads import HandshakeThreads
 from tq.raft.transport.tls_socket import TlsSocket
 
 TLS_HANDSHAKE_BYTE: Final = b"\x16"
 """The first byte of every TLS connection. No plaintext tq connection starts with it."""
+CLIENT_HANDSHAKE_THREADS: Final = HandshakeThreads()
 
 
 class SocketTransport:
@@ -66,7 +68,7 @@ class SocketTransport:
             self.send = self.socket.send
             return self.socket.recv(size)
         tls = TlsSocket(self.socket, context)
-        early_data = await tls.handshake(spend)
+        early_data = await tls.handshake(spend, CLIENT_HANDSHAKE_THREADS)
         self.is_secure = True
         self.send, self.recv, self.shutdown_write = tls.send, tls.recv, tls.shutdown
         return early_data

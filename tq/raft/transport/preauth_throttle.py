@@ -4,9 +4,13 @@ The client port and the peer port each have their own budget. Here, "client" mea
 
 A connection that sends nothing costs little, and is limited by count (``broker/server/connection_limits.py`` and
 ``peer_table.py``). Any other connection waits for budget before its first bytes are read. Its handshake, greeting and
-rejection are then metered. Connections proceed while the budget is positive, and a connection that authenticates gets a
-refund. A thousand workers that reconnect together therefore wait only for each other, while a flood of handshakes or
-guessed keys takes at most ``CPU_SHARE`` of a busy event loop, on any hardware.
+rejection are then metered. Connections proceed while the budget is positive. A connection that authenticates gets a
+refund, and adds as much again. That pays for the clients that gave up during their handshake, which look like a flood.
+Thousands of workers that reconnect together therefore wait only for each other. A flood of handshakes or guessed keys
+takes at most ``CPU_SHARE`` of a busy event loop on any hardware, plus as much as the successful handshakes take.
+
+A connection that times out while it waits is not charged. ``AcceptLimiter`` limits those. Charging them would keep the
+budget negative for as long as the rejected clients retry, so that none of them could ever authenticate.
 
 Under overload, the newest connection is served first, because the client of the oldest has probably given up. Each
 authentication earns its address one *exemption*, which lets a later connection skip the wait, so that clients can
@@ -164,11 +168,11 @@ class PreauthTicket:
         is exempt, which its address earns by having authenticated earlier. Raises Backpressure if the wait times out.
         """
         if not self._is_exempt and not self._budget.use_exemption(self._address):
+            await self._budget.wait_for_budget()
+            self._charged_s += ESTIMATED_COST_S
             # CPU time that the connection's task used before this point is not charged.
             self._measuring_since_cpu_s = self._budget.cpu_time_s()
             self._is_metered = True
-            await self._budget.wait_for_budget()
-            self._charged_s += ESTIMATED_COST_S
 
     def spend(self, seconds: float) -> None:
         """Record CPU time used for this connection, and charge the shared budget for any that was not already charged.
@@ -183,14 +187,14 @@ class PreauthTicket:
                 self._charged_s = self._spent_s
 
     def on_authenticated(self) -> None:
-        """Refund this connection's CPU time to the shared budget, which limits only connections that do not
-        authenticate.
+        """Refund this connection's CPU time to the shared budget, and add as much again.
 
         The address also earns an exemption: its next connection does not have to wait for CPU budget.
         """
         self._budget.add_exemption(self._address)
-        self._spent_s = 0.0  # Closing refunds the difference between the charged and the spent time.
-        self.close()
+        if self._is_metered:
+            self._is_metered = False
+            self._budget.charge(-self._charged_s - self._spent_s)
 
     def close(self) -> None:
         """Stop metering, and refund the part of the advance charge that was not used. This may be called more than

@@ -199,3 +199,29 @@ async def test_expected_connection_is_not_throttled(autojump_clock: object) -> N
     assert expected
     with trio.fail_after(0.1):
         await expected.wait_for_budget()
+
+
+async def test_rejected_waiters_do_not_keep_the_budget_negative(autojump_clock: object) -> None:
+    budget = busy()
+    budget.charge(BURST_S + CPU_SHARE * (WAIT_TIMEOUT_S + 1))
+
+    async def time_out() -> None:
+        ticket = PreauthTicket(budget, "192.0.2.1")
+        with pytest.raises(Backpressure):
+            await ticket.wait_for_budget()
+        ticket.spend(HANDSHAKE_S / 4)  # The cost of rejecting it.
+        ticket.close()
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(1_000):
+            nursery.start_soon(time_out)
+    with trio.fail_after(2):
+        await visit(budget, PreauthTicket.on_authenticated)
+
+
+async def test_clients_that_give_up_do_not_throttle_the_others(autojump_clock: object) -> None:
+    budget = busy()
+    began_s = trio.current_time()
+    for number in range(3_000):
+        await visit(budget, PreauthTicket.on_authenticated if number % 3 else PreauthTicket.close, f"host {number}")
+    assert trio.current_time() - began_s < 1
