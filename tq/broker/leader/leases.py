@@ -13,13 +13,17 @@ Invariants:
 - Claims and results keep a session alive. Only a heartbeat renews leases, and only those that it lists.
 - Once its expiry is proposed, a lease or session is lost, even if a heartbeat arrives later. The entry will end it
   regardless, so a worker that was told to continue would run the task concurrently with another worker.
+- Many late heartbeats mean that workers have trouble reaching the leader, for example because thousands of them are
+  reconnecting. Silent workers are then probably still waiting for their connections, so expiry is postponed until the
+  late heartbeats stop. It is postponed by at most ``POSTPONED_TIMEOUTS_MAX`` timeouts, because the worker may be dead.
+  Only authenticated workers can cause this, and it works whichever node they are connecting to.
 - Every running task has a lease, but few have progress or a cancellation. A lease is therefore a small tuple, and the
   optional data is in separate tables, keyed by fencing token.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -31,6 +35,10 @@ from tq.system import Clock
 
 CLOCK_STEP_MS_MAX = 1_000  # Lease time advances by at most this much between two readings.
 REPROPOSE_MS = 2_000
+LATE_SHARE: Final = 0.75  # A heartbeat is late after this share of the timeout. It was due after at most half.
+LATE_HEARTBEATS_MIN: Final = 10  # Expiry is postponed while this many have arrived within `LATE_WINDOW_SHARE`.
+LATE_WINDOW_SHARE: Final = 1 / 3  # A share of the timeout.
+POSTPONED_TIMEOUTS_MAX: Final = 2
 
 
 class Lease(NamedTuple):
@@ -51,6 +59,7 @@ class WorkerSession:
     Attributes:
         types: The worker's task types, and the features that it supports (see ``Feature``).
         expires_ms: When the session expires, in lease time.
+        heartbeat_at_ms: When the last heartbeat arrived, or else when this leader added the session, in lease time.
         opened_wall_ms: When the session started, as far as this leader can tell.
         key: The ID of the API key that opened the session, or None.
         ending_until_ms: Nonzero once the session's expiry is proposed. It is not proposed again before this time.
@@ -66,6 +75,7 @@ class WorkerSession:
     opened_wall_ms: int
     key: str | None = None
     ending_until_ms: int = 0
+    heartbeat_at_ms: int = 0
     stats: Mapping[str, Any] = attrs.field(factory=dict)
     info: Mapping[str, Any] = attrs.field(factory=dict)
 
@@ -94,6 +104,8 @@ class LeaseTable:
         self.session_ms = session_ms
         self._time_ms = 0  # The clock for lease expiry, which advances only while this process is running.
         self._last_monotonic_ms = clock.monotonic_ms()
+        self._timeout_ms = min(lease_ms, session_ms)
+        self._late_heartbeats_ms: deque[int] = deque(maxlen=LATE_HEARTBEATS_MIN)  # When the latest ones arrived.
         self._leases: dict[int, Lease] = {}  # By fencing token, in order of expiry.
         # For each lease whose expiry is proposed, when to propose it again if the lease still exists.
         self._repropose_expiry_at_ms: dict[int, int] = {}
@@ -120,6 +132,7 @@ class LeaseTable:
             table.clear()
         self._cancel_grace_ms.clear()
         self._lease_counts.clear()
+        self._late_heartbeats_ms.clear()
         self.sessions.clear()
 
     def open_session(
@@ -136,7 +149,7 @@ class LeaseTable:
         # For display, this is both when the session opened and when the worker was last seen.
         wall_ms = self._clock.wall_ms()
         self.sessions[session] = WorkerSession(
-            name, tuple(types), tuple(queues), now_ms + self.session_ms, wall_ms, wall_ms, key
+            name, tuple(types), tuple(queues), now_ms + self.session_ms, wall_ms, wall_ms, key, heartbeat_at_ms=now_ms
         )  # fmt: skip
 
     def close_session(self, session: bytes) -> None:
@@ -220,7 +233,9 @@ class LeaseTable:
         period in ms]``. The second has the listed leases that the session no longer holds, as ``[task ID, fencing
         token]``.
         """
-        expires_ms = self._advance_time() + self.lease_ms
+        now_ms = self._advance_time()
+        self._record_arrival(session, now_ms)
+        expires_ms = now_ms + self.lease_ms
         leases = self._leases
         lost: list[list[Any]] = []
         for id, fence in tasks:
@@ -236,6 +251,14 @@ class LeaseTable:
         self._correct_session_start_time(session)
         cancels = sorted(self._cancel_grace_ms.get(session, {}).items())
         return [[leases[fence].id, fence, grace_ms] for fence, grace_ms in cancels], lost
+
+    def _record_arrival(self, session: bytes, now_ms: int) -> None:
+        """Record when a session's heartbeat arrived, and whether it was late."""
+        worker = self.sessions.get(session)
+        if worker is not None:
+            if now_ms - worker.heartbeat_at_ms > self._timeout_ms * LATE_SHARE:
+                self._late_heartbeats_ms.append(now_ms)
+            worker.heartbeat_at_ms = now_ms
 
     def _correct_session_start_time(self, session: bytes) -> None:
         """Correct a session's start time from its reported uptime, because a new leader did not see it start.
@@ -296,9 +319,10 @@ class LeaseTable:
         A lease is skipped if its own expiry, or that of its session, was recently proposed to the Raft log.
         """
         now_ms = self._advance_time()
+        cutoff_ms = self._expiry_cutoff_ms(now_ms)
         expired: list[list[object]] = []
         for fence, lease in self._leases.items():  # The leases are ordered by expiry time.
-            if lease.expires_ms > now_ms or len(expired) == limit:
+            if lease.expires_ms > cutoff_ms or len(expired) == limit:
                 break
             was_recently_proposed = self._repropose_expiry_at_ms.get(fence, 0) > now_ms
             if not was_recently_proposed and not self._is_ending(lease.session, now_ms):
@@ -312,9 +336,10 @@ class LeaseTable:
         one. The first session is returned even if it exceeds the limit, because it could otherwise never be ended.
         """
         now_ms = self._advance_time()
+        cutoff_ms = self._expiry_cutoff_ms(now_ms)
         expired: list[bytes] = []
         for session, worker in self.sessions.items():
-            if worker.expires_ms > now_ms:
+            if worker.expires_ms > cutoff_ms:
                 break
             if worker.ending_until_ms <= now_ms:
                 limit -= self.session_weight(session)
@@ -353,6 +378,12 @@ class LeaseTable:
 
     def __len__(self) -> int:
         return len(self._leases)
+
+    def _expiry_cutoff_ms(self, now_ms: int) -> int:
+        """Return the latest expiry time that counts as expired. It is in the past while many heartbeats are late."""
+        late_ms = self._late_heartbeats_ms
+        is_postponed = len(late_ms) == late_ms.maxlen and now_ms - late_ms[0] < self._timeout_ms * LATE_WINDOW_SHARE
+        return now_ms - self._timeout_ms * POSTPONED_TIMEOUTS_MAX if is_postponed else now_ms
 
     def _decrement_count(self, session: bytes, count: int) -> None:
         """Reduce a session's number of leases by ``count``, and drop the counter when it reaches zero."""

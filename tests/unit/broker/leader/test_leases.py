@@ -257,3 +257,39 @@ def test_expiry_matches_a_reference_model(seed):
         rig.leases.remove_leases([(T1, fence) for fence in due])
         for fence in due:
             del table[fence]
+
+
+# ---- reconnection storms -------------------------------------------------------------------------------
+
+
+def run_fleet(rig: Rig, per_step: int, until_ms: int) -> int | None:
+    """Let ``per_step`` workers send their first heartbeat every 50 ms until ``until_ms``. Worker A stays silent.
+
+    Return when A's lease expires.
+    """
+    fleet = [number.to_bytes(16) for number in range(per_step * until_ms // 50)]
+    for session in fleet:
+        rig.leases.open_session(session, "w", ["work"], ["default"])
+    rig.leases.add_leases(A, 1, [T1])
+    for now_ms in range(50, 10 * LEASE_MS, 50):
+        rig.advance_ms(50)
+        for session in fleet[-per_step:]:
+            rig.leases.heartbeat(session, [])
+        del fleet[-per_step:]
+        if rig.leases.expired_leases(1):
+            return now_ms
+        assert not rig.leases.expired_sessions(1), "sessions are postponed like leases"
+    return None
+
+
+@pytest.mark.parametrize(
+    ("per_step", "until_ms", "expired_ms"),
+    [
+        pytest.param(10, 1_500, LEASE_MS, id="punctual heartbeats postpone nothing"),
+        pytest.param(1, 2_700, LEASE_MS, id="nine late heartbeats postpone nothing"),
+        pytest.param(10, 5_000, 5_000 + LEASE_MS // 3, id="expiry resumes after the storm"),
+        pytest.param(10, 20_000, 3 * LEASE_MS, id="a dead worker loses its lease during an endless storm"),
+    ],
+)
+def test_late_heartbeats_postpone_expiry_for_a_bounded_time(rig, per_step, until_ms, expired_ms):
+    assert run_fleet(rig, per_step, until_ms) == expired_ms
