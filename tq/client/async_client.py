@@ -101,7 +101,7 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
 
     def _create_driver(self) -> None:
         """Create the driver, which performs the network I/O."""
-        self._driver = AsyncDriver(self._core, self._clock, self._open_socket)
+        self._driver = AsyncDriver(self._core, self._connection_options, self._clock, self._open_socket)
         self._run = self._driver.run  # The client's methods call this to perform their requests.
         # Runs the driver's background task once the client is opened: an anyio task group, or an `AsyncioHost` on
         # asyncio.

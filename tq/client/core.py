@@ -7,7 +7,7 @@ It uses this interface:
     start(make_request, ...)      Starts a call. Threaded callers do this in two steps:
     prepare(make_request, ...)    Encodes the request, on the caller's thread.
     begin(call)                   Starts the prepared call, on the thread that owns the core.
-    step()                        Advances time, and returns the driver's next action: Connect, Close or Wait.
+    step()                        Advances time, and returns the next action: Connect, Close, FindLeader or Wait.
     on_connected, on_connect_failed, on_data, on_connection_lost
                                   Report what happened to the socket.
     take_output()                 Returns the bytes to write to the current connection.
@@ -31,6 +31,9 @@ Rules:
   will probably fix that, so calls wait as they do for an unavailable broker. A rejected API key still fails them.
 - A call that is given up is dropped, and the broker is notified if it may be holding the request as a long poll.
 - After GOAWAY, the connection takes no new requests. Those in flight have ``DRAIN_MS`` to finish.
+- After FORWARDED, the driver looks for the leader on other connections. If it is found, new requests are queued until
+  those in flight have their replies, and the client then *moves* there. Only long polls are sent again. If a reply
+  takes longer than ``DRAIN_MS``, the client stays, so a move never repeats or reorders a write.
 - A broker that is silent while it owes a reply gets a PING, and is then considered dead. This happens sooner if there
   are other addresses.
 - ``last_index`` is the highest log index in any reply. Reads require at least that index, so a client never sees older
@@ -42,6 +45,7 @@ Rejected alternatives:
 
 - Opening a second connection while the first one drains. Every driver would need two sockets, to save less than
   ``DRAIN_MS`` per broker restart.
+- Leaving a follower before the leader is found. Calls would wait for each connection attempt to an unreachable leader.
 - Waking the driver for each deadline. The waiting caller already tracks its own.
 """
 
@@ -83,11 +87,13 @@ from tq.protocol.event_filter import EventFilter
 from tq.protocol.peer import (
     CONNECT_TIMEOUT_MS,
     HELLO_REPLY_TIMEOUT_MS,
+    MOVES,
     NODES,
     PING_AFTER_MS,
     ConnectionLost,
     Keepalive,
     Liveness,
+    build_claim_recall,
     build_hello,
     receive_messages,
     to_request_id,
@@ -97,6 +103,8 @@ from tq.system import Clock, Random
 IN_FLIGHT_MAX: Final = 1_000  # Below the broker's limit, because abandoned calls still count there.
 RETRY_MS_DEFAULT: Final = 100  # The delay before resending a request if the broker suggested none.
 DRAIN_MS: Final = 1_000
+CLAIM_RECALL_MS: Final = 200  # How long a move waits for a claim to be answered, before it asks for the reply.
+READ_POLLS: Final = (m.WaitTask, m.PeekSignal, m.ReadStream, m.Hear, m.ReadNotes)  # Long polls that change nothing.
 MULTI_BROKER_SILENCE_MS: Final = 400  # The tolerated silence of a broker if there are other addresses.
 MULTI_BROKER_CONNECT_MS: Final = 1_000  # The connect and HELLO timeout while untried addresses remain.
 # How long a broker may lack a leader before the client tries another. Most elections are shorter.
@@ -120,6 +128,7 @@ class State(enum.Enum):
     CONNECTING = "connecting"
     GREETING = "greeting"  # HELLO was sent, and its reply is pending.
     READY = "ready"
+    MOVING = "moving"  # New requests wait, because the client is about to move to the leader.
     LEAVING = "leaving"  # The connection is open but takes no new requests.
     CLOSED = "closed"
 
@@ -206,7 +215,15 @@ class Wait:
     until_ms: int | None
 
 
-DriverAction = Connect | Close | Wait
+@attrs.frozen(eq=False)
+class FindLeader:
+    """Tells the driver to look for the leader in the background, and to call ``on_leader_found`` if it succeeds."""
+
+    client_name: str
+    candidates: list[Address]
+
+
+DriverAction = Connect | Close | FindLeader | Wait
 
 
 class ClientCore:
@@ -233,6 +250,7 @@ class ClientCore:
         self.on_cancel: dict[bytes, Callable[[list[list[Any]]], None]] = {}
         self.hello: m.HelloReply | None = None  # The reply to the latest successful handshake.
         self.stepped_ms = 0  # The time of the last `step`.
+        self.may_move = True  # Cleared by operations that continue on one node, such as reading a backup.
         self._addresses = addresses
         self._clock = clock
         self._random = random
@@ -243,7 +261,10 @@ class ClientCore:
         self.keepalive = Keepalive(MULTI_BROKER_SILENCE_MS if self._has_multiple_brokers else PING_AFTER_MS)
         self._address: Address | None = None
         self._connection: Connection | None = None
-        self._should_close = False  # Whether the next `step` must tell the driver to close the socket.
+        self._next_action: Close | FindLeader | None = None  # What the next `step` must tell the driver.
+        self._search: FindLeader | None = None  # The latest search for the leader during the current connection.
+        self._move_target: Address | None = None  # Set from the start of a move until its connection attempt ends.
+        self._recall_claims_ms: int | None = None  # When a move asks for the replies to the claims in flight.
         self._call_numbers = count(1)
         self._queue: deque[Call] = deque()  # Calls that wait to be sent.
         self._in_flight: dict[int, Call] = {}  # Calls that wait for a reply, by request ID.
@@ -330,7 +351,7 @@ class ClientCore:
         with its connection. Leased tasks are not lost either: the worker's next claim has the same sequence number
         (``seq``), so the broker treats it as a repeat and returns the same tasks.
         """
-        if self.state is not State.READY:
+        if self.state not in (State.READY, State.MOVING):
             return
         rid = to_request_id(call.number)
         message = call.make_request(rid)
@@ -375,7 +396,7 @@ class ClientCore:
         if rid is not None and self._subscriptions.get(rid) is subscription:
             del self._subscriptions[rid]
             subscription.rid = None
-            if self.state is State.READY:
+            if self.state in (State.READY, State.MOVING):
                 self._send(m.Unsubscribe(self._new_rid(), rid))
 
     @property
@@ -393,13 +414,13 @@ class ClientCore:
 
     @property
     def is_ready(self) -> bool:
-        """Whether there is a connection that accepts requests."""
-        return self.state is State.READY
+        """Whether the client has a working connection, or is only exchanging it for one to the leader."""
+        return self.state is State.READY or self._move_target is not None
 
     @property
     def is_steady(self) -> bool:
         """Whether the connection is ready and only the passage of time can change what ``step`` returns."""
-        return self.state is State.READY and not self._retries and not self._should_close
+        return self.state is State.READY and not self._retries and self._next_action is None
 
     @property
     def is_idle(self) -> bool:
@@ -432,7 +453,7 @@ class ClientCore:
         self._retries.clear()
         self._drop_connection()
         self._subscriptions.clear()
-        self.state = State.CLOSED
+        self.state, self._move_target = State.CLOSED, None
         for subscription in subscriptions:
             subscription.sink(client_closed_error())
 
@@ -450,10 +471,10 @@ class ClientCore:
     # ---- Interface for the driver --------------------------------------------------------------------
 
     def step(self) -> DriverAction:
-        """Handle due timers, and return what the driver must do next: ``Connect``, ``Close`` or ``Wait``.
+        """Handle due timers, and return what the driver must do next.
 
         The timers resend rejected requests, expire overdue calls, end the reconnection backoff and detect a silent
-        broker. The driver must call this again after performing ``Connect`` or ``Close``.
+        broker. The driver must call this again after performing any action other than ``Wait``.
         """
         now_ms = self.stepped_ms = self._clock.monotonic_ms()
         # Fast path: the connection is ready, no retry is waiting, and no timer is due.
@@ -461,16 +482,16 @@ class ClientCore:
             until_ms = self.keepalive.next_deadline_ms(is_busy=bool(self._in_flight))
             if now_ms < until_ms:
                 return Wait(until_ms)
-        if self._should_close:
-            self._should_close = False
-            return Close()
+        if self._next_action is not None:
+            action, self._next_action = self._next_action, None
+            return action
         self._requeue_due_retries(now_ms)
         # Callers normally end their own calls at the deadline. After a grace period, clean up after those that did not.
         if now_ms >= self._next_overdue_check_ms:
             self._next_overdue_check_ms = now_ms + OVERDUE_GRACE_MS
             self._expire_overdue_calls(now_ms - OVERDUE_GRACE_MS)
         match self.state:
-            case State.IDLE if self.has_pending_work:
+            case State.IDLE if self.has_pending_work or self._move_target is not None:
                 self.state = State.CONNECTING
                 self._address = self._addresses.next_address()
                 return Connect(self._address, self._connect_timeout_ms(CONNECT_TIMEOUT_MS))
@@ -489,6 +510,8 @@ class ClientCore:
             case State.LEAVING if now_ms >= self._state_deadline_ms or not self._in_flight:
                 self.on_connection_lost("the broker asked the client to reconnect")
                 return self.step()
+            case State.MOVING if self._continue_move(now_ms):
+                return self.step()
             case State.READY if self._detect_dead_peer(now_ms):
                 return self.step()
         return Wait(self._next_wakeup_ms())
@@ -505,17 +528,21 @@ class ClientCore:
             return DISCOVERED_TIMEOUT_MS
         return MULTI_BROKER_CONNECT_MS if self._has_untried_address else full_timeout_ms
 
-    def on_connected(self, auth: list[str] | None = None) -> None:
-        """Start the handshake on a newly opened socket by sending HELLO with the credentials."""
+    def on_connected(self, auth: list[str] | None = None, *, can_find_leader: bool = False) -> None:
+        """Start the handshake on a newly opened socket by sending HELLO with the credentials.
+
+        ``can_find_leader`` means that the driver performs ``FindLeader``.
+        """
         if self.state is State.CLOSED:
             # The client was closed while the socket was connecting.
-            self._should_close = True
+            self._next_action = Close()
             return
         self._connection = Connection()
         self.state = State.GREETING
         self._state_deadline_ms = self._clock.monotonic_ms() + self._connect_timeout_ms(HELLO_REPLY_TIMEOUT_MS)
         # The `NODES` feature tells the broker that this client accepts a list of the cluster's addresses.
-        self._send(build_hello(self._name, auth, [NODES]))
+        features = [NODES, MOVES] if can_find_leader and self._has_multiple_brokers else [NODES]
+        self._send(build_hello(self._name, auth, features))
 
     def on_connect_failed(self, reason: str) -> None:
         """Handle a failure to open the socket."""
@@ -571,6 +598,7 @@ class ClientCore:
             return
         self._last_failure = f"{self.address}: {reason}"
         self.state = State.IDLE
+        self._move_target = None
         self._drop_connection()
         self._requeue_in_flight()
         if self._has_received_reply:
@@ -617,6 +645,8 @@ class ClientCore:
         elif message_type is m.Nodes:
             assert self.cluster_id is not None, "the response to HELLO must arrive before NODES"
             self._addresses.learn(message, self.cluster_id)
+        elif message_type is m.Forwarded:
+            self._on_forwarded(message)
         else:
             self.observe_index(getattr(message, "index", 0))  # Later reads must be at least as recent as this reply.
             # A reply proves that this cluster works. If a cluster that was restored from a backup responds later, the
@@ -652,6 +682,7 @@ class ClientCore:
         self._wrong_broker = None
         self.hello = hello
         self.state = State.READY
+        self._move_target = None
         self._failed_connections = 0
         self._permanent_rejection = None
         self._has_received_reply = False
@@ -732,9 +763,50 @@ class ClientCore:
 
     def _drain_connection(self) -> None:
         """Stop sending new requests on this connection, and give those in flight ``DRAIN_MS`` to finish."""
-        if self.state is State.READY:
+        if self.state in (State.READY, State.MOVING):
             self.state = State.LEAVING
             self._state_deadline_ms = self._clock.monotonic_ms() + DRAIN_MS
+
+    # ---- Moving to the leader ------------------------------------------------------------------------
+
+    def _on_forwarded(self, notice: m.Forwarded) -> None:
+        """Start a search for the leader, because this connection's node is a follower."""
+        # A subscription's last event may be older than the leader's replay buffer, which would report a false gap.
+        for rid, subscription in self._subscriptions.items():
+            if rid not in self._in_flight and subscription.position is not None:
+                subscription.position = max(subscription.position, (notice.events_index, ORDINAL_LAST))
+        assert self._address is not None
+        candidates = self._addresses.leader_candidates(notice.leader, self._address, self._clock.monotonic_ms())
+        if candidates and self.may_move and self.state is State.READY:
+            self._next_action = self._search = FindLeader(self._name, candidates)
+
+    def on_leader_found(self, search: FindLeader, leader: Address) -> None:
+        """Start moving to the address that a search has found, unless the connection has changed in the meantime."""
+        if search is self._search and self.state is State.READY:
+            now_ms = self._clock.monotonic_ms()
+            self.state, self._move_target = State.MOVING, leader
+            self._state_deadline_ms, self._recall_claims_ms = now_ms + DRAIN_MS, now_ms + CLAIM_RECALL_MS
+
+    def _continue_move(self, now_ms: int) -> bool:
+        """Move if only ``READ_POLLS`` are in flight, or stay if the time is up. Return whether either has happened."""
+        assert self._move_target is not None
+        requests = {rid: call.make_request(rid) for rid, call in self._in_flight.items()}
+        if self.may_move and all(isinstance(request, READ_POLLS) for request in requests.values()):
+            self._addresses.move_to(self._move_target, now_ms)
+            self.state = State.IDLE
+            self._drop_connection()
+            self._requeue_in_flight()
+            return True
+        if not self.may_move or now_ms >= self._state_deadline_ms:
+            self.state, self._move_target = State.READY, None
+            self._send_queued()
+            return True
+        if self._recall_claims_ms is not None and now_ms >= self._recall_claims_ms:
+            self._recall_claims_ms = None
+            for rid, request in requests.items():
+                if isinstance(request, m.ClaimTask):
+                    self._send(build_claim_recall(self._new_rid(), rid, request.session))
+        return False
 
     # ---- Event subscriptions -------------------------------------------------------------------------
 
@@ -788,7 +860,7 @@ class ClientCore:
         assert self._connection is not None
         # The encoded request is discarded when it is sent, so a resend must encode it again.
         if call.frame is None:
-            _encode_call(call)
+            _encode_call(call, waited_ms=self._clock.monotonic_ms() - call.started_ms)
         frame, call.frame = call.frame, None
         if frame is None:
             self._finish(call, error=call.error)
@@ -844,6 +916,8 @@ class ClientCore:
             timeout_ms = self._unreachable_timeout_ms
             if self.state is State.BACKOFF and timeout_ms is not None and not self._addresses.has_replacement:
                 times += [call.started_ms + timeout_ms for call in self._queue if call.deadline_ms is not None]
+        elif self.state is State.MOVING:
+            times.append(self._state_deadline_ms if self._recall_claims_ms is None else self._recall_claims_ms)
         elif self.state is State.READY:
             # A silent broker must be pinged, or declared dead.
             times.append(self.keepalive.next_deadline_ms(is_busy=bool(self._in_flight)))
@@ -859,6 +933,7 @@ class ClientCore:
         """
         self._last_failure = reason
         self._has_peer_responded = has_responded
+        self._move_target = None
         self._drop_connection()
         self._requeue_in_flight()
         now_ms = self._clock.monotonic_ms()
@@ -921,7 +996,8 @@ class ClientCore:
         """Discard the connection and its unsent output, and have the next ``step`` close the socket."""
         if self._connection is not None:
             self._connection = None
-            self._should_close = True
+            self._next_action = Close()
+        self._search = None
         self._output.clear()
 
     def _requeue_in_flight(self) -> None:
@@ -982,7 +1058,7 @@ class ClientCore:
             return BrokerUnavailable(
                 f"the request timed out after {waited_ms} ms: {call.last_rejection.message}", detail=detail
             )
-        if self.state in (State.READY, State.LEAVING):
+        if self.is_ready or self.state is State.LEAVING:
             message = f"no response from {self.address} within {waited_ms} ms"
         else:
             message = f"cannot reach {self._addresses} within {waited_ms} ms ({self._last_failure})"
@@ -1004,10 +1080,16 @@ def _retry_delay_ms(error: TqError) -> int:
     return RETRY_MS_DEFAULT if error.retry_after is None else round(error.retry_after * 1000)
 
 
-def _encode_call(call: Call) -> None:
-    """Set the call's frame and reply type, or set its error if the request is invalid."""
+def _encode_call(call: Call, waited_ms: int = 0) -> None:
+    """Set the call's frame and reply type, or set its error if the request is invalid.
+
+    A long poll that is sent again waits ``waited_ms`` less, so that its reply still arrives before the call's deadline.
+    """
     try:
-        call.reply_type, call.frame = encode_request(call.make_request(to_request_id(call.number)))
+        request = call.make_request(to_request_id(call.number))
+        if waited_ms and isinstance(request, (*READ_POLLS, m.ClaimTask)):
+            request = attrs.evolve(request, wait_ms=max(0, request.wait_ms - waited_ms))
+        call.reply_type, call.frame = encode_request(request)
     except (InvalidRequest, PayloadTooLarge) as error:
         call.error = error
 

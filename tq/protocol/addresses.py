@@ -9,7 +9,7 @@ from tq import limits
 from tq.errors import InvalidRequest
 from tq.protocol.cluster_pin import NO_CLUSTER, ClusterPin, ReplacementSearch
 from tq.protocol.messages import HelloReply, Nodes
-from tq.protocol.peer import REMOVED
+from tq.protocol.peer import LEADER, REMOVED
 
 Address = tuple[str, int]
 """A host and port. A Unix socket is ``("unix:PATH", 0)``."""
@@ -111,6 +111,7 @@ class AddressRotation:
         self._next_position = 0  # The position in `_configured` of the next address in round-robin order.
         self._leader_hint: Address | None = None  # The leader's address as a broker reported it, to try first.
         self._skip_until_ms: dict[Address, int] = {}  # Until when to ignore leader hints to each failed address.
+        self._no_move_until_ms: int | None = None  # Set from the start of a move until the leader is reached.
 
     def __len__(self) -> int:
         """Return the number of configured addresses, without those that brokers have reported."""
@@ -181,6 +182,8 @@ class AddressRotation:
                 self.pin.replace(hello.cluster_id, address)
         # This raises `WrongBroker` unless the broker belongs to the cluster that is now pinned.
         self.pin.check(hello, address)
+        if LEADER in hello.features:
+            self._no_move_until_ms = None
         # The broker belongs to the pinned cluster, which ends the search. A node without a cluster proves nothing.
         if hello.cluster_id != NO_CLUSTER:
             self._replacement_search = None
@@ -265,6 +268,22 @@ class AddressRotation:
                 self._leader_hint = hint
                 return True
         return False
+
+    def leader_candidates(self, advertised: str | None, current: Address, now_ms: int) -> list[Address]:
+        """Return the configured addresses at which to look for the leader, starting with the one that it advertises.
+
+        The list is empty for a while after a move that did not reach the leader. An address may be a load balancer that
+        picks another node for each connection, and the program would then move forever.
+        """
+        if self._no_move_until_ms is not None and now_ms < self._no_move_until_ms:
+            return []
+        others = [address for address in self._configured if address != current]
+        return sorted(others, key=lambda address: format_address(address) != advertised)
+
+    def move_to(self, leader: Address, now_ms: int) -> None:
+        """Make ``leader``, one of the ``leader_candidates``, the next address to try."""
+        self._leader_hint = leader
+        self._no_move_until_ms = now_ms + UNREACHABLE_SKIP_MS
 
 
 def _is_local(address: Address) -> bool:

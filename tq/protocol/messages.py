@@ -1569,6 +1569,18 @@ class Nodes(Message):
 
 
 @attrs.frozen
+class Forwarded(Message):
+    """A follower's notice that it forwards this connection's requests, pushed to clients with the feature ``moves``.
+
+    The connection's subscriptions have received all events up to the log index ``events_index``.
+    """
+
+    TYPE = 0x44
+    leader: Address
+    events_index: Index
+
+
+@attrs.frozen
 class ErrorReply(Message):
     """An error in ``tq.errors.to_wire`` format.
 

@@ -14,7 +14,10 @@ from tq.protocol.connection import NEED_DATA, ClientConnection, ConnectionClosed
 CONNECT_TIMEOUT_MS: Final = 5_000
 HELLO_REPLY_TIMEOUT_MS: Final = 5_000
 HELLO_RID: Final = 0
+UNUSED_CLAIM_SEQ: Final = (1 << 63) - 1
 NODES: Final = "nodes"  # a client feature: the client accepts the NODES message
+MOVES: Final = "moves"  # a client feature: the client accepts the FORWARDED message, and may move to the leader
+LEADER: Final = "leader"  # a broker feature: this node is the leader, and has room for clients that move to it
 ALONE: Final = "alone"  # a broker feature: this node is the only voter
 REMOVED: Final = "removed"  # a broker feature: this node was removed from its cluster and rejects every request
 RESTORED: Final = "restored"  # a broker feature: this node's cluster was created by `tq restore`
@@ -42,6 +45,16 @@ def build_hello(name: str, auth: list[str] | None = None, features: Sequence[str
     """Return the HELLO request that starts a connection. ``auth`` holds the credentials."""
     # The two versions are the lowest and the highest protocol version that this client supports.
     return m.Hello(HELLO_RID, m.PROTOCOL_VERSION, m.PROTOCOL_VERSION, name, list(features), auth)
+
+
+def build_claim_recall(rid: int, claim_rid: int, session: bytes) -> m.GiveUp:
+    """Return the request that makes the broker respond to a waiting claim now.
+
+    A claim must have its reply before a move. Otherwise it could still be on its way through the follower, reach the
+    leader after its successor, and take tasks that nobody receives. The request names an unused sequence number, so
+    the broker releases nothing if it has already answered the claim with tasks.
+    """
+    return m.GiveUp(rid, claim_rid, [session, UNUSED_CLAIM_SEQ])
 
 
 def fingerprint(cluster_id: bytes) -> str:

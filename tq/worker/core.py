@@ -26,6 +26,11 @@ Sessions:
 - A draining worker sends no claims, and immediately releases prefetched tasks and late grants. When nothing is left or
   the time is up, it closes the session, which releases the remaining tasks without counting an attempt.
 
+Moves:
+- A worker moves from a follower to the leader in place of sending its next claim, so no claim is in flight. A claim
+  that is waiting at the broker is recalled first. A worker without a free slot stays until it has one, because the
+  broker pushes cancellations on the connection of the latest claim.
+
 Rejected alternatives:
 - A claim for each freed slot would cost a disk sync per task.
 - Replacing the waiting claim whenever a slot is freed could get both claims granted, and the worker would hold more
@@ -59,7 +64,7 @@ from tq.model.enums import FAIL, Feature
 from tq.model.positions import ITEM_FENCE, OUTCOME_BODY
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, estimate_size
-from tq.protocol.peer import PING_AFTER_MS, Keepalive, Liveness, to_request_id
+from tq.protocol.peer import PING_AFTER_MS, Keepalive, Liveness, build_claim_recall, to_request_id
 from tq.system import Clock, Random
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.outcomes import replace_rejected_outcome
@@ -88,6 +93,7 @@ FEATURES_RECHECK_MS: Final = 30_000  # Features are announced once per connectio
 LAST_LINES_FEATURE: Final = "last_lines"
 REPORT_LINGER_MS: Final = 5
 GOAWAY_GRACE_MS: Final = 1_000  # How long to wait for requests in flight after GOAWAY.
+CLAIM_RECALL_MS: Final = 1_000  # A claim that is this old is waiting for tasks, so a move recalls it.
 CLOSE_TIMEOUT_MS: Final = 3_000  # For the final reports and DEREGISTER_WORKER.
 
 # Log events that the driver writes as warnings.
@@ -134,6 +140,7 @@ class PendingClaim:
     slots: int  # How many of the ``max_n`` tasks can start immediately.
     rid: int | None = None
     sent_ms: int = 0
+    is_recalled: bool = False  # The broker was asked to respond now, because the worker wants to move.
 
     @property
     def is_prefetching(self) -> bool:
@@ -154,6 +161,7 @@ class WorkerCore:
         self.registration: m.RegisterReply | None = None
         self.failure: TqError | None = None  # The error that stopped the worker.
         self.leader_hint: str | None = None  # The leader's address, as reported by another broker.
+        self.is_moving = False  # Whether the worker is leaving the current connection in order to move to the leader.
         self.success_count = 0  # Successful replies. The driver resets its backoff when this grows.
         self.log_events: list[tuple[str, dict[str, Any]]] = []  # (event, fields) for the driver to log.
         self._settings = settings
@@ -164,6 +172,7 @@ class WorkerCore:
         self._connected_ms = 0
         self._goaway_deadline_ms: int | None = None  # When to drop the connection after GOAWAY.
         self._is_disconnect_requested = False  # Whether the core has asked the driver to close the current connection.
+        self._wants_to_move = False
         self._next_rid = map(to_request_id, count()).__next__
         self._next_session_id = random.bytes(limits.ID_BYTES)  # The ID under which the next session will be registered.
         self._register_rid: int | None = None
@@ -199,7 +208,7 @@ class WorkerCore:
         """Start using a new connection. ``hello`` is the broker's reply to the completed handshake."""
         now_ms = self._clock.monotonic_ms()
         self._is_connected = True
-        self._is_disconnect_requested = False
+        self._is_disconnect_requested = self.is_moving = False
         self._goaway_deadline_ms = None
         self._keepalive.on_received(now_ms)
         self._backoff_until_ms = 0
@@ -222,7 +231,7 @@ class WorkerCore:
 
     def on_disconnected(self) -> None:
         """Handle a lost connection. Requests that were in flight are sent again on the next one."""
-        self._is_connected = False
+        self._is_connected = self._wants_to_move = False
         self._register_rid = self._deregister_rid = None
         if self._claim is not None:
             self._claim.rid = None
@@ -230,6 +239,10 @@ class WorkerCore:
         for queue in self.side_channel.queues:
             queue.on_disconnected()
         self._schedule_declarer.on_disconnected()
+
+    def move(self) -> None:
+        """Leave the current connection before the next claim, because the driver has found the leader elsewhere."""
+        self._wants_to_move = True
 
     @property
     def has_registered(self) -> bool:
@@ -336,6 +349,8 @@ class WorkerCore:
         elif self.state is WorkerState.CLOSING:
             self._add_deregister(messages)
         self._check_liveness(messages, now_ms)
+        if self.is_moving and not messages:
+            self._handle_goaway(now_ms)
         return messages
 
     def wake_ms(self) -> int | None:
@@ -361,6 +376,8 @@ class WorkerCore:
                 due_times_ms.append(self._keepalive.next_deadline_ms())
                 if self._claim_after_ms > now_ms:
                     due_times_ms.append(self._claim_after_ms)
+                if (recall_ms := self._recall_claim_ms()) is not None:
+                    due_times_ms.append(recall_ms)
                 reports_ms = self._reports.wake_ms()
                 if reports_ms is not None:
                     due_times_ms.append(reports_ms)
@@ -416,12 +433,19 @@ class WorkerCore:
                 prefetch_count = min(self.prefetch.capacity(now_ms), lease_capacity - free_slots)
             if free_slots + prefetch_count <= 0:
                 return
+            if self._wants_to_move:
+                self.is_moving, self._goaway_deadline_ms = True, now_ms + GOAWAY_GRACE_MS
+                return
             self._claim_seq += 1
             claim = self._claim = PendingClaim(self._claim_seq, free_slots + prefetch_count, free_slots)
         elif claim.rid is not None:  # The claim is in flight.
+            if (recall_ms := self._recall_claim_ms()) is not None and now_ms >= recall_ms:
+                assert self.session is not None
+                claim.is_recalled = True
+                messages.append(build_claim_recall(self._next_rid(), claim.rid, self.session))
             return
         claim.rid = self._next_rid()
-        claim.sent_ms = now_ms
+        claim.sent_ms, claim.is_recalled = now_ms, False
         assert self.session is not None
         # This claim is being resent, and the current broker cannot prefetch. Ask only for the tasks that can start now,
         # and for at least one.
@@ -433,6 +457,13 @@ class WorkerCore:
         messages.append(
             m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots, self._asks_for_waits)
         )
+
+    def _recall_claim_ms(self) -> int | None:
+        """Return when to recall the claim in flight so that the worker can move, or None if that is not needed."""
+        claim = self._claim
+        if not self._wants_to_move or claim is None or claim.rid is None or claim.is_recalled:
+            return None
+        return claim.sent_ms + CLAIM_RECALL_MS if self.state is WorkerState.RUNNING else None
 
     def _add_reports(self, messages: list[m.Message], now_ms: int, linger_ms: int = 0) -> None:
         """Append the requests that report unsent attempt outcomes to the broker.
@@ -470,7 +501,7 @@ class WorkerCore:
             messages.append(m.Ping(self._next_rid()))
 
     def _handle_goaway(self, now_ms: int) -> None:
-        """Drop the connection to a broker that is shutting down, once it has answered or the grace period has ended.
+        """Drop the connection after GOAWAY or for a move, once the broker has answered or the grace period has ended.
 
         An unanswered claim is not waited for, because the broker holds a claim until tasks are ready.
         """
@@ -483,7 +514,7 @@ class WorkerCore:
             or self._deregister_rid is not None
         )
         if not is_waiting or now_ms >= self._goaway_deadline_ms:
-            self._drop_connection("broker is shutting down")
+            self._drop_connection("moving to the leader" if self.is_moving else "broker is shutting down")
 
     def _drop_connection(self, event: str, **fields: Any) -> None:
         """Ask the worker's I/O loop to close the connection and open another, and log ``event`` as the reason."""
@@ -542,7 +573,7 @@ class WorkerCore:
         if not grants:
             # A claim that was made without a free slot only prefetches, so an empty reply is normal and needs no
             # backoff.
-            if claim.slots:
+            if claim.slots and not claim.is_recalled:
                 self._on_empty_claim(claim)
             return
         self._empty_claims = 0

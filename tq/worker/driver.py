@@ -15,9 +15,10 @@ from typing import Any, Final
 import trio
 
 from tq.errors import TqError
+from tq.net.find_leader import find_leader
 from tq.net.options import ConnectionOptions
-from tq.protocol.addresses import DISCOVERED_TIMEOUT_MS, AddressRotation, backoff_ms, parse_one
-from tq.protocol.messages import Nodes, RememberReply
+from tq.protocol.addresses import DISCOVERED_TIMEOUT_MS, Address, AddressRotation, backoff_ms, parse_one
+from tq.protocol.messages import Forwarded, Nodes, RememberReply
 from tq.protocol.outcomes import AttemptOutcome
 from tq.protocol.peer import CONNECT_TIMEOUT_MS, ConnectionLost
 from tq.system import Clock, Random
@@ -72,6 +73,7 @@ class WorkerDriver:
         # Chooses the next broker. `access.pin` remembers the first cluster reached, so that the worker stays with it.
         self._addresses = AddressRotation(access.addresses, access.pin)
         self._rejections = 0  # Consecutive permanent rejections.
+        self._found_leader: Address | None = None  # Where to move when the core leaves the current connection.
         self._client_name = client_name
         self._clock = clock
         self._random = random
@@ -258,6 +260,11 @@ class WorkerDriver:
         while True:
             successes = core.success_count
             reason = await self._connect_once()
+            leader, self._found_leader = self._found_leader, None
+            if leader is not None and core.is_moving:
+                self._addresses.move_to(leader, self._clock.monotonic_ms())
+                failures = 0
+                continue
             failures = 1 if core.success_count > successes else failures + 1
             if failures == 1 or failures % LOG_EVERY_FAILURES == 0:
                 brokers = str(self._addresses)
@@ -304,7 +311,7 @@ class WorkerDriver:
         """
         core, address = self._core, parse_one(connection.address)
         try:
-            hello = await connection.handshake(self._client_name)
+            hello = await connection.handshake(self._client_name, can_move=len(self._addresses) > 1)
             self._addresses.admit(hello, address, self._clock.monotonic_ms())
         except ConnectionLost as lost:
             self._addresses.on_failure(address, self._clock.monotonic_ms())
@@ -332,10 +339,26 @@ class WorkerDriver:
                             await self._yield_to_handlers()
                         elif message.__class__ is Nodes:
                             self._addresses.learn(message, hello.cluster_id)
+                        elif message.__class__ is Forwarded:
+                            nursery.start_soon(self._find_leader, message.leader, address)
                     self._tick_now()
         except* ConnectionLost as group:
             reason = _first_message(group)
         return reason
+
+    async def _find_leader(self, advertised: str | None, current: Address) -> None:
+        """Look for the leader at the other configured addresses, and let the core move there if it is found."""
+        candidates = self._addresses.leader_candidates(advertised, current, self._clock.monotonic_ms())
+        try:
+            leader = await trio.to_thread.run_sync(
+                find_leader, self._access, self._client_name, candidates, abandon_on_cancel=True
+            )
+        except RuntimeError:
+            return  # Without a thread, the worker stays until the next notice.
+        if leader is not None:
+            self._found_leader = leader
+            self._core.move()
+            self.wake()
 
     async def _yield_to_handlers(self) -> None:
         """Let the handlers whose step records were just acknowledged run, and send their next records immediately.

@@ -5,9 +5,10 @@ The test decides what arrives and when.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
-from tq.client.core import Call, ClientCore, Close, Connect, State, Wait
+from tq.client.core import Call, ClientCore, Close, Connect, FindLeader, State, Wait
 from tq.client.effects import AwaitReply, Pause, SendRequest, StartRequest
 from tq.errors import TqError, to_wire
 from tq.protocol import messages as m
@@ -36,7 +37,7 @@ class CoreRig:
 
     # ---- The driver's side ---------------------------------------------------------------------------
 
-    def step(self) -> Connect | Wait:
+    def step(self) -> Connect | FindLeader | Wait:
         """Perform any ``Close`` actions, and return the core's next action."""
         step = self.core.step()
         while isinstance(step, Close):
@@ -46,7 +47,7 @@ class CoreRig:
             self.tried.append("{}:{}".format(*step.address))
         return step
 
-    def connect(self, cluster_id: bytes = CLUSTER) -> None:
+    def connect(self, cluster_id: bytes = CLUSTER, features: Sequence[str] = ()) -> None:
         """Let the core connect, and complete the handshake."""
         step = self.step()
         assert isinstance(step, Connect), step
@@ -54,7 +55,7 @@ class CoreRig:
         self.core.on_connected()
         (hello,) = self.read()
         assert isinstance(hello, m.Hello)
-        self.reply(m.HelloReply(hello.rid, 1, [], {}, 1_000, cluster_id, "n1", None, "tq/test", 0))
+        self.reply(m.HelloReply(hello.rid, 1, list(features), {}, 1_000, cluster_id, "n1", None, "tq/test", 0))
         assert self.core.state is State.READY
 
     def refuse(self) -> None:

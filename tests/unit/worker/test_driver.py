@@ -210,7 +210,7 @@ class OneRead:
     def __init__(self, messages: list[m.Message]) -> None:
         self._messages = messages
 
-    async def handshake(self, _client: str) -> m.HelloReply:
+    async def handshake(self, _client: str, *, can_move: bool) -> m.HelloReply:
         return m.HelloReply(0, 1, [], {}, 1_000, b"C" * 16, "n1", None, "tq/test", 0)
 
     async def drain_output(self) -> None: ...

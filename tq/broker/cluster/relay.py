@@ -105,6 +105,8 @@ class Relay:
         open_connection: Callable[[RelaySink, str, PrincipalId | None], Connection],
         supports_principals: Callable[[str], bool | None] = lambda _peer: False,
     ) -> None:
+        # Called when a client's first request to the current leader is forwarded.
+        self.on_opened: Callable[[Requester], None] = lambda _requester: None
         # A connection ID is this random prefix and a counter, so that it is not reused after a restart.
         self._id_prefix = random.bytes(ID_PREFIX_BYTES)
         self._id_counter = 0
@@ -222,6 +224,7 @@ class Relay:
         self._outgoing[id] = outgoing
         self._by_requester[requester] = outgoing
         requester.on_close[outgoing] = lambda: self._on_client_closed(outgoing)
+        self.on_opened(requester)
         return outgoing
 
     def _identity_fields(self, leader: str, requester: Requester) -> list[object]:

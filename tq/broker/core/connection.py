@@ -20,6 +20,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+import attrs
+
 from tq import limits
 from tq.broker.core.principal import UNRESTRICTED
 from tq.errors import DataDamaged, PayloadTooLarge, StorageFailed, TqError, to_wire
@@ -28,6 +30,7 @@ from tq.protocol import connection as protocol
 from tq.protocol.connection import State
 from tq.protocol.frames import HEADER_BYTES, encode_frame, encode_header
 from tq.protocol.messages import ClaimReply, ErrorReply, Event, HelloReply, Message
+from tq.protocol.peer import LEADER
 
 WRITE_BYTES = limits.MIB
 """The approximate maximum size of one write."""
@@ -85,6 +88,7 @@ class Connection:
         self.is_handshaking = False  # Nothing can be sent until the TLS handshake has finished.
         self.is_local = False  # The client connected from this machine without TLS.
         self.is_relayed = False  # The client is connected to another node.
+        self.is_crowded = False  # The broker was close to its connection limit when it admitted this client.
         self.has_sent_request = False  # Any request other than HELLO and PING.
         # Requests were read, but wait until other connections have been served.
         self.has_buffered_requests = False
@@ -133,6 +137,8 @@ class Connection:
         if self.admit is not None:
             # The server sets this callback to enforce its connection limit.
             self.admit()
+        if self.is_crowded:  # Leave the remaining connections to clients that cannot use another node.
+            reply = attrs.evolve(reply, features=[feature for feature in reply.features if feature != LEADER])
         self.send(reply)
 
     def send_error(self, rid: int | None, error: TqError) -> None:

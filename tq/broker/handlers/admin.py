@@ -15,6 +15,7 @@ from tq.broker.authn.authentication import Authenticator
 from tq.broker.authn.key_expiry import EXPIRY_WARNING_PREFIX
 from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.queue_filter import is_task_visible
+from tq.broker.cluster.forwarding_notices import ForwardingNotices
 from tq.broker.core.deferred_replies import ResultCallback, make_responder
 from tq.broker.core.requester import Requester
 from tq.broker.core.routing import Router
@@ -29,7 +30,7 @@ from tq.model.enums import FEATURES
 from tq.model.status import ClusterStatus
 from tq.model.views import WorkerView, count_in_state
 from tq.protocol import messages as m
-from tq.protocol.peer import NODES, REMOVED, RESTORED, RESTORED_INDEX_MIN
+from tq.protocol.peer import ALONE, LEADER, MOVES, NODES, REMOVED, RESTORED, RESTORED_INDEX_MIN
 from tq.statemachine.attempts.session_state import read_leases
 
 WORKERS_PER_CHUNK: Final = 50
@@ -59,12 +60,13 @@ class AdminHandlers:
     _authenticator: Authenticator
     _auditor: Auditor
     _router: Router
+    _forwarding_notices: ForwardingNotices
 
     def hello(self, requester: Requester, message: m.Hello) -> None:
         """Authenticate a new client and reply with this broker's features and limits.
 
-        The features also report whether this node was removed from the cluster, and whether its state was restored from
-        a backup. A client that supports it is subscribed to the members' addresses.
+        The features also report whether this node is the leader, was removed from the cluster, or was restored from a
+        backup. A client that supports it is subscribed to the members' addresses.
         """
 
         def accept() -> None:
@@ -72,7 +74,10 @@ class AdminHandlers:
             removed = [REMOVED] if self._router.is_removed else []
             # A restored log starts at a huge index (the Unix time in microseconds), which no other log reaches.
             restored = [RESTORED] if self._replica.applied_index >= RESTORED_INDEX_MIN else []
-            requester.accept_hello(attrs.evolve(reply, features=[*reply.features, *removed, *restored]))
+            leader = [LEADER] if self._router.is_serving and ALONE not in reply.features else []
+            requester.accept_hello(attrs.evolve(reply, features=[*reply.features, *removed, *restored, *leader]))
+            if MOVES in message.features:
+                self._forwarding_notices.add_client(requester)
             # `NODES` is the feature by which a client asks for the members' addresses.
             if NODES in message.features and not removed:
                 self._router.address_book.subscribe(requester)

@@ -23,6 +23,7 @@ from tq.broker.authz import secret_scan
 from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.authorization import Authorizer
 from tq.broker.authz.policy import ACCESS_RULES
+from tq.broker.cluster.forwarding_notices import ForwardingNotices
 from tq.broker.cluster.held_requests import HeldRequests
 from tq.broker.cluster.remote_nodes import RemoteNodes
 from tq.broker.core.context import NodeContext
@@ -103,7 +104,9 @@ class Dispatcher:
         promises = PromiseHandlers(replica, leadership)
         signals = SignalHandlers(replica, leadership, auditor, writes.check_disk)
         workers = WorkerHandlers(replica, leadership, config.leases, context.random, auditor, statistics.add_marker)
-        admin = AdminHandlers(replica, leadership, statistics, status, authenticator, auditor, router)
+        notices = ForwardingNotices(router, deadlines, lambda: replica.events.sent_index)
+        self._relay.on_opened = notices.on_relay_opened
+        admin = AdminHandlers(replica, leadership, statistics, status, authenticator, auditor, router, notices)
         keys = ApiKeyHandlers(replica, auditor, confirm, self._authorizer.revoking_keys, authenticator.last_used)
         schedules = CronHandlers(replica, propose, auditor)
         subscriptions = SubscriptionHandlers(context.node, replica.applier, replica.events, replica.waits, router)

@@ -36,7 +36,7 @@ from tq.broker.leader.services.tick_crons import CronService
 from tq.broker.leader.transfer import LeadershipTransfer
 from tq.broker.replica.leader_check import LeaderCheck
 from tq.broker.replica.replica import Replica
-from tq.errors import NotLeader
+from tq.errors import BrokerUnavailable
 from tq.model.enums import EventKind
 from tq.statemachine import commands
 from tq.statemachine.commands import MEMBERSHIP_FORMAT
@@ -148,7 +148,8 @@ class Leadership:
         router.is_serving = False
         leader = router.remote_leader_address
         self.proposer.on_leadership_lost(leader)
-        self.claims.clear(NotLeader("this node is no longer the leader", retry_after=0.1, leader=leader))
+        # NOT_LEADER would make all waiting workers reconnect together. This node can forward their next claims instead.
+        self.claims.clear(BrokerUnavailable("this node is no longer the leader", retry_after=0.1))
         self.leases.clear()
         self.replication_progress.clear()
         self.node_replacement.on_leadership_lost()

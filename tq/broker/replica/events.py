@@ -191,6 +191,11 @@ class EventStream:
         requester.on_close[key] = lambda: self.unsubscribe(requester, rid)
         return after is None or tuple(after) >= self._newest_lost_event
 
+    @property
+    def sent_index(self) -> int:
+        """The log index up to which all events have been sent to all subscribers."""
+        return self._unsent[0].index - 1 if self._unsent else self._index
+
     def count(self, requester: Requester) -> int:
         """Return a client's number of subscriptions."""
         return self._count_by_client.get(requester, 0)

@@ -35,6 +35,7 @@ PEER_CONNECTIONS: Final = 3
 HEALTH_CONNECTIONS_MAX: Final = 32
 HEALTH_CONNECTIONS_MIN: Final = 2
 HANDSHAKES_MIN: Final = 2
+CROWDED_SHARE: Final = 0.75
 EVICTION_GRACE_S: Final = 1.0
 """How long a new connection is safe from eviction before it has sent a request."""
 
@@ -118,6 +119,11 @@ class ConnectionLimits:
         self._counts_by_host: Counter[str] = Counter()  # Includes unfinished handshakes.
         # Limits the CPU time that connections may use before they have authenticated.
         self.preauth_throttle = PreauthBudget()
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether so many clients are connected that no more should move here from other nodes."""
+        return len(self._admitted) > self.clients_max * CROWDED_SHARE
 
     def is_flooded_by(self, peer: str) -> bool:
         """Return whether the IP address of ``peer`` (``host:port``) has at least twice its allowed connections.

@@ -138,6 +138,7 @@ class _Listener:
         except TqError as rejection:
             self.reject(connection, rejection)
             raise
+        connection.is_crowded = self.connection_limits.is_crowded
         # The rate limit on new connections is meant for unauthenticated clients, so refund this one.
         self.throttle.on_authenticated()
 

@@ -31,14 +31,16 @@ from typing import Any
 import anyio
 import anyio.abc
 import anyio.lowlevel
+import anyio.to_thread
 
 from tq import portability
-from tq.client.core import Call, ClientCore, Close, Connect, RequestFactory, Subscription, Wait
+from tq.client.core import Call, ClientCore, Close, Connect, FindLeader, RequestFactory, State, Subscription, Wait
 from tq.client.fork_safety import register_for_fork
 from tq.client.io.runner import AsyncRunner
 from tq.client.io.stream import READ_BYTES, SocketStream
 from tq.errors import InvalidState, TqError
 from tq.net.connect import ConnectedSocket, EventLoop, connect_steps, describe_error, resolve_unix, run_async
+from tq.net.find_leader import find_leader
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
 from tq.system import Clock
@@ -77,10 +79,13 @@ async def open_socket(address: Address, connection_options: ConnectionOptions) -
 class AsyncDriver(AsyncRunner):
     """The async client's network I/O, run on the event loop for the protocol state machine (``ClientCore``)."""
 
-    def __init__(self, core: ClientCore, clock: Clock, connector: Connector) -> None:
+    def __init__(
+        self, core: ClientCore, connection_options: ConnectionOptions, clock: Clock, connector: Connector
+    ) -> None:
         """Create the driver. Its background task (``supervise``) later opens connections and enforces deadlines."""
         self._core = core
         self._clock = clock
+        self._connection_options = connection_options
         self._connector = connector
         self._stream = SocketStream(core)
         self._is_started = False
@@ -163,7 +168,7 @@ class AsyncDriver(AsyncRunner):
         """
         if self._core.has_output and not self._is_batching_writes:
             self._flush()
-        if not self._core.is_ready or self._core.keepalive.is_after_long_idle:
+        if self._core.state is not State.READY or self._core.keepalive.is_after_long_idle:
             self._wakeup.set()
         self._wake_callers()
 
@@ -239,6 +244,8 @@ class AsyncDriver(AsyncRunner):
                             self._tasks.start_soon(self._connect, address, within_ms)
                         case Close():
                             self._drop_connection()
+                        case FindLeader():
+                            self._tasks.start_soon(self._find_leader, action)
                         case Wait(until_ms):
                             # New calls do not wake this task, so it checks periodically whether the broker has gone
                             # silent.
@@ -291,6 +298,18 @@ class AsyncDriver(AsyncRunner):
             self._flush()
         self._wake_callers()
         self._wakeup.set()
+
+    async def _find_leader(self, search: FindLeader) -> None:
+        """Look for the leader on a thread, and pass its address to the core."""
+        try:
+            leader = await anyio.to_thread.run_sync(
+                find_leader, self._connection_options, search.client_name, search.candidates, abandon_on_cancel=True
+            )
+        except RuntimeError:
+            return  # Without a thread, the client stays until the next notice.
+        if leader is not None:
+            self._core.on_leader_found(search, leader)
+            self._wakeup.set()
 
     def _drop_connection(self) -> None:
         """Cancel the current connection's tasks, which closes its socket."""

@@ -25,7 +25,7 @@ class SocketStream:
         message.
         """
         self.socket = connection.socket
-        self._core.on_connected(connection.auth)
+        self._core.on_connected(connection.auth, can_find_leader=True)
 
     @property
     def is_plaintext(self) -> bool:

@@ -34,6 +34,8 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from tq import portability
@@ -43,6 +45,7 @@ from tq.client.core import (
     ClientCore,
     Close,
     Connect,
+    FindLeader,
     RequestFactory,
     Subscription,
     Wait,
@@ -56,6 +59,7 @@ from tq.client.io.runner import Runner
 from tq.client.io.stream import READ_BYTES, SocketStream
 from tq.errors import BrokerUnavailable, InvalidState, TqError
 from tq.net.connect import connect_steps, describe_error, resolve, run_blocking
+from tq.net.find_leader import find_leader
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
 from tq.system import Clock
@@ -412,6 +416,9 @@ class SyncDriver(Runner):
                         self._connect(address, within_ms)
                     case Close():
                         self._close_socket()
+                    case FindLeader():
+                        with suppress(RuntimeError):  # Without a thread, the client stays until the next notice.
+                            _thread.start_new_thread(self._find_leader, (action,))
         finally:
             self._shut_down()
 
@@ -581,6 +588,12 @@ class SyncDriver(Runner):
             self._core.on_connect_failed(describe_error(error))
         except TqError as error:
             self._core.on_rejected(error)
+
+    def _find_leader(self, search: FindLeader) -> None:
+        """Look for the leader on a thread of its own, and pass its address to the I/O thread."""
+        leader = find_leader(self._connection_options, search.client_name, search.candidates)
+        if leader is not None:
+            self._post_command(partial(self._core.on_leader_found, search), leader)
 
     def _read(self) -> None:
         """Read the available bytes from the socket and pass them to the protocol core, or report a lost connection."""

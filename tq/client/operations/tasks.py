@@ -748,6 +748,7 @@ class Operations(
         id = None if backup is None else to_bytes("backup", backup)
         offset = check_integer("offset", offset)
         index = self.read_index(min_index)
+        self.core.may_move = False  # Only this node has the backup.
         wants_members = id is None  # A new backup also asks for the list of the cluster's members.
         try:
             reply = yield from self.request(

@@ -20,6 +20,7 @@ from tq.protocol.connection import ClientConnection, State
 from tq.protocol.peer import (
     CONNECT_TIMEOUT_MS,
     HELLO_REPLY_TIMEOUT_MS,
+    MOVES,
     NODES,
     ConnectionLost,
     build_hello,
@@ -47,10 +48,10 @@ class Connection:
         self._output = bytearray()
         self._has_output = trio.Event()
 
-    async def handshake(self, client_name: str) -> m.HelloReply:
+    async def handshake(self, client_name: str, *, can_move: bool = False) -> m.HelloReply:
         """Send HELLO and return the reply. Raises ``ConnectionLost``, or the broker's error."""
         # The feature ``NODES`` asks the broker to send the addresses of all nodes whenever they change.
-        self.send([build_hello(client_name, self._auth, [NODES])])
+        self.send([build_hello(client_name, self._auth, [NODES, MOVES] if can_move else [NODES])])
         with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
             reply, *self._early_messages = await self.read()
             return expect_hello_reply(reply)
