@@ -333,6 +333,14 @@ class ClusterSection:
         "`default` sends heartbeats every 150 ms and has an election timeout of 600 to 1,200 ms. `fast` uses 50 ms "
         "and 200 to 400 ms. The setting has no effect on a single node.",
     )
+    downgrade_window_ms: int = _setting(
+        limits.DOWNGRADE_WINDOW_MS_DEFAULT,
+        "How long after the upgrade of its last node a cluster keeps the log format of the previous release.",
+        "The cluster then switches to the newest format, which makes retention cheaper and "
+        "[ends downgrades](operations.md#mixed-versions-and-downgrades). The leader's value applies, and a single "
+        "node uses it too. Use 0 to switch immediately.",
+        validator=Between(0, limits.DURATION_MS_MAX),
+    )
 
 
 @attrs.frozen

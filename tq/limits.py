@@ -168,6 +168,7 @@ ENTRY_OPERATIONS_MAX: Final = 1_000  # Tasks affected by the commands in one ent
 ENTRY_TARGET_BYTES: Final = 1 * MIB  # An entry is closed above this size. A single command may be larger.
 ENTRY_GRANTS_MAX: Final = 1_000
 ENTRY_READ_BYTES_MAX: Final = 64 * MIB  # Stored tasks that one entry may read to purge or retry many tasks.
+SLICE_BYTES_MAX: Final = 8 * MIB  # The stricter limit from log format 6 on, which also counts deleted data.
 FENCE_ORDINALS: Final = 1_024  # fencing token = log index * 1,024 + the grant's ordinal in its entry
 APPEND_BATCH_BYTES: Final = 48 * MIB
 PROPOSER_QUEUE_COMMANDS_MAX: Final = 20_000
@@ -197,8 +198,11 @@ FINISHED_KEEP_MS_DEFAULT: Final = DAY_MS
 FINISHED_KEEP_TASKS_DEFAULT: Final = 1_000_000
 FINISHED_KEEP_BYTES_MAX: Final = 1 << 50
 FINISHED_TASK_OVERHEAD_BYTES: Final = 400  # What `finished_keep_bytes` counts for a task's header and index rows.
+RECOUNT_MS_MIN: Final = SECOND_MS  # How long a task that a workflow needs is left out of `finished_keep_bytes`.
+RECOUNT_MS_MAX: Final = HOUR_MS
 DEAD_KEEP_MS_DEFAULT: Final = 30 * DAY_MS
 TOMBSTONE_KEEP_MS_DEFAULT: Final = DAY_MS  # Also the deduplication window for task and operation IDs.
+DOWNGRADE_WINDOW_MS_DEFAULT: Final = 12 * HOUR_MS  # Less than a day, so that it also ends on nodes that restart daily.
 
 # ---- Clocks ------------------------------------------------------------------------------------------
 CLOCK_OFFSET_WARN_MS: Final = 5 * SECOND_MS

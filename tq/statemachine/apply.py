@@ -47,8 +47,7 @@ from tq.statemachine.results import NO_QUEUE, NO_TYPE, ApplyResult
 from tq.statemachine.schedules import app_declared, crons
 from tq.statemachine.settings import Settings
 from tq.statemachine.settings import load as load_settings
-from tq.statemachine.settings import save as save_settings
-from tq.statemachine.tasks import bulk_jobs, cancel, retry_purge, submit
+from tq.statemachine.tasks import bulk_jobs, cancel, retained_bytes, retry_purge, submit
 from tq.statemachine.workflows import dependencies, group_transitions
 from tq.store import keys
 from tq.store.tables import Table
@@ -78,8 +77,9 @@ class StateMachine:
     def __init__(self, txn: Txn, settings: Settings = _SETTINGS_DEFAULT) -> None:
         # The highest log format version that has been applied so far.
         self._format = format_version.load(txn)
-        # The ``settings`` argument applies only until a log entry has stored the cluster's settings.
-        self.settings = load_settings(txn) or settings
+        # The ``settings`` argument applies only until a log entry has stored the cluster's settings. The size limit
+        # never comes from it, because later entries keep that limit and every node has its own configuration.
+        self.settings = load_settings(txn) or attrs.evolve(settings, finished_keep_bytes=0)
         self.index = 0  # The last entry that this object applied.
         # The cluster's clock (log time), which is the latest timestamp of any applied entry.
         self.time_ms = keys.unpack_u64(txn.get(Table.META, keys.LOG_TIME))
@@ -267,9 +267,8 @@ def _apply_audited(ctx: ApplyContext, command: c.Audited) -> object:
 
 
 def _set_settings(ctx: ApplyContext, command: c.SettingsSet) -> None:
-    """Replace the cluster-wide settings. The command has the same fields as ``Settings``, in the same order."""
-    ctx.settings = Settings(*attrs.astuple(command))
-    save_settings(ctx.txn, ctx.settings)
+    """Replace the cluster-wide settings. The command's fields have the names of those in ``Settings``."""
+    ctx.change_settings(**attrs.asdict(command))
 
 
 _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] = {
@@ -294,6 +293,8 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.RetryAlone: retry_purge.retry_alone,
     c.DependentsStep: dependencies.request_delivery,
     c.FormatRaise: lambda _ctx, _command: None,
+    c.FormatUpgrade: lambda _ctx, _command: None,
+    c.FinishedBytesSet: retained_bytes.set_limit,
     c.Purge: retry_purge.purge,
     c.JobStart: bulk_jobs.start_job,
     c.JobBegin: bulk_jobs.start_job,

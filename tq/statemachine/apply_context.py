@@ -5,15 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+import attrs
+
 from tq import limits
 from tq.model.task_spec import Spec, parse
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import Session
+from tq.statemachine.commands import RETENTION_FORMAT
 from tq.statemachine.event_batch import EventBatch
 from tq.statemachine.queues.counts import TaskCounts
 from tq.statemachine.queues.interning import NameTable
 from tq.statemachine.queues.queue_settings import QueueSettingsIndex
 from tq.statemachine.settings import Settings
+from tq.statemachine.settings import save as save_settings
 from tq.store.tables import Table
 from tq.store.txn import Txn
 
@@ -47,6 +51,7 @@ class ApplyContext:
         "index",
         "key_limits",
         "keyring",
+        "new_tombstones",
         "newly_ready",
         "ordinal",
         "queue_limits",
@@ -112,6 +117,7 @@ class ApplyContext:
         # task became claimable since the claim reset it. It is empty if a key limit made a task unclaimable.
         self.first_ready_change = b""
         self.read_bytes = 0  # The data read so far, which is limited to bound the time that one entry takes.
+        self.new_tombstones: list[bytes] | None = None  # Unwritten records, inside ``tombstones.batched``.
         # Results of ``retention_refs.find_referrer``, valid for one command.
         self.referrer_cache: dict[bytes, bytes | None] = {}
         self.crons_changed = False  # Whether a schedule was added or removed.
@@ -137,18 +143,31 @@ class ApplyContext:
         self.ordinal = ordinal + 1
         return self.index, ordinal
 
+    def change_settings(self, **changes: int) -> None:
+        """Change and store some of the cluster-wide settings."""
+        self.settings = attrs.evolve(self.settings, **changes)
+        save_settings(self.txn, self.settings)
+
+    def add_cost(self, size: int) -> None:
+        """Add work to ``read_bytes`` that formats before RETENTION_FORMAT did not count, and therefore never can."""
+        if self.state_format >= RETENTION_FORMAT:
+            self.read_bytes += size
+
     def load_spec(self, id: bytes) -> Spec:
-        """Return a task's spec, without counting its size toward ``read_bytes``, which limits the work of one entry.
+        """Return a task's spec, and count its size with ``add_cost``.
 
         The spec of the task that is being submitted is already parsed, so it is not read from the store.
         """
         if self.submitted_spec is None or self.submitted_spec.id != id:
             raw = self.txn.get(Table.SPECS, id)
             assert raw is not None, f"task {id.hex()} has no spec"
+            self.add_cost(len(raw))
             return parse(raw)
         return self.submitted_spec
 
     @property
     def is_read_budget_spent(self) -> bool:
         """Whether this entry has read so much that work on many tasks must stop and continue in a later entry."""
-        return self.read_bytes >= limits.ENTRY_READ_BYTES_MAX
+        return self.read_bytes >= limits.ENTRY_READ_BYTES_MAX or (
+            self.read_bytes >= limits.SLICE_BYTES_MAX and self.state_format >= RETENTION_FORMAT
+        )

@@ -26,7 +26,7 @@ from tq.model.task_spec import PREFERRED_FORMAT, format_of
 from tq.statemachine import command_fields as f
 from tq.statemachine.queues.queue_settings import required_format as required_settings_format
 
-FORMAT = 5
+FORMAT = 6
 """The newest entry format.
 
 1. The original commands.
@@ -34,7 +34,10 @@ FORMAT = 5
 3. NAMES_FORGET, API keys, the audit log, schedules, task dependencies, groups and prefetching.
 4. (Release 0.3.0.) New workflow rules, ranked notes, payload filters, REMEMBER, SETTLE, RUN_AGAIN and WAIT outcomes.
 5. (Release 0.4.0.) FORMAT_RAISE, and the commands, outcomes and rules of durable tasks.
+6. (Release 0.5.0.) FORMAT_UPGRADE, FINISHED_BYTES_SET, compact tombstones, and smaller slices of work.
 """
+RETENTION_FORMAT: Final = 6
+"""Once the state has this format, tombstones are compact and record their queue, and slices of work are smaller."""
 MEMBERSHIP_FORMAT: Final = 4
 """The format that all nodes must support before the cluster's members or their addresses can change."""
 DURABLE_FORMAT: Final = 5
@@ -106,6 +109,8 @@ class Op(enum.IntEnum):
     FORMAT_RAISE = 83
     RESOLVE = 84
     SUBMIT_SCOPED = 85
+    FORMAT_UPGRADE = 86
+    FINISHED_BYTES_SET = 87
     SIGNAL = 90
     NOTES_CHANGE = 60
     NOTES_EXPIRE = 61
@@ -132,6 +137,8 @@ class Timer(enum.IntEnum):
     KEY_LIMIT = 31  # A key's limit allows tasks to start again, or the unused limit is deleted.
     UNDO = 14  # A failed task's compensation starts or continues.
     STEP_COPY = 17  # The next slice of a step log is copied to the task that reruns it.
+    RECOUNT = 15  # A finished task that a workflow needed counts toward the size limit again.
+    RETIRED_QUEUE = 16  # The name of a reclaimed queue is deleted, because no tombstone refers to it.
     WAKE = 13  # A suspended task resumes.
     UNIQUE = 33  # A timed unique key is released.
     KEYS_SET = 32  # A change to a queue's key limits is applied to the next slice of keys.
@@ -482,6 +489,18 @@ class SettingsSet(Command):
 
 
 @attrs.frozen
+class FinishedBytesSet(Command):
+    """Set the limit on the size of finished tasks, or remove it with 0. The response is None.
+
+    It is not part of ``SettingsSet``, which every new leader proposes and which therefore must fit the oldest format.
+    """
+
+    OP = Op.FINISHED_BYTES_SET
+    SINCE = RETENTION_FORMAT
+    finished_keep_bytes: f.Number
+
+
+@attrs.frozen
 class QueueSet(Command):
     """Change a queue's settings.
 
@@ -596,10 +615,22 @@ class DependentsStep(Command):
 
 @attrs.frozen
 class FormatRaise(Command):
-    """Raise the state to the newest format, and change nothing else. The response is None."""
+    """Raise the state to DURABLE_FORMAT, and change nothing else. The response is None."""
 
     OP = Op.FORMAT_RAISE
     SINCE = DURABLE_FORMAT
+
+
+@attrs.frozen
+class FormatUpgrade(Command):
+    """Raise the state to the newest format, and change nothing else. The response is None."""
+
+    OP = Op.FORMAT_UPGRADE
+    SINCE = RETENTION_FORMAT
+
+    @property
+    def format(self) -> int:
+        return FORMAT
 
 
 @attrs.frozen

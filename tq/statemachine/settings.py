@@ -34,6 +34,7 @@ class Settings:
     finished_keep_tasks: int = limits.FINISHED_KEEP_TASKS_DEFAULT
     dead_keep_ms: int = limits.DEAD_KEEP_MS_DEFAULT
     tombstone_keep_ms: int = limits.TOMBSTONE_KEEP_MS_DEFAULT
+    finished_keep_bytes: int = 0  # 0 means no limit. ``FinishedBytesSet`` changes it.
 
 
 def load(txn: ReadTxn) -> Settings | None:
@@ -43,4 +44,6 @@ def load(txn: ReadTxn) -> Settings | None:
 
 
 def save(txn: Txn, settings: Settings) -> None:
-    txn.put(Table.META, keys.SETTINGS, cbor.dumps(list(attrs.astuple(settings))))
+    """Store the settings. Without a size limit, the row has the bytes that older releases wrote."""
+    fields = list(attrs.astuple(settings))
+    txn.put(Table.META, keys.SETTINGS, cbor.dumps(fields if settings.finished_keep_bytes else fields[:-1]))

@@ -16,9 +16,9 @@ from tq.statemachine.attempts.retries import fail
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Advance, Timer
 from tq.statemachine.durable import pause, step_copy, undo
 from tq.statemachine.limits import key_limits, queue_limits
-from tq.statemachine.tasks import bulk_jobs, cancel, retention, unique_ttl
+from tq.statemachine.tasks import bulk_jobs, cancel, retained_bytes, retention, tombstones, unique_ttl
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import must_load, save, stop_result_ttl, to_final, to_pending
+from tq.statemachine.tasks.transitions import delete_result, must_load, save, stop_result_ttl, to_final, to_pending
 from tq.statemachine.workflows import group_transitions, inputs, retention_refs
 from tq.store import keys
 from tq.store.tables import Table
@@ -40,11 +40,15 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
     ctx.referrer_cache = {}
     if kind == Timer.RETENTION:
         return retention.enforce_retention(ctx, command.limit)
+    if kind == Timer.TOMBSTONE:
+        return tombstones.expire(ctx, command.limit)
     if kind == Timer.CRON:
         return 0  # Schedules are fired by their own commands, CRON_TICK and CRON_MOVE.
     txn = ctx.txn
     start, stop = keys.timers_until(kind, ctx.time_ms)
     rows = txn.scan(Table.TIMERS, start, stop, command.limit)
+    if kind == Timer.KEPT:
+        return retention.expire_kept(ctx, [key[-limits.ID_BYTES :] for key, _ in rows])
     for fired, (key, _) in enumerate(rows):
         if ctx.is_read_budget_spent:
             return fired  # This log entry has read as much as it may. A later entry fires the remaining timers.
@@ -94,13 +98,13 @@ def _on_result_ttl(ctx: ApplyContext, task: Task) -> None:
     else:
         is_referenced = task.member is not None and inputs.find_purge_blocker(ctx.txn, task) is not None
     if not is_referenced:  # A referenced result is deleted together with its task.
-        ctx.txn.delete(Table.RESULTS, task.id)
+        retained_bytes.recount(ctx, task, freed_bytes=delete_result(ctx, task.id))
     save(ctx, task)
 
 
 _ONE_SHOT_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
     Timer.OPERATION: bulk_jobs.expire_operation,
-    Timer.TOMBSTONE: retention.expire_tombstone,
+    Timer.RETIRED_QUEUE: tombstones.expire_retired_queue,
     Timer.UNIQUE: unique_ttl.on_timer,
     Timer.KEYS_SET: key_limits.apply_queue_settings,
 }
@@ -120,7 +124,7 @@ _TASK_HANDLERS: Final[dict[int, Callable[[ApplyContext, Task], None]]] = {
     Timer.DEADLINE: _on_deadline,
     Timer.GRACE: _on_grace_over,
     Timer.RESULT_TTL: _on_result_ttl,
-    Timer.KEPT: retention.expire_task,
+    Timer.RECOUNT: retained_bytes.recount,
     Timer.UNDO: undo.on_timer,
     Timer.WAKE: pause.on_wake_timer,
 }

@@ -10,9 +10,9 @@ are 16 bytes. User-chosen keys are stored as fixed-length hashes, because LMDB l
 | TASKS      | id                                                               | header, `tq/statemachine/tasks/task.py`       |
 | SPECS      | id                                                               | the task as submitted              |
 | READY      | queue u32, type u32, 255 − priority u8, index u64, ordinal u32   | id                                 |
-| TIMERS     | kind u8, time u64, id                                            | empty                              |
+| TIMERS     | kind u8, time u64, id                                            | empty, or the tag of a block of tombstones |
 | HELD       | session, id                                                      | fence u64                          |
-| ENDED      | state u8, time u64, id                                           | empty                              |
+| ENDED      | state u8, time u64, id                                           | empty or a size, `tq/statemachine/tasks/retained_bytes.py` |
 | RESULTS    | id                                                               | CBOR [content type, bytes]         |
 | HISTORY    | id, number u32 · id, 0xFFFFFFFF                                  | CBOR, `tq/statemachine/attempts/history.py` · checkpoint of a handler, `tq/statemachine/attempts/checkpoint.py` |
 |            | id, 0xFFFFFFFE · id, 2³¹ + number u32 · id, 3 · 2³⁰ + number u32 · id, 7 · 2²⁹ + number u32 | step log, `tq/statemachine/durable/step_log.py`: head · row · compensation · rejected compensation |
@@ -34,10 +34,12 @@ are 16 bytes. User-chosen keys are stored as fixed-length hashes, because LMDB l
 |            | "w", hash                                                       | uniqueness with a TTL, `tq/statemachine/tasks/unique_ttl.py` |
 |            | "f…"                                                            | fairness, `tq/statemachine/limits/fairness.py`    |
 |            | "l…", "o", limit, position                                           | keyed limits, `tq/statemachine/limits/key_limits.py` |
-| TOMBSTONES | id                                                               | CBOR, `tq/statemachine/tasks/retention.py`    |
+|            | "b", time u64, id                                                | size u32, `tq/statemachine/tasks/retained_bytes.py` |
+|            | "k", queue u32                                                   | retired name, `tq/statemachine/tasks/tombstones.py` |
+| TOMBSTONES | id · 16 times 0xFF, tag u8, last id                              | CBOR · block of records, `tq/statemachine/tasks/tombstones.py` |
 | OPERATIONS | operation id                                                     | CBOR [kind, result]                |
 | JOBS       | operation id                                                     | CBOR, `tq/statemachine/tasks/bulk_jobs.py`         |
-| COUNTS     | "s", queue u32, state u8, band u8 · "r", queue u32, type u32 · "p", queue u32 · "f" · "g" | u64                              |
+| COUNTS     | "s", queue u32, state u8, band u8 · "r", queue u32, type u32 · "p", queue u32 · "f" · "g" · "b" | u64                              |
 """  # noqa: W505 - a table
 
 from __future__ import annotations
@@ -55,6 +57,8 @@ SWEEP: Final = b"machine.sweep"  # META: CBOR, see interning_gc.py; absent unles
 API_KEY: Final = b"machine.key."  # META, followed by the API key's id: CBOR, see keyring.py
 AUDIT: Final = b"machine.audit."  # META, followed by a sequence number u64: CBOR, see audit.py
 RETAINED: Final = b"machine.retained."  # META, followed by a state u8: the ENDED key that retention has reached
+MEASURED: Final = b"machine.measured"  # META: end time u64, next ENDED key; only while old tasks are being measured
+TOMBSTONES_UNTIL: Final = b"machine.tombstones_until_ms"  # META: u64, the latest expiry of any record in a block
 
 KIND_QUEUE: Final = b"q"
 KIND_TYPE: Final = b"t"
@@ -84,6 +88,9 @@ pack_u64 = U64.pack
 pack_ready = READY.pack
 pack_ended = ENDED.pack
 COUNT_FINISHED: Final = b"f"
+COUNT_FINISHED_BYTES: Final = b"b"
+COUNTED: Final = b"b"
+TOMBSTONES_END: Final = b"\xff" * 17
 COUNT_GROUPS: Final = b"g"
 _STEP_LOG_BASE: Final = 1 << 31
 _UNDO_BASE: Final = 3 << 30
@@ -110,7 +117,26 @@ def hash_key(key: str) -> bytes:
 
 def idempotency(key: str) -> bytes:
     """Return the key that maps an idempotency key to the id of its task."""
-    return b"i" + hash_key(key)
+    return idempotency_by_hash(hash_key(key))
+
+
+def idempotency_by_hash(key_hash: bytes) -> bytes:
+    return b"i" + key_hash
+
+
+def tombstone_block(tag: bytes) -> bytes:
+    """Return the prefix of the keys of one set of tombstone blocks. It sorts after every id, and so after all rows."""
+    return b"\xff" * 16 + tag
+
+
+def retired_queue(number: int) -> bytes:
+    """Return the key that keeps the name of a reclaimed queue number for the tombstones that refer to it."""
+    return b"k" + U32.pack(number)
+
+
+def counted(ended_key: bytes) -> bytes:
+    """Return the key that lists a task as counting toward the size limit, given its key in ENDED. Oldest sort first."""
+    return COUNTED + ended_key[1:]
 
 
 def unique_prefix(key_hash: bytes) -> bytes:

@@ -40,7 +40,11 @@ class Harness:
     def apply(self, commands: Sequence[c.Command]) -> ApplyResult:
         """Apply one entry at ``time_ms`` to the state machine and the model, and compare the responses."""
         self._fire_key_timers()
+        if self.model.retention.size_limit or any(isinstance(command, c.FinishedBytesSet) for command in commands):
+            self.model.retention.sizes = indexes.read_sizes(self.store.txn)
         applied = self._apply(commands)
+        if any(isinstance(command, c.Advance) and command.kind == c.Timer.TOMBSTONE for command in commands):
+            self.model.retention.stored_tombstones = indexes.read_tombstones(self.store.txn)
         answers = [job_status(answer) for answer in applied.responses]
         holders = [self._unique_key_holders(command) for command in commands]
         expected_responses = self.model.apply(self.index, self.time_ms, commands)

@@ -20,12 +20,15 @@ from tq.statemachine.commands import Timer
 from tq.statemachine.durable import step_log
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.record_blocks import BLOCK_BYTES_MAX
+from tq.statemachine.tasks.tombstones import BLOCKS_BY_TAG, queues_of
 from tq.statemachine.workflows import group, inputs
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 KEY_LIMIT_TIMERS = (Timer.KEY_LIMIT, Timer.KEYS_SET)
+_MODELLED_TIMERS = set(Timer) - {*KEY_LIMIT_TIMERS, Timer.RETENTION, Timer.TOMBSTONE, Timer.RETIRED_QUEUE}
 QUEUED_STATES = (State.WAITING, State.SCHEDULED, State.PENDING)
 
 
@@ -68,11 +71,56 @@ def read_history(txn: ReadTxn, id: bytes) -> list[list[Any]]:
     return [] if raw is None else history.read_rows(txn, t.unpack(id, raw))
 
 
+def read_tombstones(txn: ReadTxn) -> dict[bytes, int]:
+    """Return the expiry time of each tombstone, after checking the order, sizes and timers of the blocks."""
+    until, timers, previous = {}, {}, (b"", b"")
+    for key, value in read_table(txn, Table.TOMBSTONES):
+        if len(key) == 16:
+            times, tag, last = [(key, cbor.loads(value)[3])], b"", key
+        else:
+            tag, last = key[16:17], key[17:]
+            times = [(record[:16], int.from_bytes(record[16:22])) for record in BLOCKS_BY_TAG[tag].records(value)]
+            assert times == sorted(times)
+            assert times[-1][0] == last
+            assert (tag, times[0][0]) > previous, "blocks overlap"
+            assert len(value) <= BLOCK_BYTES_MAX
+            previous = (tag, last)
+        assert until.keys().isdisjoint(dict(times)), "an ID has two tombstones"
+        until |= dict(times)
+        timers[keys.timer(Timer.TOMBSTONE, min(time for _, time in times), last)] = tag
+    assert {key: tag for key, tag in read_table(txn, Table.TIMERS) if key[0] == Timer.TOMBSTONE} == timers
+    return until
+
+
+def read_sizes(txn: ReadTxn) -> dict[bytes, int]:
+    """Return what each task would count toward the size limit, computed from its rows."""
+    sizes = Counter({id: limits.FINISHED_TASK_OVERHEAD_BYTES for id, _ in read_table(txn, Table.TASKS)})
+    for id, value in read_table(txn, Table.SPECS) + read_table(txn, Table.RESULTS):
+        sizes[id] += len(value)
+    for key, value in read_table(txn, Table.HISTORY):
+        if key == keys.step_log_head(key[:16]):
+            sizes[key[:16]] += step_log.read_header_of(txn, key[:16]).size_bytes
+        elif key < keys.step_log_row(key[:16], 0):
+            sizes[key[:16]] += len(value)
+    return sizes
+
+
+def _check_size_limit(txn: ReadTxn) -> int:
+    """Check that each measured task is either counted or set aside, and return the total of the counted sizes."""
+    ended = read_table(txn, Table.ENDED)
+    counted = {keys.counted(key): value for key, value in ended if len(value) == 4}
+    assert {key: value for key, value in read_table(txn, Table.KEYS) if key[:1] == keys.COUNTED} == counted
+    set_aside = {bytes((Timer.RECOUNT,)) + value[4:] + key[-16:] for key, value in ended if len(value) > 4}
+    assert {key for key, _ in read_table(txn, Table.TIMERS) if key[0] == Timer.RECOUNT} == set_aside
+    assert not any(value for key, value in ended if key[0] == State.DEAD)
+    return sum(map(int.from_bytes, counted.values()))
+
+
 def check(txn: ReadTxn, ids: set[bytes], tombstones: set[bytes]) -> None:
     tasks = {id: t.unpack(id, raw) for id, raw in read_table(txn, Table.TASKS)}
     assert set(tasks) == ids
     assert {id for id, _ in read_table(txn, Table.SPECS)} == ids
-    assert {id for id, _ in read_table(txn, Table.TOMBSTONES)} == tombstones
+    assert read_tombstones(txn).keys() == tombstones
 
     ready = {id: key for key, id in read_table(txn, Table.READY)}
     assert len(ready) == len(read_table(txn, Table.READY))
@@ -150,6 +198,7 @@ def _check_counts(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
         if task.state in FINAL_STATES and task.state is not State.DEAD and not task.flags & t.OWN_RETENTION:
             expected[keys.COUNT_FINISHED] += 1
     expected[keys.COUNT_GROUPS] = sum(key[:1] == b"g" for key, _ in read_table(txn, Table.KEYS))
+    expected[keys.COUNT_FINISHED_BYTES] = _check_size_limit(txn)
     expected = +expected
     stored = {key: keys.unpack_u64(value) for key, value in read_table(txn, Table.COUNTS)}
     assert {key: n for key, n in stored.items() if n} == dict(expected), "counts differ from a recount"
@@ -167,8 +216,12 @@ def check_sessions(txn: ReadTxn, model: Model) -> None:
 
 def check_order(txn: ReadTxn, model: Model) -> None:
     """Compare the timers, unique keys, idempotency keys and queue order with the model."""
-    timers = [keys.TIMER.unpack(key) for key, _ in read_table(txn, Table.TIMERS) if key[0] not in KEY_LIMIT_TIMERS]
-    expected = [(int(kind), time, id) for kind in Timer if kind != Timer.RETENTION for time, id in model.timers(kind)]
+    timers = [keys.TIMER.unpack(key) for key, _ in read_table(txn, Table.TIMERS) if key[0] in _MODELLED_TIMERS]
+    expected = [(int(kind), time, id) for kind in _MODELLED_TIMERS for time, id in model.timers(kind)]
+    assert read_tombstones(txn) == {id: until for until, id in model.timers(Timer.TOMBSTONE)}
+    for id, tombstone in model.tombstones.items():
+        if tombstone.spec is not None and tombstone.until > model.time:
+            assert queues_of(txn, id) == [tombstone.spec.queue], "the queue of a purged task"
     assert sorted(timers) == sorted(expected), "timers"
 
     uniques = {key[1 + keys.HASH_BYTES :] for key, _ in read_table(txn, Table.KEYS) if key[:1] == b"u"}

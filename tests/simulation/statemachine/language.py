@@ -20,7 +20,7 @@ only ``+5s`` advances log time before the entry. ``|`` separates the items of on
     cancel NAME ... [grace=10s]  ·  retry|retry-alone|purge NAME ... [op=OPERATION delay=]  ·  tell
     job retry|purge OPERATION [state= type= queue= tag= before=+5s limit= delay=]  ·  step OPERATION [limit=500]
     job-begin retry|purge|cancel OPERATION [as the last; as-of=+5s by=]  ·  job-stop OPERATION [by=]
-    advance due|expires|deadline|timeout|grace|result_ttl|retention|tombstone|operation [limit=500]
+    advance due|expires|deadline|timeout|grace|result_ttl|retention|tombstone|operation [limit=500]  ·  keep-bytes N
     form CLUSTER
     names-forget [limit=500]
     note-set K value=V [ttl=60s] · note-keep K [ttl=60s] · note-remove K... · note-count K MEMBER... [ttl=60s] · notes-expire [limit=500]
@@ -218,6 +218,8 @@ class ScriptParser:
                 return c.Retry(self.operation(words), ids, words.take_ms("delay", 0))
             case "retry-alone":
                 return c.RetryAlone(self.operation(words), ids, words.take_ms("delay", 0))
+            case "keep-bytes":
+                return c.FinishedBytesSet(int(names[0]))
             case "tell":
                 return c.DependentsStep()
             case "purge":

@@ -99,6 +99,7 @@ class Task:
     result_until: int | None = None
     ended: int | None = None
     kept_until: int | None = None  # Set by the queue's retention settings
+    recount_at: int | None = None  # Set while the size limit ignores the task because it is needed
     is_retention_skipped: bool = False  # Exempt from the global retention
     unresolved_edges: set[tuple[bytes, int]] = field(default_factory=set)  # Dependencies that are still undecided
     wait_order: int = 0  # The order in which tasks began waiting or were skipped
@@ -279,6 +280,8 @@ class Model:
                 return self._saved_response(command.operation, "job") or NotFound("")
             case c.QueueSet():
                 return self.queue_set(command)
+            case c.FinishedBytesSet():
+                return self.retention.set_size_limit(command.finished_keep_bytes)
             case c.NamesForget():
                 return None  # The model does not intern names.
             case c.KeyCreate():
@@ -508,7 +511,7 @@ class Model:
         task.is_held = self.inputs.has_consumer(task.spec.id)
         has_rule = self._own_keep_ms(task, state) is not None
         task.kept_until = self.time + self.keep_ms(task, state) if has_rule and not task.is_held else None
-        task.is_retention_skipped = False
+        task.is_retention_skipped, task.recount_at = False, None
         if state is State.COMPLETED:
             self.inputs.release_all(task)
         else:
@@ -838,8 +841,10 @@ class Model:
             entries = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.open is not None]
         elif kind is Timer.GROUP_KEPT:
             entries = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.state in FINAL_STATES]
-        elif kind in (Timer.KEY_LIMIT, Timer.KEYS_SET, Timer.STEP_COPY):
+        elif kind in (Timer.KEY_LIMIT, Timer.KEYS_SET, Timer.STEP_COPY, Timer.RETIRED_QUEUE):
             return []
+        elif kind is Timer.RECOUNT:
+            entries = [(t.recount_at, id) for id, t in tasks]
         elif kind is Timer.UNDO:
             entries = [(t.undo_at, id) for id, t in tasks]
         elif kind is Timer.UNIQUE:
@@ -855,15 +860,20 @@ class Model:
             return InvalidRequest("")
         if kind is Timer.CRON:
             return 0
-        due = [id for time, id in self.timers(kind) if time <= self.time][:limit]
+        due = [id for time, id in self.timers(kind) if time <= self.time]
+        if kind is Timer.TOMBSTONE:  # It is unspecified which of the due tombstones a short slice deletes.
+            due.sort(key=lambda id: self.retention.stored_tombstones.get(id) == self.tombstones[id].until)
+        due = due[:limit]
         for id in due:
             self._fire_timer(kind, id)
-        return len(due)
+        return len(due) + (self.retention.enforce_size_limit(limit - len(due)) if kind is Timer.RETENTION else 0)
 
     def _fire_timer(self, kind: Timer, id: bytes) -> None:
         if kind is Timer.TOMBSTONE:
             del self.tombstones[id]
             self.idempotency = {key: first for key, first in self.idempotency.items() if first != id}
+        elif kind is Timer.RECOUNT:
+            self.tasks[id].recount_at = None
         elif kind is Timer.KEY:
             self.keys.fire_timer(self.time, id)
         elif kind is Timer.QUEUE_LIMIT:
@@ -942,7 +952,7 @@ class Model:
         self.key_limits.replaced.pop(task.spec.id, None)
         task.reason = task.ended = task.kept_until = task.undo_at = None
         task.is_held = False
-        task.is_retention_skipped = False
+        task.is_retention_skipped, task.recount_at = False, None
         if task.spec.promise:
             self.waits.open_promise(task)
         elif self.edges.is_unreleased(task):

@@ -1,4 +1,4 @@
-"""The reference model for which tasks may still request a finished task's result, computed by a full scan."""
+"""The reference model for which finished tasks are still needed, and for the size limit, computed by full scans."""
 
 from __future__ import annotations
 
@@ -16,6 +16,41 @@ DAY = 86_400_000
 class Retention:
     def __init__(self, model: Model) -> None:
         self.model = model
+        self.size_limit = 0
+        self.unmeasured = 0  # The tasks that had finished when the limit was set
+        # The harness supplies these, because the model has no encoding and no order of blocks.
+        self.sizes: dict[bytes, int] = {}  # Before the current entry
+        self.stored_tombstones: dict[bytes, int] = {}  # After the current entry
+
+    def set_size_limit(self, size: int) -> None:
+        if not self.size_limit:
+            self.unmeasured = sum(t.state in FINAL_STATES - {State.DEAD} for t in self.model.tasks.values())
+        self.size_limit = size
+
+    def enforce_size_limit(self, limit: int) -> int:
+        """Purge or set aside the oldest tasks until the rest fit, and return how many were measured or handled."""
+        if not self.size_limit:
+            return 0
+        model, count = self.model, min(self.unmeasured, limit)
+        self.unmeasured -= count
+        while count < limit:
+            counted = sorted(
+                (task.ended, id)
+                for id, task in model.tasks.items()
+                if task.state in FINAL_STATES - {State.DEAD}
+                and task.recount_at is None
+                and model._own_keep_ms(task, task.state) is None
+            )
+            if sum(self.sizes[id] for _, id in counted) <= self.size_limit:
+                break
+            ended, id = counted[0]
+            task = model.tasks[id]
+            if self.has_referrer(id, True) or model.inputs.blocks_purge(id) or model.undos.is_pending(task):
+                task.recount_at = model.time + min(max(model.time - ended, 1_000), 3_600_000)
+            else:
+                model._purge_task(id)
+            count += 1
+        return count
 
     def has_referrer(self, id: bytes, is_over_capacity: bool = False) -> bool:
         """Return whether a task that refers to this one is unfinished or finished recently."""

@@ -28,7 +28,7 @@ def check(txn: ReadTxn, model: Model) -> None:
         with pytest.raises(NotFound) as error:
             queries.get_task(txn, id, ALL_PARTS)
         assert error.value.detail["purged"] is True
-    for kind in set(Timer) - {Timer.KEY_LIMIT, Timer.KEYS_SET}:
+    for kind in set(Timer) - {Timer.KEY_LIMIT, Timer.KEYS_SET, Timer.RETIRED_QUEUE}:
         waits = model.timers(kind)
         assert queries.next_due_ms(txn, kind, Settings()) == (waits[0][0] if waits else None), kind
     assert queries.log_time_ms(txn) == model.time

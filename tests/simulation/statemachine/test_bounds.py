@@ -320,6 +320,8 @@ def odd_commands(draw: st.DrawFn) -> Any:
         Op.SETTINGS_SET: [1_000, 3, 1_000, 10, 1_000, 1_000],
         Op.QUEUE_SET: [number_id(6), "default", "ana", [[draw(st.sampled_from(SETTINGS)), draw(odd)]]],
         Op.NAMES_FORGET: [draw(odd)],
+        Op.FORMAT_UPGRADE: [],
+        Op.FINISHED_BYTES_SET: [draw(odd)],
         Op.KEY_CREATE: ["k" * 12, "ci", ["sha256", bytes(32)], ["read"], ["q*"], 1, 1, "ana"],
         Op.KEY_REVOKE: ["ci"],
         Op.KEY_ROTATE: ["ci", ["sha256", bytes(32)], 1],

@@ -88,8 +88,8 @@ class ReplicaPair:
     def check(self) -> None:
         one, two = [state_digest(store.txn) for store in self.stores]
         assert one == two, "a restarted node has another state"
-        ids, gone = [{id for id, _ in indexes.read_table(self.txn, table)} for table in (Table.TASKS, Table.TOMBSTONES)]
-        indexes.check(self.txn, ids, gone)
+        ids = {id for id, _ in indexes.read_table(self.txn, Table.TASKS)}
+        indexes.check(self.txn, ids, set(indexes.read_tombstones(self.txn)))
         if not queries.has_workflow_work(self.txn):
             self._check_awake()
         for id in ids:  # Queries must succeed for every task
@@ -376,6 +376,8 @@ def test_all_tasks_finish_and_leave_no_state(seed: int, monkeypatch: pytest.Monk
     generator = CommandGenerator(seed)
     for n in range(ENTRIES):
         generator.entry()
+        if seed % 3 == 0 and n % 20 == 10:
+            generator.nodes.apply(generator.now_ms, [c.FinishedBytesSet(generator.pick(0, 1, 2_000, 5_000))])
         if n % 25 == 24:
             generator.nodes.check()
             generator.drain()

@@ -20,7 +20,15 @@ from tq.statemachine.commands import Op
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 QUESTIONS = ("show", "history", "counts", "names", "keys", "audit", "crons")
-WITHOUT = {Op.SETTINGS_SET, Op.DEPENDENTS_STEP, Op.FORMAT_RAISE, Op.RESOLVE, Op.SUBMIT_SCOPED, Op.SIGNAL}
+WITHOUT = {
+    Op.SETTINGS_SET,
+    Op.DEPENDENTS_STEP,
+    Op.FORMAT_RAISE,
+    Op.FORMAT_UPGRADE,
+    Op.RESOLVE,
+    Op.SUBMIT_SCOPED,
+    Op.SIGNAL,
+}
 """The commands that need no script, because they have their own tests."""
 
 

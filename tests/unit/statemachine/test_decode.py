@@ -74,6 +74,8 @@ EXAMPLES: list[Command] = [
     c.FormatRaise(),
     c.Resolve(OPERATION, [[id_of(1), 2]], "charge", "use-recorded", "pay", "ana"),
     c.SubmitScoped([b"x"], True, ["mail.*"], [[id_of(2), "name", None, [id_of(1)], []]], None),
+    c.FormatUpgrade(),
+    c.FinishedBytesSet(1_000_000),
     c.Signal(OPERATION, "customer-1", "pay", "text/plain", b"yes", "q"),
     c.NotesChange([[0, "a", b"value", 5], [1, "a", None, 0], [2, "a", None, 7], [3, "all", "one", 7]]),
     c.NotesExpire(500),

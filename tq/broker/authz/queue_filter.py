@@ -21,6 +21,8 @@ from tq.model.enums import FAIL, FOLLOW, PROMISE_KEY_HEADER, WAIT, ReportOutcome
 from tq.model.positions import ITEM_ID
 from tq.model.views import ViewT
 from tq.statemachine.schedules.schedule_spec import NO_ID
+from tq.statemachine.tasks import tombstones
+from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.views import queries
 from tq.statemachine.views.explain import HIDDEN_TASK
 from tq.statemachine.workflows import delegation
@@ -75,7 +77,11 @@ def find_hidden_tasks(txn: ReadTxn, requester: Requester, ids: Sequence[bytes]) 
     queues = requester.principal.queues
     if queues.is_unrestricted:
         return {}
-    return {position: _not_found(id) for position, id in enumerate(ids) if not is_task_visible(txn, requester, id)}
+    return {
+        position: _hidden_or_purged(txn, requester, id)
+        for position, id in enumerate(ids)
+        if not is_task_visible(txn, requester, id)
+    }
 
 
 def is_task_visible(txn: ReadTxn, requester: Requester, id: bytes) -> bool:
@@ -84,13 +90,20 @@ def is_task_visible(txn: ReadTxn, requester: Requester, id: bytes) -> bool:
     return queues is not None and not requester.principal.queues.find_hidden(queues)
 
 
+def is_tombstone_visible(txn: ReadTxn, requester: Requester, id: bytes) -> bool:
+    """Return whether the task or group was purged, and its tombstone shows that the caller may see all its queues."""
+    queues = tombstones.queues_of(txn, id)
+    return queues is not None and not requester.principal.queues.find_hidden(queues)
+
+
 def check_task(txn: ReadTxn, requester: Requester, id: bytes) -> None:
     """Raise NotFound unless the caller may see this task or group.
 
-    Call this before reading the task. A hidden task, a purged task and an unknown id then cause the same error.
+    Call this before reading the task. A hidden task, whether stored or purged, and an unknown id then cause the same
+    error.
     """
     if not requester.principal.queues.is_unrestricted and not is_task_visible(txn, requester, id):
-        raise _not_found(id)
+        raise _hidden_or_purged(txn, requester, id)
 
 
 def redact_task(txn: ReadTxn, requester: Requester, task: ViewT) -> ViewT:
@@ -155,6 +168,11 @@ def find_hidden_leases(
                     "API key"
                 )
     return dict.fromkeys(hidden, _STALE_RESULT)
+
+
+def _hidden_or_purged(txn: ReadTxn, requester: Requester, id: bytes) -> NotFound:
+    """Build the error for a task that is not visible. It reports only a purge in one of the caller's queues."""
+    return task_not_found(txn, id) if is_tombstone_visible(txn, requester, id) else _not_found(id)
 
 
 def _not_found(id: bytes) -> NotFound:

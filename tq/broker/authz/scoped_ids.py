@@ -4,8 +4,8 @@ These names are shared by all queues, so a request can collide with a task in a 
 only that the name is taken. The state machine does not know the caller, so this module rejects requests that would
 reach a hidden task and removes such tasks from responses.
 
-A tombstone does not record its queue. A purged task therefore counts as hidden, unless its content hash matches a task
-in the request, which proves that it was in the same queue.
+A tombstone from before log format 6 does not record its queue. Its task therefore counts as hidden, unless its content
+hash matches a task in the request, which proves that it was in the same queue.
 """
 
 from __future__ import annotations
@@ -14,11 +14,19 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cache
 from typing import Any
 
-from tq.broker.authz.queue_filter import ERROR_CODE, ERROR_MESSAGE, Items, find_hidden_tasks, is_task_visible
+from tq.broker.authz.queue_filter import (
+    ERROR_CODE,
+    ERROR_MESSAGE,
+    Items,
+    find_hidden_tasks,
+    is_task_visible,
+    is_tombstone_visible,
+)
 from tq.broker.core.requester import Requester
 from tq.errors import Conflict, NotFound, TqError, to_wire
 from tq.model import task_spec
 from tq.model.enums import SubmitOutcome
+from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.retention import content_hash
 from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
@@ -107,11 +115,13 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
             )
         elif outcome == SubmitOutcome.CREATED or is_task_visible(txn, requester, id):
             is_hidden = False
-        elif outcome == SubmitOutcome.DUPLICATE and (content := queries.purged_content(txn, id)) is not None:
-            # The submission duplicates a purged task, whose queue is no longer known, so "duplicate" is reported in any
-            # case. The state and ID are included only if the purged task's content hash matches a task in this request,
+        elif (tombstone := tombstones.find(txn, id)) is not None and tombstone.queues is not None:
+            is_hidden = not is_tombstone_visible(txn, requester, id)
+        elif outcome == SubmitOutcome.DUPLICATE and tombstone is not None:
+            # The submission duplicates a purged task whose queue is not known, so "duplicate" is reported in any case.
+            # The state and ID are included only if the purged task's content hash matches a task in this request,
             # because that proves that the purged task was in one of the caller's queues.
-            return item if content in content_hashes() else [outcome, None, None, None]
+            return item if tombstone.content in content_hashes() else [outcome, None, None, None]
         else:
             is_hidden = True
         return [int(SubmitOutcome.CONFLICT), None, None, to_wire(name_conflict())] if is_hidden else item
@@ -130,7 +140,8 @@ def redact_settle_error(txn: ReadTxn, requester: Requester, promise: task_spec.S
     """
     if requester.principal.queues.is_unrestricted or is_task_visible(txn, requester, promise.id):
         return error
-    if isinstance(error, NotFound) and queries.purged_content(txn, promise.id) == content_hash(promise):
+    tombstone = tombstones.find(txn, promise.id)
+    if isinstance(error, NotFound) and tombstone is not None and tombstone.has_content(content_hash(promise)):
         return error
     return name_conflict() if isinstance(error, (Conflict, NotFound)) else error
 

@@ -11,6 +11,8 @@ Invariants:
   unavailable, its last report applies, so a cluster that has lost a node can still use new features.
 - Once the state contains an entry of some format, that format is allowed permanently. A node that cannot read it could
   not follow the log anyway.
+- Every node notes since when all members have supported the newest format, so that a change of leader does not restart
+  the downgrade window. A node that restarts begins to count again, because it may have run an older version meanwhile.
 
 Rejected alternatives:
 
@@ -27,6 +29,7 @@ from tq.broker.cluster.status_fanout import RequestStatus
 from tq.errors import BrokerUnavailable, TqError, Unsupported
 from tq.model.enums import join_names
 from tq.statemachine import format_version
+from tq.system import Clock
 
 LEGACY_FORMAT: Final = 2
 FORMATS_FIELD: Final = "formats"
@@ -52,6 +55,7 @@ class FormatGate:
         voters: Callable[[], Collection[str]],
         applied_format: Callable[[], int],
         request_status: RequestStatus,
+        clock: Clock,
     ) -> None:
         self.allowed_format = LEGACY_FORMAT
         """The highest format that can be written without checking the other nodes. It never decreases."""
@@ -63,6 +67,10 @@ class FormatGate:
         self._node_id = node_id
         # The newest log format that each peer has reported it can read.
         self._newest_formats: dict[str, int] = {}
+        self._clock = clock
+        self._started_ms = clock.monotonic_ms()
+        # For each peer that can read the newest format, the monotonic time since which all its reports have said so.
+        self._upgraded_since_ms: dict[str, int] = {}
         self._reachable: set[str] = set()
         self._heard_from_since_connect: set[str] = set()  # Peers that have sent a message since they connected.
 
@@ -81,6 +89,23 @@ class FormatGate:
                 self._newest_formats[peer] = newest
             case _:
                 self._newest_formats[peer] = LEGACY_FORMAT
+        if self._newest_formats[peer] >= format_version.FORMATS[-1]:
+            self._upgraded_since_ms.setdefault(peer, self._clock.monotonic_ms())
+        else:
+            self._upgraded_since_ms.pop(peer, None)
+
+    def has_been_upgraded_for(self, duration_ms: int) -> bool:
+        """Return whether this node has known for ``duration_ms`` that every member can read the newest format.
+
+        Every member must also be reachable now, because one that is stopped may be about to be downgraded.
+        """
+        since_ms = self._started_ms
+        for peer in self._voters():
+            if peer != self._node_id:
+                if peer not in self._reachable or not self.supports(peer, format_version.FORMATS[-1]):
+                    return False
+                since_ms = max(since_ms, self._upgraded_since_ms[peer])
+        return self._clock.monotonic_ms() - since_ms >= duration_ms
 
     def supports(self, peer: str, format_: int) -> bool | None:
         """Return whether a peer can read a format. If it has not reported yet, query it and return None."""

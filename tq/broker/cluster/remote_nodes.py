@@ -58,7 +58,8 @@ class RemoteNodes:
         )  # fmt: skip
         # The gate allows a newer log format only once all voters support it. ``load`` reads the format that is in use.
         self.format_gate = FormatGate(
-            context.id, lambda: node.membership.members, lambda: load(context.store.txn), self.status_fanout.request_status
+            context.id, lambda: node.membership.members, lambda: load(context.store.txn), self.status_fanout.request_status,
+            context.clock,
         )  # fmt: skip
         self.address_announcer = AddressAnnouncer(context, lambda: self.format_gate.format_error(MEMBERSHIP_FORMAT))
 

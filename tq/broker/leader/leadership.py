@@ -91,7 +91,12 @@ class Leadership:
         # An ``IncrementalService`` performs a long operation as a series of log entries. Its first argument returns the
         # next command, or None if no work remains.
         self._format_upgrade = IncrementalService(
-            lambda: incremental.next_format_upgrade(replica.machine, replica.txn, format_gate.format_error),
+            lambda: (
+                incremental.next_size_limit(replica.machine, replica.own_settings, format_gate)
+                or incremental.next_format_upgrade(
+                    replica.machine, replica.txn, format_gate, config.cluster.downgrade_window_ms
+                )
+            ),
             operations=1,
             propose=propose,
             is_single_step=True,
@@ -138,7 +143,8 @@ class Leadership:
             size=64,
             done=self._on_first_entry_applied,
         )
-        settings = commands.SettingsSet(*attrs.astuple(self._replica.own_settings))
+        own = attrs.asdict(self._replica.own_settings)
+        settings = commands.SettingsSet(*[own[field.name] for field in attrs.fields(commands.SettingsSet)])
         propose(settings, operations=1, size=64, done=_ignore_result)
         self._format_upgrade.run_once()
 

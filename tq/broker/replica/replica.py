@@ -153,6 +153,8 @@ class Replica:
         self._settings_seen = settings
         own = attrs.asdict(self.own_settings)
         differences = {name: value for name, value in attrs.asdict(settings).items() if value != own[name]}
+        if not settings.finished_keep_bytes:  # A new leader sets this limit in a later entry than the other settings.
+            differences.pop("finished_keep_bytes", None)
         if differences:
             self._context.log.warning(
                 "this node's configuration differs from the leader's, whose settings apply", **differences
@@ -167,4 +169,5 @@ def _settings_from_config(config: Config) -> Settings:
         finished_keep_tasks=config.retention.finished_keep_tasks,
         dead_keep_ms=config.retention.dead_keep_ms,
         tombstone_keep_ms=config.retention.tombstone_keep_ms,
+        finished_keep_bytes=config.retention.finished_keep_bytes,
     )

@@ -44,6 +44,7 @@ ROW_WORKER, ROW_OUTCOME, ROW_ERROR, ROW_TIMES = range(5, 9)
 
 STALE_ROWS_MAX: Final = 8  # Per task. Further stale outcomes are only counted in the header.
 _PAGE_ROWS: Final = 4
+_ROW_COST_BYTES: Final = 4 * limits.KIB  # What deleting one row costs against an entry's read budget.
 
 
 def record(ctx: ApplyContext, task: Task, kind: str, outcome: int | None, error: list[str] | None) -> None:
@@ -115,10 +116,17 @@ def count_dropped(task: Task) -> int:
     return max(0, task.history_count - limits.HISTORY_ROWS_MAX)
 
 
-def delete(txn: Txn, task: Task) -> None:
+def size_bytes(txn: ReadTxn, task: Task) -> int:
+    """Return the stored size of a task's attempt history."""
+    numbers = range(count_dropped(task), task.history_count)
+    return sum([len(txn.get(Table.HISTORY, keys.history(task.id, number)) or b"") for number in numbers])
+
+
+def delete(ctx: ApplyContext, task: Task) -> None:
     """Delete all rows of a task's attempt history. The oldest rows may have been dropped already."""
-    for number in range(count_dropped(task), task.history_count):
-        txn.delete(Table.HISTORY, keys.history(task.id, number))
+    numbers = range(count_dropped(task), task.history_count)
+    ctx.add_cost(len(numbers[1:]) * _ROW_COST_BYTES)  # The limit on tasks per slice covers one row for each.
+    ctx.txn.delete_many(Table.HISTORY, [keys.history(task.id, number) for number in numbers])
 
 
 def _append(txn: Txn, task: Task, row: list[Any]) -> None:

@@ -27,6 +27,7 @@ from tq.statemachine.commands import Report
 from tq.statemachine.durable import continue_as_new, pause, pause_record, signals, suspend
 from tq.statemachine.durable.suspension_record import Suspension
 from tq.statemachine.limits import key_limits, queue_limits
+from tq.statemachine.tasks import retained_bytes
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import queue_child_cancellations
 from tq.statemachine.tasks.task import (
@@ -148,7 +149,14 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
         txn = ctx.txn
         txn.put_many(Table.TASKS, header_rows)
         txn.put_many(Table.RESULTS, result_rows)
-        txn.put_many(Table.ENDED, ended_rows)
+        if ctx.settings.finished_keep_bytes:
+            sizes = [
+                (ended_key, retained_bytes.measure_packed(ctx, id, header, len(result)))
+                for (id, header), (_, result), (ended_key, _) in zip(header_rows, result_rows, ended_rows, strict=True)
+            ]
+            retained_bytes.count(ctx, sizes)
+        else:
+            txn.put_many(Table.ENDED, ended_rows)
         txn.delete_many(Table.HELD, lease_keys)
         for holder, count in completions_by_session.items():
             ctx.sessions[holder].held_count -= count

@@ -60,6 +60,11 @@ def read_summary(txn: ReadTxn, id: bytes) -> Summary:
     return Summary() if raw is None else Summary(*cbor.loads(raw))
 
 
+def exists_any(txn: ReadTxn) -> bool:
+    """Return whether any task has a mailbox."""
+    return txn.first(Table.KEYS, keys.mailbox(b""), keys.signals(b"")) is not None
+
+
 def append(txn: Txn, id: bytes, message: Message) -> bool:
     """Store a signal under the mailbox's next number. Return False if the mailbox is full."""
     last_number, unread, size_bytes = read_summary(txn, id)

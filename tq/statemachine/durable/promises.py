@@ -23,6 +23,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.error_text import truncate_error
 from tq.statemachine.commands import Settle, Submit
+from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.submit import submit
 from tq.statemachine.tasks.task import Event, Task
@@ -84,7 +85,7 @@ def _find_promise(ctx: ApplyContext, promise: bytes) -> Task | TqError | None:
     task = load(ctx, spec.id)
     if task is None:
         # A purged task leaves a tombstone. Such a promise must not be created again.
-        return task_not_found(ctx.txn, spec.id) if ctx.txn.get(Table.TOMBSTONES, spec.id) is not None else None
+        return task_not_found(ctx.txn, spec.id) if tombstones.find(ctx.txn, spec.id) is not None else None
     stored_spec = read_spec(ctx, spec.id)
     if (stored_spec.type, stored_spec.queue) != (spec.type, spec.queue):
         return Conflict(

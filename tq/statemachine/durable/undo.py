@@ -60,7 +60,7 @@ def schedule(ctx: ApplyContext, task: Task, *, was_interrupted: bool) -> None:
         return
     wait_ms = ctx.settings.lease_ms if was_interrupted else 0
     if not _is_failure_final(task):
-        undo_after_ms = ctx.load_spec(task.id).undo_after_ms
+        undo_after_ms = parse(ctx.txn.get(Table.SPECS, task.id) or b"").undo_after_ms
         # One log entry may read only a limited amount of data, and the spec counts toward that limit.
         ctx.read_bytes += task.spec_bytes
         wait_ms = max(wait_ms, limits.UNDO_AFTER_MS_DEFAULT if undo_after_ms is None else undo_after_ms)

@@ -5,8 +5,8 @@ occasionally scans the whole state, in one bounded slice per entry. It first sca
 then scans the queue names and the type names, and deletes those that are unmarked. A name that a new task uses in the
 meantime is also marked (``NameTable.intern``), whichever phase is running. A task's names never change.
 
-Only tasks refer to names by number. Sessions, bulk jobs and tombstones store the names themselves, and a queue with
-settings always keeps its name.
+Only tasks keep names in use. Sessions and bulk jobs store the names themselves, and a queue with settings always keeps
+its name. Tombstones refer to their queue by number, so a deleted queue name is retired for them (``tombstones.py``).
 
 The collector's progress is stored in META as the CBOR array ``[number, phase, last key]``. Its number is the index of
 the entry that started it. A mark is that number stored beside a name, so marks never need to be cleared.
@@ -21,6 +21,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import NamesForget
 from tq.statemachine.limits import fairness
 from tq.statemachine.queues.interning import NameTable
+from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.task import QUEUE_OFFSET, TYPE_OFFSET
 from tq.store import keys
 from tq.store.tables import Table
@@ -108,7 +109,7 @@ def _delete_unmarked(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
     names: NameTable = ctx.queues if sweep.phase == _QUEUES else ctx.types
     # Appending a zero byte makes the scan start just after the last key of the previous call.
     rows = ctx.txn.scan(Table.NAMES, (sweep.last_key or kind) + b"\0", keys.prefix_end(kind), limit)
-    for key, _ in rows:
+    for key, name in rows:
         number = keys.unpack_name_number(key)
         if number in names.marked:
             continue
@@ -117,6 +118,8 @@ def _delete_unmarked(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
             not ctx.queue_settings.has_settings(number) and fairness.delete_queue(ctx, number, limit)
         ):
             names.delete(ctx.txn, number)
+            if names is ctx.queues and number not in names.names:
+                tombstones.retire_queue(ctx, number, name.decode())
     if rows:
         sweep.last_key = rows[-1][0]
     return len(rows)

@@ -29,6 +29,7 @@ from tq.statemachine.commands import JobBegin, JobStart, JobStep, JobStop, Op
 from tq.statemachine.durable import undo
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.cancel import cancel_task
 from tq.statemachine.tasks.retention import purge_task
 from tq.statemachine.tasks.retry_purge import RETRYABLE, find_response, retry_task, save_response
@@ -183,7 +184,8 @@ def step_job(ctx: ApplyContext, command: JobStep) -> object:
     elif job.verb == JOB_CANCEL:
         end_reason = _cancel_slice(ctx, job, matcher, command.limit)
     else:
-        end_reason = _retry_or_purge_slice(ctx, job, matcher, command.limit)
+        with tombstones.batched(ctx):
+            end_reason = _retry_or_purge_slice(ctx, job, matcher, command.limit)
     if end_reason is not None:
         return _finish(ctx, job_id, job, end_reason)
     ctx.txn.put(Table.JOBS, job_id, job.encode())

@@ -21,6 +21,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Cancel, Timer
 from tq.statemachine.durable import pause_record, suspension_record, undo
 from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import QUEUED_STATES, emit, load, save, to_final
 from tq.statemachine.workflows import dependency_edges, group, inputs
@@ -155,8 +156,6 @@ def _request_cancellation(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
 
 def task_not_found(txn: ReadTxn, id: bytes) -> NotFound:
     """Return the error for a task that never existed or was purged."""
-    # A purged task leaves a temporary record, its tombstone.
-    raw = txn.get(Table.TOMBSTONES, id)
-    if raw is None:
+    if tombstones.find(txn, id) is None:
         return NotFound(stored_text.TASK_UNKNOWN.format(id=id.hex()), detail={"purged": False})
     return NotFound(stored_text.TASK_PURGED.format(id=id.hex()), detail={"purged": True})

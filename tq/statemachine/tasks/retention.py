@@ -1,77 +1,85 @@
-"""Retention of finished tasks, and the tombstones that recognize a late duplicate after a task is purged.
-
-A tombstone is the CBOR array ``[hash, state, ended_ms, until_ms, idempotency row key | null, reason]``. The hash covers
-the parsed task with defaults filled in and without its ID, so it does not depend on the encoding. Options added in
-later versions are hashed, by number, only when set. This keeps the hashes of older tasks stable.
+"""Retention of finished tasks: which tasks to purge, and how. ``tombstones.py`` describes what a purge leaves.
 
 Dead tasks are purged after ``dead_keep_ms``. Other finished tasks are purged after ``finished_keep_ms``, or oldest
-first when there are more than ``finished_keep_tasks``. Tasks that are still referenced stay (see ``retention_refs``).
+first when they exceed ``finished_keep_tasks`` or ``finished_keep_bytes`` (see ``retained_bytes``). Tasks that are still
+referenced stay (see ``retention_refs``).
 
-A task whose queue sets its own retention has the flag OWN_RETENTION and a timer. It does not count toward the limit,
+A task whose queue sets its own retention has the flag OWN_RETENTION and a timer. It does not count toward the limits,
 and the scan of ENDED skips it. The scan position for each state is stored in META (RETAINED), so each task is skipped
 only once. This is safe because tasks that end later always sort after that position.
+
+A cluster in its steady state purges one task for each new one. Tasks outside of workflows are therefore purged in bulk
+(``_BulkPurge``), with the same effect as ``purge_task``.
 """
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import lru_cache
 from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import Any, Final
 
+from tq import limits
 from tq.model import cbor
 from tq.model.enums import EventKind, Reason, State
-from tq.model.task_spec import PROMISE_ID_PREFIX, Inputs, Spec, later_options
+from tq.model.task_spec import PROMISE_ID_PREFIX, Inputs, Spec, later_options, parse_each
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.commands import DURABLE_FORMAT, WORKFLOW_RULES_FORMAT, Timer
+from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Timer
 from tq.statemachine.durable import mailbox, step_copy, step_log, suspend, undo
 from tq.statemachine.settings import Settings
 from tq.statemachine.table_scan import scan
-from tq.statemachine.tasks import debounce
+from tq.statemachine.tasks import debounce, retained_bytes, tombstones
 from tq.statemachine.tasks import task as t
-from tq.statemachine.tasks.task import Task
+from tq.statemachine.tasks.task import BAND_BY_PRIORITY, FINISHED_STATES, Event, Task
 from tq.statemachine.tasks.transitions import (
     delete_state_rows,
     emit,
     extend_retention,
-    must_load,
     read_spec,
     release_inputs,
 )
 from tq.statemachine.workflows import dependencies, group, inputs, retention_refs
-from tq.statemachine.workflows.group import Group
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-FINISHED_STATES: Final = (State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED)
 HASH_VERSION: Final = 1
 HASH_VERSION_EXTENDED: Final = 2  # For tasks that use options added later.
 _ORIGINAL_FIELDS: Final = slice(3, 17)  # The fields of Spec from queue to result_ttl_ms.
-
-
-class _FinishedTask(NamedTuple):
-    ended_ms: int
-    id: bytes
+_INDIVIDUAL_FLAGS: Final = (
+    t.HAS_RESULT_TIMER | t.HAS_CHECKPOINT_OR_STEPS | t.HAS_EXTENDED_OPTIONS | t.HAS_CHILDREN | t.HAS_PARENTS | t.IN_GROUP
+)  # fmt: skip
+"""A task with one of these flags may be needed by others, or has rows that ``_BulkPurge`` does not delete."""
+_EDGE_COST_BYTES: Final = 4 * limits.KIB  # What releasing one parent costs against an entry's read budget.
+_PURGED: Final = int(EventKind.PURGED)
+_DEAD: Final = int(State.DEAD)
 
 
 def content_hash(spec: Spec) -> bytes:
     """Hash a task's content without its ID, so that a repeated submission can be told from a conflicting one.
 
-    For a promise, only the type and queue count. Options that later releases added are hashed only if they are set, so
-    the hashes of older tasks do not change.
+    The hash covers the parsed task with its defaults, so it does not depend on the encoding. For a promise, only the
+    type and queue count. Options that later releases added are hashed only if they are set, so the hashes of older
+    tasks do not change.
     """
     if spec.promise:
         spec = Spec(spec.id, spec.type, b"", spec.queue, promise=True)
-    # The options from later releases that this task sets, by name.
-    newer_options = later_options(spec)
-    digest = blake2b(bytes((HASH_VERSION_EXTENDED if newer_options else HASH_VERSION,)), digest_size=keys.HASH_BYTES)
-    # This slice holds the queue and the options that the first release already had.
-    digest.update(cbor.dumps(spec[_ORIGINAL_FIELDS]))
-    if newer_options:
-        digest.update(cbor.dumps(sorted(newer_options.items())))
-    digest.update(cbor.dumps(spec.type))
+    digest = blake2b(_hash_prefix(spec.type, spec[3:]), digest_size=keys.HASH_BYTES)
     digest.update(spec.payload)
     return digest.digest()
+
+
+@lru_cache(maxsize=256)  # All tasks of one function usually share their options.
+def _hash_prefix(type_: str, options: tuple[Any, ...]) -> bytes:
+    """Return the hashed bytes that precede the payload. ``options`` are the fields of ``Spec`` from the queue on."""
+    spec = Spec._make((b"", type_, b"", *options))
+    newer_options = later_options(spec)
+    parts = [bytes((HASH_VERSION_EXTENDED if newer_options else HASH_VERSION,)), cbor.dumps(spec[_ORIGINAL_FIELDS])]
+    if newer_options:
+        parts.append(cbor.dumps(sorted(newer_options.items())))
+    return b"".join([*parts, cbor.dumps(type_)])
 
 
 def original_content_hash(txn: ReadTxn, id: bytes) -> bytes | None:
@@ -102,19 +110,24 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
         suspend.clear(ctx, task)
     # The tombstone needs the hash of the task as it was submitted. Dependencies and inputs are stored outside the spec,
     # so put them back into it.
-    spec = read_spec(ctx, task.id)._replace(depends_on=dependencies.delete_edges(ctx, task), inputs=task_inputs)
+    spec = read_spec(ctx, task.id)
+    edges = dependencies.delete_edges(ctx, task)
+    if edges or task_inputs:
+        spec = spec._replace(depends_on=edges, inputs=task_inputs)
+        ctx.add_cost(len(edges) * _EDGE_COST_BYTES)
     if spec.kept_for is not None:  # The task was retained for the durable task that submitted it.
         txn.delete(Table.KEYS, keys.dependent(task.id, spec.kept_for))
-    key = keys.idempotency(spec.idempotency_key) if spec.idempotency_key is not None else None
+    key = spec.idempotency_key
     if not (is_explicit and spec.promise and key is None and task.id.startswith(PROMISE_ID_PREFIX)):
-        put_tombstone(ctx, task, original_content_hash(txn, task.id) or content_hash(spec), key)
+        content = original_content_hash(txn, task.id) or content_hash(spec)
+        tombstones.add_task(ctx, task.id, content, key, task.queue, task.state, task.reason, task.ended_ms)
     delete_state_rows(ctx, task)
     # A task that debouncing replaced is linked to its replacement, so unlink it.
     if task.reason == Reason.REPLACED:
         debounce.leave_chain(txn, task.id)
     if task.member is not None:
         group.remove_member(ctx, task.member)
-    history.delete(txn, task)
+    history.delete(ctx, task)
     # A rerun may still be copying this task's step records, so finish such copies before the records are deleted.
     step_copy.release(ctx, task)
     step_log.delete(ctx, task)
@@ -126,26 +139,191 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     emit(ctx, EventKind.PURGED, task)
 
 
-def put_tombstone(ctx: ApplyContext, item: Task | Group, content: bytes, key: bytes | None = None) -> None:
-    """Store a temporary record of a purged task or group, so that a late resubmission is recognized as a duplicate.
+class _BulkPurge:
+    """Purges tasks that nothing can refer to, with one call per table. ``flush`` must precede any other change."""
 
-    ``content`` is the item's content hash. ``key`` is the store key of its idempotency key, if it has one.
+    def __init__(self, ctx: ApplyContext) -> None:
+        self._ctx = ctx
+        self._has_mailboxes = ctx.state_format >= DURABLE_FORMAT and mailbox.exists_any(ctx.txn)
+        self._ids: list[bytes] = []
+        self._specs: list[bytes] = []
+        self._fields: list[tuple[int, ...]] = []
+
+    def add(self, id: bytes, header: bytes, excluded_flags: int) -> bool:
+        """Add a finished task. Return False if it has one of ``excluded_flags`` or must be purged individually."""
+        fields = t.PURGE_FIELDS.unpack_from(header)
+        version, _state, flags, _reason, _priority, _queue, _type, history_count, _fence, _ended_ms = fields
+        if flags & (_INDIVIDUAL_FLAGS | excluded_flags) or version != t.RECORD_VERSION:
+            return False
+        ctx, txn = self._ctx, self._ctx.txn
+        spec = txn.get(Table.SPECS, id)
+        assert spec is not None, f"task {id.hex()} has no spec"
+        ctx.read_bytes += len(spec)
+        ctx.add_cost(len(txn.get(Table.RESULTS, id) or b""))
+        if history_count:
+            history.delete(ctx, t.unpack(id, header))
+        if self._has_mailboxes:
+            mailbox.delete(ctx, id)
+        if flags & t.OWN_RETENTION:
+            txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, t.state_value_of(header), id))
+        self._ids.append(id)
+        self._specs.append(spec)
+        self._fields.append(fields)
+        return True
+
+    def flush(self) -> None:
+        """Purge the tasks that were added."""
+        ctx, txn, ids = self._ctx, self._ctx.txn, self._ids
+        if not ids:
+            return
+        ended_keys = []
+        counts: Counter[tuple[int, ...]] = Counter()
+        run: tuple[int, int] | None = None  # The queue and type of the events that are being collected.
+        for id, spec, fields in zip(ids, parse_each(self._specs), self._fields, strict=True):
+            _version, state, flags, reason, priority, queue, type_, _history_count, fence, ended_ms = fields
+            assert isinstance(spec, Spec), f"task {id.hex()} has an invalid spec"
+            tombstones.add_task(ctx, id, content_hash(spec), spec.idempotency_key, queue, state, reason, ended_ms)
+            ended_keys.append(keys.pack_ended(state, ended_ms, id))
+            counts[queue, state, priority, flags & t.OWN_RETENTION] += 1
+            if run != (queue, type_):
+                run = (queue, type_)
+                run_ids, run_fences = ctx.events.start_run(_PURGED, queue, type_)
+            run_ids.append(id)
+            run_fences.append(fence)
+        for (queue, state, priority, has_own_retention), count in counts.items():
+            t.check_transition(State(state), Event.PURGE, None)
+            ctx.counts.add(keys.count_state(queue, state, BAND_BY_PRIORITY[priority]), -count)
+            if not has_own_retention and state != _DEAD:
+                ctx.counts.add(keys.COUNT_FINISHED, -count)
+        if ctx.state_format >= RETENTION_FORMAT:
+            retained_bytes.release(ctx, ended_keys)
+        deleted = txn.delete_many(Table.ENDED, ended_keys)
+        assert deleted == len(ids), "a purged task is missing from the index of finished tasks"
+        sorted_ids = sorted(ids)
+        for table in (Table.TASKS, Table.SPECS, Table.RESULTS):
+            txn.delete_many(table, sorted_ids)
+        self._ids, self._specs, self._fields = [], [], []
+
+
+def _purge_each(
+    ctx: ApplyContext, ids: Iterable[bytes], handle: Callable[[Task], bool], excluded_flags: int = 0
+) -> int:
+    """Purge the due tasks ``ids`` until the entry's read budget is spent. Return how many were handled.
+
+    Tasks that cannot be purged in bulk, or that have one of ``excluded_flags``, are passed to ``handle``. It returns
+    False to stop before that task.
     """
-    until_ms = ctx.time_ms + ctx.settings.tombstone_keep_ms
-    tombstone = [content, int(item.state), item.ended_ms, until_ms, key, item.reason]
-    ctx.txn.put(Table.TOMBSTONES, item.id, cbor.dumps(tombstone))
-    ctx.txn.put(Table.TIMERS, keys.timer(Timer.TOMBSTONE, until_ms, item.id), b"")
+    bulk, count = _BulkPurge(ctx), 0
+    with tombstones.batched(ctx):
+        for id in ids:
+            if ctx.is_read_budget_spent:
+                break
+            header = ctx.txn.get(Table.TASKS, id)
+            assert header is not None, f"finished task {id.hex()} is missing from the store"
+            if not bulk.add(id, header, excluded_flags):
+                bulk.flush()
+                if not handle(t.unpack(id, header)):
+                    break
+            count += 1
+        bulk.flush()
+    return count
 
 
-def expire_task(ctx: ApplyContext, task: Task, *, is_over_capacity: bool = False) -> None:
-    """Purge a finished task whose retention has ended, or postpone the purge if the task is still needed.
+# ---- Deciding what to purge ----
 
-    A task is still needed if it belongs to a group, if something else refers to it, or if its compensations are
-    pending.
 
-    ``is_over_capacity`` means that the task is expiring early because too many finished tasks are stored. A member of a
-    group cannot be purged alone. To free space, the purge of its whole group is then started, provided that the group
-    has finished and nothing refers to it.
+def expire_kept(ctx: ApplyContext, ids: list[bytes]) -> int:
+    """Expire the tasks whose own retention timers are due. Return how many were handled."""
+
+    def expire(task: Task) -> bool:
+        _expire_task(ctx, task, is_over_capacity=False)
+        return True
+
+    return _purge_each(ctx, ids, expire)
+
+
+def enforce_retention(ctx: ApplyContext, limit: int) -> int:
+    """Purge finished tasks that are too old, or that exceed the number or size to retain, oldest first.
+
+    Return how many tasks were purged, skipped or measured, at most ``limit``. The work also stops when this log entry
+    has read its maximum number of bytes.
+    """
+    count = _enforce_age_and_number(ctx, limit)
+    if ctx.settings.finished_keep_bytes:
+        count += retained_bytes.measure_existing(ctx, limit - count)
+        ctx.referrer_cache = {}  # The searches so far may have used the rule for tasks that have outlived retention.
+        while ids := retained_bytes.list_excess(ctx, limit - count):
+            count += _purge_each(ctx, ids, lambda task: _evict(ctx, task), t.OWN_RETENTION)
+            if ctx.is_read_budget_spent:
+                break
+    return count
+
+
+def _enforce_age_and_number(ctx: ApplyContext, limit: int) -> int:
+    """Purge or skip up to ``limit`` of the tasks that the scan of ENDED finds due, and return their number.
+
+    A task with the flag ``OWN_RETENTION`` is purged by its own timer instead, so the scan skips it. The scan's position
+    is stored, so that each such task is skipped only once.
+    """
+    scan_positions = _read_scan_positions(ctx.txn)
+    is_blocked = False
+    count = 0
+
+    def expire_or_skip(task: Task) -> bool:
+        nonlocal is_blocked, count
+        if not task.flags & t.OWN_RETENTION:
+            has_outlived_retention = (
+                task.state is State.DEAD or task.ended_ms + ctx.settings.finished_keep_ms <= ctx.time_ms
+            )
+            if _expire_task(ctx, task, is_over_capacity=not has_outlived_retention):
+                return True
+            # The task is still needed, and now has OWN_RETENTION. Older state formats count it here, and skip it when
+            # they find it again. That must not change, so that old logs replay identically.
+            if ctx.state_format < WORKFLOW_RULES_FORMAT:
+                count += 1
+                return False
+        # Other tasks that end in this millisecond could still sort before the task.
+        is_blocked = task.ended_ms >= ctx.time_ms
+        if not is_blocked:
+            scan_positions[task.state] = task.ended_key
+            ctx.txn.put(Table.META, keys.RETAINED + bytes((task.state,)), task.ended_key)
+        return not is_blocked
+
+    while count < limit and not is_blocked and not ctx.is_read_budget_spent:
+        ids = _list_expired(ctx, scan_positions, limit - count)
+        if not ids:
+            break
+        handled = _purge_each(ctx, ids, expire_or_skip, t.OWN_RETENTION)
+        count += handled
+    return count
+
+
+def _expire_task(ctx: ApplyContext, task: Task, *, is_over_capacity: bool) -> bool:
+    """Purge a task whose retention has ended, or postpone that if it is still needed. Return whether it was purged."""
+    if _is_needed(ctx, task, is_over_capacity=is_over_capacity):
+        extend_retention(ctx, task)
+        return False
+    purge_task(ctx, task)
+    return True
+
+
+def _evict(ctx: ApplyContext, task: Task) -> bool:
+    """Purge the oldest task that counts toward the size limit, or stop counting it if it must stay. Return True."""
+    if retained_bytes.is_exempt(ctx, task):
+        retained_bytes.exempt(ctx, task)
+    elif _is_needed(ctx, task, is_over_capacity=True) or inputs.find_purge_blocker(ctx.txn, task) is not None:
+        retained_bytes.set_aside(ctx, task)
+    else:
+        purge_task(ctx, task)
+    return True
+
+
+def _is_needed(ctx: ApplyContext, task: Task, *, is_over_capacity: bool) -> bool:
+    """Return whether a finished task belongs to a group, is referred to by another item, or has pending compensations.
+
+    ``is_over_capacity`` means that the task is expiring early because of a limit. A member of a group cannot be purged
+    alone. To free space, the purge of its whole group is then started, provided that the group has finished and nothing
+    refers to it.
     """
     # Older state formats keep their simpler rule, so that old logs replay identically.
     if ctx.state_format < WORKFLOW_RULES_FORMAT:
@@ -164,97 +342,41 @@ def expire_task(ctx: ApplyContext, task: Task, *, is_over_capacity: bool = False
             and not retention_refs.find_referrer(ctx, outermost_group, is_over_capacity=True)
         ):
             group.purge(ctx, outermost_group)
-    if is_referenced or undo.is_pending(ctx.txn, task):
-        extend_retention(ctx, task)
-    else:
-        purge_task(ctx, task)
+    return is_referenced or undo.is_pending(ctx.txn, task)
 
 
-def expire_tombstone(ctx: ApplyContext, id: bytes) -> None:
-    """Delete a purged task's tombstone after the deduplication window, and free its idempotency key."""
-    raw = ctx.txn.get(Table.TOMBSTONES, id)
-    assert raw is not None, f"tombstone {id.hex()} has a timer but is missing from the store"
-    _hash, _state, _ended_ms, _until_ms, key, *_more = cbor.loads(raw)
-    if key is not None:
-        ctx.txn.delete(Table.KEYS, key)
-    ctx.txn.delete(Table.TOMBSTONES, id)
+def _list_expired(ctx: ApplyContext, scan_positions: dict[int, bytes], limit: int) -> list[bytes]:
+    """Return the IDs of up to ``limit`` tasks that are due because of their age or number, oldest first.
 
-
-def enforce_retention(ctx: ApplyContext, limit: int) -> int:
-    """Purge finished tasks that are too old or exceed the number to retain, oldest first.
-
-    This scans the index of tasks by finish time. A task with the flag ``OWN_RETENTION`` is purged by its own timer
-    instead, so the scan skips it. The scan's position is stored, so that each such task is skipped only once.
-
-    Return how many tasks were purged or skipped, at most ``limit``. The work also stops when this log entry has read
-    its maximum number of bytes.
+    Dead tasks are listed only when no other task is due.
     """
-    handled_count = 0
-    scan_positions = _read_scan_positions(ctx.txn)
-    while handled_count < limit and not ctx.is_read_budget_spent:
-        finished = ctx.counts.value(keys.COUNT_FINISHED)
-        id = _find_expired(ctx.txn, scan_positions, ctx.settings, finished, ctx.time_ms)
-        if id is None:
-            break
-        task = must_load(ctx, id)
-        if not task.flags & t.OWN_RETENTION:
-            has_outlived_retention = (
-                task.state is State.DEAD or task.ended_ms + ctx.settings.finished_keep_ms <= ctx.time_ms
-            )
-            expire_task(ctx, task, is_over_capacity=not has_outlived_retention)
-            # If the task is still needed, `expire_task` has kept it and set OWN_RETENTION, so fall through to skip it.
-            # Older state formats count it here and skip it in the next iteration. That must not change, so that old
-            # logs replay identically.
-            if ctx.state_format < WORKFLOW_RULES_FORMAT or not task.flags & t.OWN_RETENTION:
-                handled_count += 1
-                continue
-        # The task has OWN_RETENTION, so skip it by moving the stored scan position past it.
-        if task.ended_ms >= ctx.time_ms:
-            break  # Other tasks that end in this millisecond could still sort before it.
-        position = scan_positions[task.state] = keys.pack_ended(task.state, task.ended_ms, id)
-        ctx.txn.put(Table.META, keys.RETAINED + bytes((task.state,)), position)
-        handled_count += 1
-    return handled_count
-
-
-def _find_expired(
-    txn: ReadTxn, scan_positions: dict[int, bytes], settings: Settings, finished: int, now_ms: int
-) -> bytes | None:
-    """Return the ID of the next task to purge, or None if no task is due.
-
-    Dead tasks are purged after ``dead_keep_ms``. Other finished tasks are purged after ``finished_keep_ms``, or oldest
-    first while their number, ``finished``, exceeds the limit.
-
-    ``scan_positions`` holds, for each final state, where to resume in the index of tasks by finish time.
-    """
-    oldest = _oldest_finished(txn, scan_positions)
-    if oldest is not None and (
-        finished > settings.finished_keep_tasks or oldest.ended_ms + settings.finished_keep_ms <= now_ms
-    ):
-        return oldest.id
-    dead = _oldest(txn, scan_positions, State.DEAD)
-    if dead is not None and dead.ended_ms + settings.dead_keep_ms <= now_ms:
-        return dead.id
-    return None
+    txn, settings = ctx.txn, ctx.settings
+    excess = min(max(0, ctx.counts.value(keys.COUNT_FINISHED) - settings.finished_keep_tasks), limit)
+    before_ms = max(0, ctx.time_ms - settings.finished_keep_ms + 1)
+    positions = _scan_ended(txn, scan_positions, FINISHED_STATES, limit, before_ms)
+    if len(positions) < excess:
+        positions = _scan_ended(txn, scan_positions, FINISHED_STATES, excess)
+    if not positions:
+        before_ms = max(0, ctx.time_ms - settings.dead_keep_ms + 1)
+        positions = _scan_ended(txn, scan_positions, [State.DEAD], limit, before_ms)
+    return [position[-limits.ID_BYTES :] for position in positions]
 
 
 def next_due_ms(txn: ReadTxn, settings: Settings, finished: int) -> int | None:
     """Return the cluster time at which the next finished task must be purged, or None. It may be in the past.
 
     Dead tasks are due after ``dead_keep_ms``. Other finished tasks are due after ``finished_keep_ms``. If their number,
-    ``finished``, exceeds the limit, the oldest one is due immediately.
+    ``finished``, or their size exceeds its limit, the oldest one is due immediately.
     """
-    # For each state, where the search resumes. The tasks before that position have their own purge timers.
+    if retained_bytes.has_work(txn, settings):
+        return keys.unpack_u64(txn.get(Table.META, keys.LOG_TIME))
     scan_positions = _read_scan_positions(txn)
-    oldest = _oldest_finished(txn, scan_positions)
-    times = []
-    if oldest is not None:
-        times.append(
-            oldest.ended_ms if finished > settings.finished_keep_tasks else oldest.ended_ms + settings.finished_keep_ms
-        )
-    dead = _oldest(txn, scan_positions, State.DEAD)
-    if dead is not None:
-        times.append(dead.ended_ms + settings.dead_keep_ms)
+    finished_keep_ms = 0 if finished > settings.finished_keep_tasks else settings.finished_keep_ms
+    times = [
+        int.from_bytes(position[: keys.U64.size]) + keep_ms
+        for states, keep_ms in ((FINISHED_STATES, finished_keep_ms), ([State.DEAD], settings.dead_keep_ms))
+        for position in _scan_ended(txn, scan_positions, states, 1)
+    ]
     return min(times, default=None)
 
 
@@ -264,26 +386,19 @@ def _read_scan_positions(txn: ReadTxn) -> dict[int, bytes]:
     return {key[-1]: position for key, position in scan(txn, Table.META, keys.RETAINED)}
 
 
-def _oldest_finished(txn: ReadTxn, scan_positions: dict[int, bytes]) -> _FinishedTask | None:
-    """Return the oldest completed, cancelled, expired or skipped task, or None. Dead tasks have a separate retention.
+def _scan_ended(
+    txn: ReadTxn, scan_positions: dict[int, bytes], states: Iterable[State], limit: int, before_ms: int | None = None
+) -> list[bytes]:
+    """Return the packed ``(end time, ID)`` of the ``limit`` oldest tasks in ``states`` that ended before a time.
 
-    ``scan_positions`` holds, for each state, the key in the ENDED index after which the search starts.
+    The search in each state starts after the key ``scan_positions[state]``, because the tasks up to that key have their
+    own purge timers.
     """
-    candidates = [row for state in FINISHED_STATES if (row := _oldest(txn, scan_positions, state)) is not None]
-    return min(candidates, default=None)
-
-
-def _oldest(txn: ReadTxn, scan_positions: dict[int, bytes], state: State) -> _FinishedTask | None:
-    """Return ``(end time, ID)`` of the task in ``state`` that finished first, or None if there is none.
-
-    The ENDED index is sorted by state and end time. The search starts after the key ``scan_positions[state]``, because
-    the tasks up to that key have their own purge timers.
-    """
-    position = scan_positions.get(state)
-    # Appending a zero byte gives the first possible key after ``position``.
-    start = bytes((state,)) if position is None else position + b"\x00"
-    row = txn.first(Table.ENDED, start, bytes((state + 1,)))
-    if row is None:
-        return None
-    _, ended_ms, id = keys.ENDED.unpack(row[0])
-    return _FinishedTask(ended_ms, id)
+    positions = []
+    for state in states:
+        prefix = bytes((state,))
+        # Appending a zero byte gives the first possible key after the position.
+        start = scan_positions.get(state, prefix) + b"\0"
+        stop = bytes((state + 1,)) if before_ms is None else prefix + keys.pack_u64(before_ms)
+        positions += [key[1:] for key, _ in txn.scan(Table.ENDED, start, stop, limit)]
+    return sorted(positions)[:limit]

@@ -24,7 +24,6 @@ from typing import Any, Final
 
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, NotDone, PayloadTooLarge, QueueFull, TqError, Unsupported, to_wire
-from tq.model import cbor
 from tq.model.enums import EventKind, Reason, State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME, SUBMIT_ITEM_STATE
 from tq.model.task_options import OPAQUE_OPTIONS
@@ -47,7 +46,7 @@ from tq.statemachine.commands import Submit, SubmitGroups
 from tq.statemachine.limits import fairness, key_limits
 from tq.statemachine.queues.interning import name_limit_error
 from tq.statemachine.queues.queue_settings import QueueSettings
-from tq.statemachine.tasks import debounce, unique_ttl
+from tq.statemachine.tasks import debounce, tombstones, unique_ttl
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.batch_order import sort_topologically
 from tq.statemachine.tasks.id_resolution import IdResolver, RootCause, with_resolved_parents
@@ -119,7 +118,7 @@ def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
     if (
         len(set(ids)) < len(ids)
         or txn.get_many(Table.TASKS, ids)
-        or txn.get_many(Table.TOMBSTONES, ids)
+        or tombstones.contains_any(txn, ids)
         or (ctx.counts.value(keys.COUNT_GROUPS) and txn.get_many(Table.KEYS, list(map(keys.group, ids))))
         or not has_name_capacity(ctx, kinds)
         or not _is_unaffected_by_settings(ctx, kinds)
@@ -595,10 +594,9 @@ def _find_state(txn: ReadTxn, batch: _AcceptedBatch, id: bytes) -> State | None:
     raw = txn.get(Table.TASKS, id)
     if raw is not None:
         return t.state_of(raw)
-    raw = txn.get(Table.TOMBSTONES, id)
-    if raw is not None:
-        _hash, final_state, *_more = cbor.loads(raw)
-        return State(final_state)
+    tombstone = tombstones.find(txn, id)
+    if tombstone is not None:
+        return tombstone.state
     if batch.grouping is not None and batch.grouping.is_new(id):
         # The ID belongs to a group that this batch creates. An unfinished group counts as running.
         return State.RUNNING
@@ -645,12 +643,11 @@ def _has_same_content(txn: ReadTxn, batch: _AcceptedBatch, id: bytes, spec: Spec
         if (read_edges(txn, id), read_inputs(txn, id)) != (spec.depends_on, spec.inputs):
             return False
         return stored == raw or parse(stored)[1:] == _without_dependencies(spec)[1:]
-    tombstone = txn.get(Table.TOMBSTONES, id)
+    tombstone = tombstones.find(txn, id)
     if tombstone is None:
         assert group.state_of(txn, id) is not None, f"task {id.hex()} has neither spec nor tombstone"
         return False  # The ID belongs to a group.
-    purged_hash, *_more = cbor.loads(tombstone)
-    return bool(purged_hash == content_hash(spec))
+    return tombstone.has_content(content_hash(spec))
 
 
 def _reserve_names(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec) -> TqError | None:

@@ -27,7 +27,7 @@ import attrs
 from tq import limits
 from tq.model.enums import Reason, State, final_error
 from tq.model.task_spec import Retry
-from tq.store.keys import HASH_BYTES
+from tq.store.keys import HASH_BYTES, pack_ended
 
 
 class Event(enum.Enum):
@@ -92,6 +92,8 @@ def check_transition(old: State | None, event: Event, new: State | None) -> None
     assert new in TRANSITIONS.get((old, event), ()), f"invalid task transition from {old!r} to {new!r} on {event!r}"
 
 
+FINISHED_STATES: Final = (State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED)
+"""The final states to which the limits on retained tasks apply, in ascending order. Dead tasks are kept by age only."""
 REASON_NAMES: Final[dict[int, str | None]] = {
     reason: None if reason is Reason.NONE else reason.name.lower() for reason in Reason
 }
@@ -132,9 +134,13 @@ together, fence, started, ended, spec_bytes.
 HEADER_CLASS: Final = struct.Struct(">BBHBBII")
 """The first part of ``FRONT_PARTS``."""
 FLAGS_CRASHES: Final = struct.Struct(">2xH12xH")
+SIZE_FIELDS: Final = struct.Struct(">2xH16xI24xI")
+"""flags, history, spec_bytes"""
+PURGE_FIELDS: Final = struct.Struct(">BBHBBII6xIQ8xQ")
+"""version, state, flags, reason, priority, queue, type, history, fence, ended"""
 HEADER: Final = struct.Struct(FRONT.format + BACK.format[1:])
 FRONT_BYTES: Final = FRONT.size
-assert FRONT_PARTS.size == FRONT_BYTES
+assert FRONT_PARTS.size == SIZE_FIELDS.size == FRONT_BYTES
 HEADER_BYTES: Final = HEADER.size
 FLAGS_OFFSET: Final = 2  # The upper byte of the flags, which holds the bits below.
 CHECKPOINT_BIT: Final = HAS_CHECKPOINT_OR_STEPS >> 8
@@ -335,6 +341,11 @@ class Task:
     @property
     def is_cancelling(self) -> bool:
         return bool(self.flags & CANCELLING)
+
+    @property
+    def ended_key(self) -> bytes:
+        """The key of a finished task's row in ENDED."""
+        return pack_ended(self.state, self.ended_ms, self.id)
 
 
 class HeaderClass:

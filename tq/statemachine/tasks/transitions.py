@@ -27,10 +27,10 @@ from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, EventKind, Reason, S
 from tq.model.task_spec import Spec, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint
-from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Timer
+from tq.statemachine.commands import RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Timer
 from tq.statemachine.durable import pause_record, references, undo
 from tq.statemachine.limits import fairness, key_limits
-from tq.statemachine.tasks import debounce
+from tq.statemachine.tasks import debounce, retained_bytes
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import BAND_BY_PRIORITY, Event, Task
 from tq.statemachine.workflows import inputs
@@ -202,8 +202,9 @@ def to_completed(ctx: ApplyContext, task: Task, event: Event, result: list[Any])
     """
     if not inputs.has_consumer(ctx.txn, task):
         start_result_ttl(ctx, task, ctx.time_ms)
-    to_final(ctx, task, event, State.COMPLETED)
-    ctx.txn.put(Table.RESULTS, task.id, cbor.dumps(result))
+    stored_result = cbor.dumps(result)
+    to_final(ctx, task, event, State.COMPLETED, result_bytes=len(stored_result))
+    ctx.txn.put(Table.RESULTS, task.id, stored_result)
 
 
 def to_final(
@@ -214,6 +215,7 @@ def to_final(
     reason: Reason = Reason.NONE,
     *,
     is_timed_out: bool = False,
+    result_bytes: int = 0,
 ) -> None:
     """Move a task to a final state, delete its timers and checkpoint, arrange its purge, and notify its dependents.
 
@@ -239,8 +241,11 @@ def to_final(
     task.flags &= ~t.CANCELLING
     task.reason = reason
     task.ended_ms = ctx.time_ms
-    txn.put(Table.ENDED, keys.pack_ended(state, task.ended_ms, task.id), b"")
     queue_keep_ms = ctx.queue_settings.get(task.queue).retention_ms(state)
+    if ctx.settings.finished_keep_bytes and state is not State.DEAD and queue_keep_ms is None:
+        retained_bytes.count(ctx, [(task.ended_key, retained_bytes.measure(ctx, task, result_bytes))])
+    else:
+        txn.put(Table.ENDED, task.ended_key, b"")
     if inputs.has_consumer(txn, task):
         task.flags |= t.OWN_RETENTION  # Retention is paused until no task needs the result.
     elif queue_keep_ms is not None:  # The queue has its own retention time, so a timer purges the task.
@@ -393,6 +398,14 @@ def stop_result_ttl(ctx: ApplyContext, task: Task) -> None:
         task.flags &= ~t.HAS_RESULT_TIMER
 
 
+def delete_result(ctx: ApplyContext, id: bytes) -> int:
+    """Delete a task's result, and return its stored size. Freeing its pages counts toward the work of the entry."""
+    size = len(ctx.txn.get(Table.RESULTS, id) or b"")
+    ctx.add_cost(size)
+    ctx.txn.delete(Table.RESULTS, id)
+    return size
+
+
 def retention_ms(ctx: ApplyContext, item: Task | Group, state: State) -> int:
     """Return how long a task or group that has finished in ``state`` is kept before it is purged.
 
@@ -540,7 +553,9 @@ def _end_lease(ctx: ApplyContext, task: Task) -> None:
 def _leave_final_state(ctx: ApplyContext, task: Task) -> None:
     """Delete the index row, result and retention timers of a finished task that is being retried or purged."""
     txn = ctx.txn
-    existed = txn.delete(Table.ENDED, keys.pack_ended(task.state, task.ended_ms, task.id))
+    if ctx.state_format >= RETENTION_FORMAT:
+        retained_bytes.release(ctx, [task.ended_key])
+    existed = txn.delete(Table.ENDED, task.ended_key)
     assert existed, f"task {task.id.hex()} is missing from the index of finished tasks"
     if task.flags & t.OWN_RETENTION:  # The task has a purge timer of its own, whose time is in `state_value`.
         txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id))
@@ -549,7 +564,7 @@ def _leave_final_state(ctx: ApplyContext, task: Task) -> None:
     elif task.state is not State.DEAD:  # Dead tasks never count toward the limit on retained tasks.
         ctx.counts.add(keys.COUNT_FINISHED, -1)
     if task.state is State.COMPLETED:
-        txn.delete(Table.RESULTS, task.id)
+        delete_result(ctx, task.id)
         stop_result_ttl(ctx, task)
     # A task with steps may have a timer that would start their compensation.
     if task.flags & t.HAS_CHECKPOINT_OR_STEPS:

@@ -10,7 +10,7 @@ from tq.errors import InvalidRequest, NotFound
 from tq.model.enums import FINAL_STATES, NO_FAILURE, PURGED, STATE_NAMES, Reason, State, final_error
 from tq.model.explain_facts import WireFacts
 from tq.model.views import GroupView, TaskView
-from tq.statemachine.tasks import debounce
+from tq.statemachine.tasks import debounce, tombstones
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.task_view import task_view, view_bytes
 from tq.statemachine.workflows import dependency_edges, group
@@ -66,7 +66,7 @@ def group_members(
         InvalidRequest: The cursor is invalid.
     """
     if group.read(txn, id) is None:
-        raise NotFound(f"there is no group {id.hex()}", detail={"purged": txn.get(Table.TOMBSTONES, id) is not None})
+        raise NotFound(f"there is no group {id.hex()}", detail={"purged": tombstones.find(txn, id) is not None})
     if cursor is not None and len(cursor) != POSITION.size:
         raise InvalidRequest.of("cursor", cursor, "must come from the previous page of the group's members")
     views: list[TaskView] = []

@@ -22,7 +22,7 @@ from tq.statemachine.queues import queue_settings
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.settings import Settings
 from tq.statemachine.table_scan import scan
-from tq.statemachine.tasks import bulk_jobs, retention, unique_ttl
+from tq.statemachine.tasks import bulk_jobs, retention, tombstones, unique_ttl
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.views.explain import explain as explain
@@ -91,31 +91,22 @@ def queues_of(txn: ReadTxn, id: bytes) -> Sequence[str] | None:
     return [find_name(txn, keys.KIND_QUEUE, keys.U32.unpack_from(raw, t.QUEUE_OFFSET)[0])]
 
 
-def purged_content(txn: ReadTxn, id: bytes) -> bytes | None:
-    """Return the content hash that was stored when a task or group was purged, or None if there is no such record.
-
-    This temporary record (a tombstone) lets the broker recognize a late resubmission as a duplicate.
-    """
-    raw = txn.get(Table.TOMBSTONES, id)
-    return None if raw is None else bytes(cbor.loads(raw)[0])
-
-
 def unique_holder(txn: ReadTxn, spec: Spec, now_ms: int) -> bytes | None:
     """Return the ID of the existing task that ``spec`` would duplicate because of its unique key, or None.
 
     A submission first checks whether the task's ID or idempotency key is known, so the result is None in those cases. A
-    purged task still counts as known while its tombstone (``purged_content``) exists.
+    purged task still counts as known while its tombstone exists.
 
     A task can reserve a unique key for a fixed time, or while it is unfinished. The first kind takes precedence.
     """
-    if spec.unique is None or state_of(txn, spec.id) is not None or purged_content(txn, spec.id) is not None:
+    if spec.unique is None or state_of(txn, spec.id) is not None or tombstones.find(txn, spec.id) is not None:
         return None
     if spec.idempotency_key is not None and txn.get(Table.KEYS, keys.idempotency(spec.idempotency_key)) is not None:
         return None
     unique_key, _scope = spec.unique
     # A reservation for a fixed time counts only while its task exists or has a tombstone.
     holder = unique_ttl.find_holder(txn, unique_key, now_ms)
-    if holder is not None and (state_of(txn, holder) is not None or purged_content(txn, holder) is not None):
+    if holder is not None and (state_of(txn, holder) is not None or tombstones.find(txn, holder) is not None):
         return holder
     prefix = keys.unique_prefix(keys.hash_key(unique_key))
     held = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1)

@@ -28,7 +28,7 @@ from tq.model.enums import FINAL_STATES, NO_FAILURE, Reason, State
 from tq.model.task_spec import ON_DONE, ON_FAILURE, ON_NAMES, ON_SUCCESS
 from tq.statemachine import stored_text
 from tq.statemachine.durable import suspension_record, undo
-from tq.statemachine.tasks import debounce
+from tq.statemachine.tasks import debounce, tombstones
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import PARENT_ENDED, PARENT_RETRIED
@@ -315,10 +315,9 @@ def read_state(txn: ReadTxn, parent: bytes) -> tuple[State | None, int]:
     raw = txn.get(Table.TASKS, parent)
     if raw is not None:
         return t.state_of(raw), t.reason_of(raw)
-    raw = txn.get(Table.TOMBSTONES, parent)
-    if raw is not None:
-        _, state, _, _, _, reason = cbor.loads(raw)
-        return State(state), reason
+    tombstone = tombstones.find(txn, parent)
+    if tombstone is not None:
+        return tombstone.state, tombstone.reason
     parent_group = group.read(txn, parent)
     return (None, 0) if parent_group is None else (parent_group.state, parent_group.reason)
 

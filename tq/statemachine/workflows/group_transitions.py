@@ -21,7 +21,8 @@ from tq.model.enums import FINAL_STATES, NO_FAILURE, EventKind, Reason, State
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Timer
 from tq.statemachine.durable import undo, undo_submit
-from tq.statemachine.tasks import cancel, retention, retry_purge
+from tq.statemachine.tasks import cancel, retention, retry_purge, tombstones
+from tq.statemachine.tasks.task import FINISHED_STATES
 from tq.statemachine.tasks.transitions import (
     PARENT_ENDED,
     PARENT_RETRIED,
@@ -182,7 +183,7 @@ def _evict_groups(ctx: ApplyContext) -> None:
         candidate = group.load(ctx, key[-limits.ID_BYTES :])
         is_finished_outermost = (
             candidate is not None
-            and candidate.state in retention.FINISHED_STATES
+            and candidate.state in FINISHED_STATES
             and retention_refs.find_outermost_group(ctx, candidate) is None
         )
         if (
@@ -237,7 +238,8 @@ def _purge_group(ctx: ApplyContext, record: Group) -> None:
     del ctx.groups[record.id]
     ctx.counts.add(keys.COUNT_GROUPS, -1)
     txn.delete(Table.KEYS, keys.group(record.id))
-    retention.put_tombstone(ctx, record, group.content_hash(record.name))
+    content = group.content_hash(record.name)
+    tombstones.add_group(ctx, record.id, content, record.queues, record.state, record.reason, record.ended_ms)
     group.emit(ctx, EventKind.GROUP_PURGED, record)
 
 
@@ -281,16 +283,17 @@ def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
             txn.delete(Table.KEYS, key)
         return limits.GROUP_WORK_COST * len(ids)
     rows = [row for row in group.read_members(txn, id, after, max_count) if row.position <= until]
-    for row in rows:
-        if ctx.is_read_budget_spent:
-            break
-        # A row may be only a placeholder, for a member that was added twice (an alias) or was purged. A purge deletes
-        # such a row, and the other actions skip it.
-        if not row.is_alias and _exists(ctx, row.id):
-            _MEMBER_ACTIONS[action](ctx, row.id, argument)
-        elif action == group.PURGE:
-            _delete_placeholder(ctx, id, row.position)
-        after = row.position
+    with tombstones.batched(ctx):
+        for row in rows:
+            if ctx.is_read_budget_spent:
+                break
+            # A row may be only a placeholder, for a member that was added twice (an alias) or was purged. A purge
+            # deletes such a row, and the other actions skip it.
+            if not row.is_alias and _exists(ctx, row.id):
+                _MEMBER_ACTIONS[action](ctx, row.id, argument)
+            elif action == group.PURGE:
+                _delete_placeholder(ctx, id, row.position)
+            after = row.position
     txn.delete(Table.KEYS, key)
     if len(rows) == max_count or ctx.is_read_budget_spent:
         group.queue_work(ctx, [action, id, after, until, argument])

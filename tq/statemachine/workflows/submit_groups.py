@@ -18,13 +18,13 @@ from typing import Any, NamedTuple
 
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, TqError, to_wire
-from tq.model import cbor
 from tq.model.enums import EventKind, State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_ERROR
 from tq.model.task_spec import Spec, check_name
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT
 from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.id_resolution import IdResolver
 from tq.statemachine.tasks.task import Membership, Task
 from tq.statemachine.tasks.transitions import load, must_load, save
@@ -186,11 +186,10 @@ class GroupSubmission:
         resolved = {submitted_id: self._resolve_member(submitted_id) for submitted_id in request.all_ids}
         existing = group.load(ctx, id)
         if existing is None:
-            tombstone = ctx.txn.get(Table.TOMBSTONES, id)
+            tombstone = tombstones.find(ctx.txn, id)
             # A purged task or group had this ID.
             if tombstone is not None:
-                purged_hash, purged_state, *_more = cbor.loads(tombstone)
-                return self._check_tombstone(request, resolved, purged_hash, purged_state)
+                return self._check_tombstone(request, resolved, tombstone.content, tombstone.state)
             if ctx.txn.get(Table.TASKS, id) is not None:
                 raise Conflict(f"cannot create group {id.hex()}: a task already has this ID")
             # A request without a name only adds to an existing group.

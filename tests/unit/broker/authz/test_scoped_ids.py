@@ -10,6 +10,7 @@ from tests.unit.broker.authn.test_authentication import make_key
 from tests.unit.broker.authz.test_queue_filter import OTHER, VISIBLE, Both
 from tests.unit.broker.rig import task, task_id
 from tq.auth.permissions import note_prefix
+from tq.broker.leader.services import incremental
 from tq.errors import Backpressure, Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model.enums import PROMISE_SCHEMA_HEADER, SubmitOutcome
 from tq.model.task_spec import JSON, ON_DONE
@@ -129,7 +130,21 @@ def test_resubmission_is_a_duplicate_after_a_hidden_task_has_taken_its_unique_ke
     assert both.ana.submit(visible).items[0][0] == SubmitOutcome.DUPLICATE
 
 
-def test_duplicate_of_a_purged_task_is_identified_only_if_the_content_matches(both: Both) -> None:
+@pytest.mark.parametrize("kind", [m.GetTask, m.WaitTask, m.ExplainTask])
+def test_purged_task_or_group_of_a_visible_queue_is_reported_as_purged(both: Both, kind: type[m.Message]) -> None:
+    both.ana.call(m.SubmitTask, [task(20, queue="mail.a")], True, [[GROUP, "g", None, [task_id(20)], []]])
+    for id in (VISIBLE, GROUP):
+        purge(both, id)
+        assert refusal(both, kind, id, *((0,) if kind is m.WaitTask else ()))[2] == {"purged": True}
+
+
+@pytest.mark.parametrize("records_queue", [True, False])
+def test_duplicate_of_a_purged_task_is_identified_only_in_a_visible_queue(
+    records_queue: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not records_queue:
+        monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
+    both = Both()
     for number, queue in ((5, "secret"), (6, "mail.a")):
         both.admin.submit(task(number, queue=queue, unique=(queue, 1), unique_ms=600_000))
         purge(both, task_id(number))
@@ -137,7 +152,7 @@ def test_duplicate_of_a_purged_task_is_identified_only_if_the_content_matches(bo
         task(7, queue="mail.a", unique=("secret", 1), unique_ms=600_000),
         task(8, queue="mail.a", unique=("mail.a", 1), unique_ms=600_000),
     ).items
-    assert hidden == [SubmitOutcome.DUPLICATE, None, None, None]
+    assert hidden == (taken(both) if records_queue else [SubmitOutcome.DUPLICATE, None, None, None])
     assert (visible[0], visible[2]) == (SubmitOutcome.DUPLICATE, task_id(6))
 
 

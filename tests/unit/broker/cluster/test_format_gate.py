@@ -12,6 +12,7 @@ from tq.broker.cluster.format_gate import LEGACY_FORMAT, FormatGate
 from tq.broker.leader.services import incremental
 from tq.errors import BrokerUnavailable, TqError, Unsupported, from_wire
 from tq.protocol import messages as m
+from tq.sim.clock import VirtualClock
 from tq.statemachine import decode, format_version
 from tq.statemachine.commands import QueueSet
 
@@ -26,7 +27,8 @@ class Rig:
         self.voters = ["n1", "n2", "n3"]
         self.in_state = 1
         self.queries: list[Callable[[Any], None]] = []
-        self.formats = FormatGate("n1", lambda: self.voters, lambda: self.in_state, self.queries.append)
+        self.clock = VirtualClock()
+        self.formats = FormatGate("n1", lambda: self.voters, lambda: self.in_state, self.queries.append, self.clock)
 
     def refusal(self, format_: int = NEXT) -> TqError | None:
         return self.formats.format_error(format_)
@@ -164,3 +166,27 @@ def test_new_format_is_usable_after_the_last_node_is_upgraded(next_version: None
         brokers.step()
     assert isinstance(pause(brokers, 3, "later"), m.SetQueueReply)
     brokers.run_until(lambda: len(brokers.digests()) == 1, "equal states")
+
+
+def test_downgrade_window_counts_from_the_last_upgrade_and_needs_every_node(rig: Rig) -> None:
+    gate, newest = rig.formats, format_version.FORMATS[-1]
+
+    def restart(peer: str, supported: int) -> None:
+        gate.on_peer_changed(peer, is_reachable=True)
+        assert not gate.has_been_upgraded_for(0), "its version is unknown until it reports"
+        gate.on_report(peer, [1, supported])
+
+    restart("n2", newest)
+    restart("n3", newest)
+    rig.clock.advance_ms(900)
+    restart("n3", newest - 1)
+    rig.clock.advance_ms(5_000)
+    assert not gate.has_been_upgraded_for(0)
+    restart("n3", newest)
+    rig.clock.advance_ms(999)
+    restart("n2", newest)
+    assert not gate.has_been_upgraded_for(1_000)
+    rig.clock.advance_ms(1)
+    assert gate.has_been_upgraded_for(1_000), "a restart with the same version does not extend the window"
+    gate.on_peer_changed("n2", is_reachable=False)
+    assert not gate.has_been_upgraded_for(1_000), "a stopped node may be about to be downgraded"

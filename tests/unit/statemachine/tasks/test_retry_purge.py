@@ -14,6 +14,7 @@ from tq.model.task_spec import Spec
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.settings import Settings
+from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.retention import content_hash
 from tq.statemachine.views import queries
 from tq.statemachine.views.filters import Filter
@@ -140,7 +141,7 @@ def test_retention_purges_oldest_by_age_and_count() -> None:
         else:
             d.complete(*d.claim()[0])
     assert d.advance(Timer.RETENTION) == 2
-    assert d.txn.count(Table.TOMBSTONES) == 2
+    assert [n for n in range(5) if tombstones.find(d.txn, id_of(n))] == [0, 1]
     assert [d.state(n) for n in (2, 3, 4)] == ["completed", "cancelled", "completed"]
     assert d.advance(Timer.RETENTION) == 0
     d.now_ms += 980

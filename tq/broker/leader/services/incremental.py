@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq import limits
+from tq.broker.cluster.format_gate import FormatGate
 from tq.broker.core.periodic import Propose
 from tq.errors import Backpressure, NotLeader, TqError
 from tq.statemachine import key_values
@@ -18,10 +19,12 @@ from tq.statemachine.commands import (
     WORKFLOW_RULES_FORMAT,
     Command,
     DependentsStep,
-    FormatRaise,
+    FinishedBytesSet,
+    FormatUpgrade,
     JobStep,
     NotesExpire,
 )
+from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
 from tq.statemachine.views.job_slices import slice_limit
 from tq.store.txn import ReadTxn
@@ -99,26 +102,34 @@ def next_key_value_expiry(txn: ReadTxn, now_ms: int) -> NotesExpire | None:
     return NotesExpire(limits.ADVANCE_SLICE_TASKS) if expiry_ms is not None and expiry_ms <= now_ms else None
 
 
+def next_size_limit(machine: StateMachine, own: Settings, gate: FormatGate) -> FinishedBytesSet | None:
+    """Return a command that applies this leader's ``finished_keep_bytes``, if it differs and all nodes support it."""
+    is_current = machine.settings.finished_keep_bytes == own.finished_keep_bytes
+    if is_current or gate.format_error(FinishedBytesSet.SINCE) is not None:
+        return None
+    return FinishedBytesSet(own.finished_keep_bytes)
+
+
 def next_format_upgrade(
-    machine: StateMachine, txn: ReadTxn, format_error: Callable[[int], TqError | None]
+    machine: StateMachine, txn: ReadTxn, gate: FormatGate, downgrade_window_ms: int
 ) -> Command | None:
     """Return a command that upgrades the Raft log's format version, or None if no upgrade should happen now.
 
-    A newer format prevents a downgrade of tq, so a cluster normally keeps its format until a feature needs a newer one.
-    There are two exceptions, which apply once all voters support the format:
+    A newer format prevents a downgrade of tq, so a cluster keeps its format until a feature needs a newer one, or until
+    all nodes have been upgraded for ``downgrade_window_ms``. There are two exceptions, which apply once all voters
+    support the format:
 
     - A cluster that has never had a task has nothing to preserve, so it gets the newest format.
     - A cluster that uses workflows gets WORKFLOW_RULES_FORMAT, in which workflows are retained as a whole.
-
-    Args:
-        format_error: Returns the error that prevents writing a format now, or None (``FormatGate.format_error``).
     """
+    if machine.format == FORMAT:
+        return None
     # Every submission stores its queue and type names, so a cluster without such names has never had a task.
     is_unused = not any(machine.name_counts.values())
-    if is_unused and machine.format < FORMAT and format_error(FORMAT) is None:
-        return FormatRaise()
+    if (is_unused or gate.has_been_upgraded_for(downgrade_window_ms)) and gate.format_error(FORMAT) is None:
+        return FormatUpgrade()
     if machine.format < WORKFLOW_RULES_FORMAT and (is_unused or queries.has_workflows(txn)):
         # `DependentsStep` only continues any pending workflow work. It is used here because its entry is written in the
         # workflow format, and applying such an entry raises the log's format.
-        return DependentsStep() if format_error(WORKFLOW_RULES_FORMAT) is None else None
+        return DependentsStep() if gate.format_error(WORKFLOW_RULES_FORMAT) is None else None
     return None
