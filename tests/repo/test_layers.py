@@ -217,6 +217,7 @@ CORE = [
     "tq/store/keys.py", "tq/store/tables.py", "tq/store/txn.py", "tq/store/store.py", "tq/store/digest.py", "tq/store/memory.py",
     "tq/raft/node.py", "tq/raft/commit_queue.py", "tq/raft/candidate.py",
     "tq/raft/log/journal.py", "tq/raft/log/records.py", "tq/raft/log/recovery.py", "tq/raft/log/segments.py", "tq/raft/log/term_store.py",
+    "tq/raft/log/inspection.py", "tq/raft/log/torn_writes.py",
     "tq/raft/membership/bootstrap.py", "tq/raft/membership/other_clusters.py", "tq/raft/membership/removal_marker.py",
     "tq/raft/transport/frames.py", "tq/raft/transport/handshake.py", "tq/raft/transport/peer_connection.py",
     "tq/raft/transport/peer_table.py", "tq/raft/transport/send_queue.py",

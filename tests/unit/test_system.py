@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tq.system import LOCK_NAME, RealClock, RealDisk, RealRandom, find_file_system, is_remote
+from tq.system import LOCK_NAME, RealClock, RealDisk, RealRandom, find_durability_risk, find_file_system, is_remote
 
 
 def test_monotonic_time_never_decreases() -> None:
@@ -152,6 +152,27 @@ MOUNTS = r"""
 def test_file_system_is_found_by_mount_point(path: str, kind: str, expected_remote: bool) -> None:
     assert find_file_system(MOUNTS, path) == kind
     assert is_remote(MOUNTS, path) == expected_remote
+
+
+@pytest.mark.parametrize(
+    ("mount", "cause"),
+    [
+        ("overlay overlay rw,lowerdir=/l,upperdir=/u,workdir=/w,volatile", "`volatile`"),
+        ("overlay overlay rw,lowerdir=/l,fsync=volatile", "`fsync=volatile`"),
+        ("ext4 /dev/vdb rw,nobarrier", "`nobarrier`"),
+        ("ext4 /dev/vdb rw,data=writeback", "`data=writeback`"),
+        ("f2fs /dev/vdb rw,fsync_mode=nobarrier", "`fsync_mode=nobarrier`"),
+        ("ramfs none rw", "in memory"),
+        ("nfs4 a:/ rw", "network"),
+        ("overlay overlay rw,lowerdir=/volatile,upperdir=/nobarrier", None),
+        ("ext4 /dev/vdb rw,barrier=1,data=ordered", None),
+    ],
+)
+def test_mounts_that_lose_synced_data_are_recognized(mount: str, cause: str | None) -> None:
+    mounts = f"22 1 0:1 / / rw - ext4 /dev/vda rw\n23 22 0:2 / /data rw - {mount}"
+    risk = find_durability_risk(mounts, "/data/tq")
+    assert risk is None if cause is None else cause in risk
+    assert find_durability_risk(mounts, "/var") is None
 
 
 def test_gvisor_disk_is_not_remote() -> None:

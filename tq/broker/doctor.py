@@ -1,14 +1,15 @@
 """The local checks of ``tq doctor``: a node's disk, Raft log, open file limit and certificates.
 
-The checks need no broker and leave the data unchanged. If a broker is running, the log is verified only up to the part
-that is being written, and the store is skipped, because it has no checksums.
+The checks need no broker and leave the data unchanged. The Raft log and the small files are validated by the code that
+a broker runs at startup.
 """
 
 from __future__ import annotations
 
 import os
 import resource
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, nullcontext
 from typing import Final
 
 import attrs
@@ -19,21 +20,22 @@ from tq.broker.run import STORE_DIRECTORY
 from tq.broker.server.certificates import DAY_S, CertificateMonitor
 from tq.broker.server.connection_limits import compute_budget
 from tq.config import Config
-from tq.errors import ConfigError
-from tq.raft.log.damage_messages import describe_wrong_owner
-from tq.raft.log.records import BadHeader, find_synced_index_after, scan_segment
-from tq.raft.log.segments import DIRECTORY as JOURNAL_DIRECTORY
-from tq.raft.log.segments import SEGMENT_SUFFIX
-from tq.raft.membership import bootstrap
+from tq.errors import ConfigError, DataDamaged, TqError
+from tq.raft.log.damage_messages import REPAIR_ADVICE, describe_wrong_owner
+from tq.raft.log.inspection import InspectedLog, inspect_log
+from tq.raft.membership import bootstrap, rollback_detection
+from tq.raft.membership.other_clusters import OtherClusters
+from tq.raft.snapshots import find_pending_id, open_pending_snapshot
 from tq.store.lmdb_file import find_structure_problem
+from tq.store.lmdb_reader import read_committed_index
+from tq.store.lmdb_store import LmdbStore
 from tq.system import LOCK_NAME, Clock, RealDisk
 
 SYNC_SAMPLES: Final = 100
 SYNC_FILE: Final = "checkup.tmp"
 SYNC_BYTES: Final = 4 * limits.KIB
-CORRUPTION_ADVICE: Final = (
-    "Check the disk first. Then restore a backup on a single node, or run `tq cluster rebuild` in a cluster"
-)
+CORRUPTION_ADVICE: Final = f"Check the disk first. {REPAIR_ADVICE}"
+LOG_READS_MAX: Final = 5  # how often the log of a running broker is read before the check gives up
 
 
 @attrs.frozen
@@ -50,8 +52,17 @@ class Finding:
     is_problem: bool = False
 
 
-def check_node(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Finding]:
-    """Yield the findings, with the slow checks last. ``is_deep`` also checks the store's structure."""
+def check_node(
+    config: Config,
+    clock: Clock,
+    *,
+    is_deep: bool,
+    as_owner: Callable[[str], AbstractContextManager[None]] | None = None,
+) -> Iterator[Finding]:
+    """Yield the findings, with the slow checks last. ``is_deep`` also checks the store's structure.
+
+    Opening the store can create its lock file, so that happens inside ``as_owner(data directory)``.
+    """
     yield _check_open_file_limit(config)
     yield from _check_certificates(config, clock)
     directory = config.node.data_dir
@@ -60,16 +71,23 @@ def check_node(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Findi
         return
     # Accept a network file system here, so that `_check_file_system` can report it.
     disk = RealDisk(directory, may_be_remote=True)
-    yield from _check_owner(disk, config)
+    yield from _check_small_files(disk, config)
     yield _check_file_system(disk)
     yield _check_free_space(disk, config)
     yield _check_sync_latency(disk, config, clock)
     # A running broker holds the directory's lock, so getting the lock shows that the broker is stopped.
     is_stopped = _try_lock(disk)
     try:
-        yield _check_log(disk, is_stopped=is_stopped)
-        if is_deep and disk.exists(STORE_DIRECTORY):
-            yield _check_store(disk, is_stopped=is_stopped)
+        # Opening a corrupt store can abort the process, so its structure is checked first.
+        store = _check_store(disk, is_stopped=is_stopped) if is_deep and disk.exists(STORE_DIRECTORY) else None
+        if store is not None and store.is_problem:
+            yield store
+            return
+        with nullcontext() if as_owner is None else as_owner(directory):
+            log = _check_log(disk, clock, is_stopped=is_stopped)
+        yield log
+        if store is not None:
+            yield store
     finally:
         disk.unlock()
 
@@ -113,27 +131,29 @@ def _check_certificates(config: Config, clock: Clock) -> Iterator[Finding]:
 # ---- disk --------------------------------------------------------------------------------------------------
 
 
-def _check_owner(disk: RealDisk, config: Config) -> Iterator[Finding]:
-    """Yield a problem if the data directory belongs to another node."""
+def _check_small_files(disk: RealDisk, config: Config) -> Iterator[Finding]:
+    """Yield a problem if the data directory belongs to another node, or if one of its small files is corrupt."""
     try:
-        record = bootstrap.read_identity(disk)
+        record = bootstrap.load_identity(disk)
+        rollback_detection.load_tokens(disk)
+        OtherClusters(disk)
     except OSError:
         return  # The later checks report the unreadable directory.
+    except TqError as error:
+        yield Finding("data", error.message, is_problem=True)
+        return
     if record is not None and record.node_id != config.node.id:
         yield Finding("data", describe_wrong_owner(config.node.id, record.node_id), is_problem=True)
 
 
 def _check_file_system(disk: RealDisk) -> Finding:
-    """Report the data directory's file system. Network file systems and tmpfs can lose data, so they are problems."""
-    if disk.is_remote:
-        text = (
-            f"{disk.file_system} is a network file system, so accepted tasks may be lost. Move {disk.root} to a local "
-            "disk"
+    """Report the data directory's file system, as a problem if it can lose synced data."""
+    if disk.durability_risk is not None:
+        return Finding("file system", f"{disk.root} {disk.durability_risk}", is_problem=True)
+    if disk.file_system == "overlay":
+        return Finding(
+            "file system", "overlay. In a container, use a volume, or the data is removed with the container"
         )
-        return Finding("file system", text, is_problem=True)
-    if disk.file_system == "tmpfs":
-        text = f"{disk.root} is in memory (tmpfs) and is lost when the machine restarts. Move it to a disk"
-        return Finding("file system", text, is_problem=True)
     return Finding("file system", disk.file_system or "unknown type")
 
 
@@ -201,37 +221,65 @@ def _try_lock(disk: RealDisk) -> bool:
     return True
 
 
-def _check_log(disk: RealDisk, *, is_stopped: bool) -> Finding:
-    """Verify the checksums of all Raft log segments, and report the first corrupt one.
+def _check_log(disk: RealDisk, clock: Clock, *, is_stopped: bool) -> Finding:
+    """Report whether a broker could start from the Raft log.
 
-    Invalid data at the end of the last segment can be a harmless unfinished write, so it is ignored while the broker is
-    running. If the broker is stopped, the valid records after the invalid data are examined. Each one stores how far
-    the log had been synced. If the invalid data had been synced, its write had finished, so it is corruption.
+    A running broker appends to, truncates and deletes segments while they are read, which can look like corruption.
+    Real corruption stays in place, so a problem counts only if the next read finds the same one.
     """
-    names = [name for name in disk.list(JOURNAL_DIRECTORY) if name.endswith(SEGMENT_SUFFIX)]
-    size, last_entry_text = 0, ""
-    for name in names:
-        path, is_last = f"{JOURNAL_DIRECTORY}/{name}", name == names[-1]
-        try:
-            file = disk.open(path)
-        except FileNotFoundError:
-            continue  # The broker has compacted the log in the meantime.
-        try:
-            scan = scan_segment(file)
-            size += scan.end
-            last_entry_text = f". The last entry is {scan.last_index} in term {scan.last_term}"
-            is_corrupt = scan.end < scan.size and (
-                not is_last or (is_stopped and scan.last_index < find_synced_index_after(file, scan))
-            )
-        except BadHeader:
-            is_corrupt = True
-        except OSError as error:
-            return Finding("log", f"cannot read {path}: {error.strerror}. {CORRUPTION_ADVICE}", is_problem=True)
-        finally:
-            file.close()
-        if is_corrupt:
-            return Finding("log", f"{path} is corrupt. {CORRUPTION_ADVICE}", is_problem=True)
-    return Finding("log", f"the Raft log has {size / limits.MIB:,.0f} MiB, and all checksums match{last_entry_text}")
+    previous = None
+    for _ in range(LOG_READS_MAX):
+        finding = _inspect_log_once(disk, clock, is_stopped=is_stopped)
+        if is_stopped or not finding.is_problem or finding == previous:
+            return finding
+        previous = finding
+    return Finding("log", "not checked, because the broker changed the Raft log during every read. Try again")
+
+
+def _inspect_log_once(disk: RealDisk, clock: Clock, *, is_stopped: bool) -> Finding:
+    try:
+        applied_index = _read_applied_index(disk, clock, is_stopped=is_stopped)
+        if is_stopped and (snapshot_file := open_pending_snapshot(disk)) is not None:
+            snapshot_file.close()  # Opening it has verified its digest.
+        # A broker finishes the installation of a snapshot before it opens the log.
+        pending = find_pending_id(disk)
+        snapshot = None if pending is None else (pending.index, pending.term)
+        log = inspect_log(disk, max(applied_index, 0 if pending is None else pending.index), snapshot)
+    except TqError as error:
+        is_still_serving = isinstance(error, DataDamaged) and not is_stopped
+        advice = ". The broker is still running, so run `tq backup` before you stop it" if is_still_serving else ""
+        return Finding("log", error.message + advice, is_problem=True)
+    except OSError as error:
+        text = f"cannot read {error.filename or 'the Raft log'}: {error.strerror}. {CORRUPTION_ADVICE}"
+        return Finding("log", text, is_problem=True)
+    if log.invalid_term_file is not None:
+        text = (
+            f"{log.invalid_term_file} is missing or invalid. Check the disk. The broker restores the file from its "
+            "second copy at the next start"
+        )
+        return Finding("log", text, is_problem=True)
+    return Finding("log", _describe_log(log, is_stopped=is_stopped))
+
+
+def _read_applied_index(disk: RealDisk, clock: Clock, *, is_stopped: bool) -> int:
+    """Return the last entry that the store has applied. Raises DataDamaged, StorageFailed or Unsupported."""
+    if not disk.exists(STORE_DIRECTORY):
+        return 0
+    if not is_stopped:
+        return read_committed_index(disk, STORE_DIRECTORY)
+    with closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
+        return store.checkpointed_index
+
+
+def _describe_log(log: InspectedLog, *, is_stopped: bool) -> str:
+    size = sum(scan.end for scan in log.scans.values())
+    text = f"the Raft log has {size / limits.MIB:,.0f} MiB, and all checksums match"
+    if log.scans:
+        last = log.scans[max(log.scans)]
+        text += f". The last entry is {last.last_index} in term {last.last_term}"
+    if is_stopped and log.torn_tail is not None:
+        text += f". The write of entry {log.torn_tail.index} was interrupted, so the next start discards it"
+    return text
 
 
 def _check_store(disk: RealDisk, *, is_stopped: bool) -> Finding:

@@ -327,6 +327,8 @@ class BrokerProcess:
                     return True  # The corrupt data no longer matters.
                 raise
             stack.callback(node.close)
+            for repair in node.journal.repairs:
+                self._log.warning("repaired the Raft log at startup", repair=repair)
             peer_ids = [id for id in node.membership.members if id != config.node.id]
             if self.peers is None and peer_ids:
                 raise ConfigError(
@@ -408,16 +410,8 @@ class BrokerProcess:
         )
         if self.is_plaintext_exposed:
             self._log.warning(addresses.PLAINTEXT_WARNING)
-        if self.disk.file_system == "tmpfs":
-            self._log.warning(
-                "the data directory is in memory (tmpfs) and is lost when the machine restarts. Move it to a disk"
-            )
-        if self.disk.is_remote:
-            self._log.warning(
-                "the data directory is on a network file system, so accepted tasks may be lost. Move it to a "
-                "local disk",
-                type=self.disk.file_system,
-            )
+        if self.disk.durability_risk is not None:
+            self._log.warning(f"the data directory {self.disk.durability_risk}")
 
     def _detach_broker(self) -> None:
         """Stop using the broker for health checks and for the systemd watchdog, because the broker has stopped.

@@ -5,8 +5,10 @@ survives a power loss. A write changes the live state and is queued. ``sync`` ap
 state. Creations, renames and removals are queued in their directory until ``sync_directory``. ``power_loss`` keeps the
 durable state, and decides randomly what happens to each queue:
 
-- A file keeps a prefix of its queue, and the last write may be torn at any byte. One time in four, some 512-byte blocks
-  of that prefix are also lost, and contain their previous data or zeros.
+- A file keeps a prefix of its queue, and the last write may be torn: at a boundary of the 512-byte blocks inside the
+  file, or at any byte beyond its end. One time in four, some blocks of that prefix are also lost, and contain their
+  previous data or zeros.
+- A truncation may be torn too. The file then keeps its size, but the rest of its new last page is zeroed.
 - A directory keeps a prefix of its queue, or any subset. A rename within one directory is atomic.
 - A file whose directory entry is lost disappears, even if its content was synced.
 
@@ -32,6 +34,7 @@ from collections.abc import Callable
 from tq.system import Random
 
 BLOCK_BYTES = 512
+PAGE_BYTES = 4096
 FREE_BYTES = 1 << 40
 
 
@@ -80,21 +83,32 @@ class _Inode:
     def apply_power_loss(self, random: Random) -> None:
         """Keep a random part of the unsynced changes and discard the rest.
 
-        A prefix of the changes survives, and its last write may be cut short. One time in four, random blocks of the
+        A prefix of the changes survives, and its last change may be torn. One time in four, random blocks of the
         surviving data are lost too.
         """
         surviving = self.unsynced[: random.below(len(self.unsynced) + 1)]
         before = bytes(self.durable)
-        if surviving and surviving[-1][1] is not None and random.below(2):
-            offset, data = surviving[-1]
-            assert data is not None
-            surviving[-1] = offset, data[: random.below(len(data) + 1)]
-        for offset, data in surviving:
+        for offset, data in surviving[:-1]:
             _apply_write(self.durable, offset, data)
+        if surviving:
+            self._apply_partly(*surviving[-1], random)
         if surviving and random.below(4) == 0:
             self._lose_blocks(before, min(offset for offset, _ in surviving), random)
         self.unsynced.clear()
         self.live = bytearray(self.durable)
+
+    def _apply_partly(self, offset: int, data: bytes | None, random: Random) -> None:
+        """Apply a write or a truncation to the durable content. Half of the time, it is torn."""
+        if not random.below(2):
+            _apply_write(self.durable, offset, data)
+        elif data is None:
+            end = min(offset + -offset % PAGE_BYTES, len(self.durable))
+            self.durable[offset:end] = bytes(max(0, end - offset))
+        else:
+            end = offset + random.below(len(data) + 1)
+            if end < min(offset + len(data), len(self.durable)):
+                end = max(offset, end - end % BLOCK_BYTES)
+            _apply_write(self.durable, offset, data[: end - offset])
 
     def _lose_blocks(self, before: bytes, start: int, random: Random) -> None:
         """Simulate writes that never reached the disk, by reverting about a third of the blocks from offset ``start``

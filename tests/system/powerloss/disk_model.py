@@ -10,7 +10,8 @@ queue of changes. The loss mode decides which queued changes reached the disk:
     sectors        any subset of the sectors, in any order
 
 A 512-byte sector is written atomically, as on real disks. The store relies on that for its meta pages. If a file has
-grown but its new bytes were lost, it either contains zeros or keeps its old size.
+grown but its new bytes were lost, it either contains zeros or keeps its old size. A truncation zeroes the rest of the
+new last page and changes the size, and either part can survive without the other.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from tests.system.powerloss.calls import (
 from tq.system import Random
 
 SECTOR_BYTES = 512
+PAGE_BYTES = 4096
 LOSSES = ("nothing", "everything", "prefix", "last", "sectors")
 
 Piece = tuple[int, bytes | None]  # a write, or a truncation if the data is None
@@ -68,14 +70,13 @@ class _File:
             surviving = queue
         elif mode == "prefix":
             surviving = queue[: random.below(len(queue) + 1)]
-            if surviving and surviving[-1][1] is not None:
-                at, data = surviving[-1]
-                sector_count = len(data) // SECTOR_BYTES + 1 if data else 1
-                surviving = [*surviving[:-1], (at, (data or b"")[: random.below(sector_count) * SECTOR_BYTES])]
+            if surviving:
+                pieces = _sectors(surviving.pop(), len(self.durable))
+                surviving += pieces[: random.below(len(pieces) + 1)]
         elif mode == "last":
             surviving = queue[-1:]
         elif mode == "sectors":
-            surviving = [piece for write in queue for piece in _sectors(write) if random.below(2)]
+            surviving = [piece for write in queue for piece in _sectors(write, len(self.durable)) if random.below(2)]
             surviving.sort(key=lambda _: random.below(1 << 30))
         else:
             surviving = []
@@ -83,10 +84,12 @@ class _File:
             self.play(piece)
 
 
-def _sectors(piece: Piece) -> Iterable[Piece]:
+def _sectors(piece: Piece, durable_size: int) -> list[Piece]:
+    """Split a change into the parts that reach the disk independently."""
     at, data = piece
     if data is None:
-        return [piece]
+        zeros = bytes(max(0, min(-at % PAGE_BYTES, durable_size - at)))
+        return [*(_sectors((at, zeros), durable_size) if zeros else []), piece]
     first = SECTOR_BYTES - at % SECTOR_BYTES
     starts = [0, *range(first, len(data), SECTOR_BYTES)]
     ends = [*starts[1:], len(data)]

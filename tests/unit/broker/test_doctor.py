@@ -14,6 +14,7 @@ from tq import config
 from tq.broker import doctor
 from tq.broker.doctor import Finding
 from tq.broker.offline import restore
+from tq.raft.log.records import HEADER_BYTES, RECORD_HEADER_BYTES
 from tq.raft.log.recovery import open_journal
 from tq.raft.membership.bootstrap import Identity
 from tq.sim.clock import VirtualClock
@@ -83,6 +84,35 @@ def test_log_corruption_is_found_but_a_torn_tail_is_accepted(disk: RealDisk) -> 
     assert "restore a backup" in actual.text
 
 
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("offset", [-1, -135, -200], ids=["last record", "its length", "earlier record"])
+def test_corruption_in_the_last_segment_is_found(disk: RealDisk, offset: int, is_running: bool) -> None:
+    last = max(Path(disk.root, "raft").glob("*.seg"))
+    flip(last, HEADER_BYTES + 3 * (RECORD_HEADER_BYTES + 101) + offset)
+    if is_running:
+        disk.lock()
+    assert last.name in run_checks(disk, deep=False)["log"].text
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_log_that_lacks_an_applied_entry_is_reported(disk: RealDisk, is_running: bool) -> None:
+    with closing(LmdbStore.open(disk, "store", RealClock())) as store:
+        store.checkpoint(40)
+    if is_running:
+        disk.lock()
+    assert run_checks(disk, deep=False)["log"].is_problem
+
+
+@pytest.mark.parametrize(("name", "subject"), [("raft/term-a", "log"), ("identity", "data")])
+def test_corrupt_small_file_is_reported_and_left_unchanged(disk: RealDisk, name: str, subject: str) -> None:
+    Identity(disk, RealRandom(), node_id="n1", peers=[], has_journal=False)
+    path = Path(disk.root, name)
+    flip(path, 12)
+    before = path.read_bytes()
+    actual = run_checks(disk, deep=False)[subject]
+    assert (actual.is_problem, name in actual.text, path.read_bytes()) == (True, True, before)
+
+
 def test_store_of_a_running_broker_is_not_read(disk: RealDisk) -> None:
     disk.lock()
     actual = run_checks(disk)["store"]
@@ -133,5 +163,7 @@ def test_certificate_expiry_is_reported(disk: RealDisk, tmp_path: Path, days: in
 def test_restored_directory_is_healthy(tmp_path: Path) -> None:
     disk = RealDisk(str(tmp_path / "data"))
     restore.begin(disk, RealRandom(), "n1")
+    with closing(LmdbStore.open(disk, "store", RealClock())) as store:
+        store.checkpoint(1_000)
     restore.finish(disk, RealRandom(), 1_000)
     assert not run_checks(disk, deep=False)["log"].is_problem

@@ -77,7 +77,7 @@ def test_unsynced_truncation_may_be_reverted() -> None:
     file = written(disk, "f", b"hello", sync=True)
     file.truncate(2)
     assert content(disk, "f") == b"he"
-    assert after_losses(disk, "f") == {b"hello", b"he"}
+    assert after_losses(disk, "f") == {b"hello", b"he", b"he\0\0\0"}
     file.sync()
     assert after_losses(disk, "f") == {b"he"}
 
@@ -185,7 +185,7 @@ def test_overwrite_needs_no_space_and_leaves_old_or_new_data() -> None:
     file = written(disk, "f", b"abcd", sync=True)
     disk.fill_after(0)
     file.write(1, b"XY")
-    assert after_losses(disk, "f") == {b"abcd", b"aXcd", b"aXYd"}
+    assert after_losses(disk, "f") == {b"abcd", b"aXYd"}
     with pytest.raises(OSError, match="no space left"):
         file.write(3, b"Z!")
     assert file.read(0, 9) == b"aXYZ"

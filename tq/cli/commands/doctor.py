@@ -19,6 +19,7 @@ from tq.cli.commands.config import check_broker_files
 from tq.cli.console import print_message, sanitize
 from tq.cli.options import completion
 from tq.cli.output import render
+from tq.cli.provisioning.file_owner import as_owner
 from tq.cli.provisioning.node_access import use_node_credentials
 from tq.cli.retention_check import check_retention
 from tq.cli.wait_ready import normalize_status
@@ -139,7 +140,7 @@ def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
     node = settings.node.id
     rows = [_build_finding(node, "configuration", "valid")]
     rows += [_build_finding(node, "configuration", text, is_problem=True) for text in warnings]
-    for finding in broker_doctor.check_node(settings, RealClock(), is_deep=is_deep):
+    for finding in broker_doctor.check_node(settings, RealClock(), is_deep=is_deep, as_owner=as_owner):
         # Skip a finding that was already added above as a configuration warning.
         if finding.text in warnings:
             continue

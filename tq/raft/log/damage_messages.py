@@ -8,6 +8,12 @@ from typing import Final
 REBUILD_COMMAND: Final = "`tq cluster rebuild`"
 """The command that recovers a cluster node after it has lost its data."""
 
+REPAIR_ADVICE: Final = (
+    f"In a cluster, run {REBUILD_COMMAND} on this node while the other nodes keep running. On a single node, run "
+    "`tq restore DATA_DIR --config FILE` to keep the intact data, or restore a backup"
+)
+"""Advice for a node whose data directory has a corrupt file."""
+
 KEEP_DIRECTORY_ADVICE: Final = (
     "Keep its data directory until you have verified that the other nodes lost no data, because it may hold tasks "
     "that they lack"
@@ -22,8 +28,7 @@ _OTHER_DATA: Final = "has data of another cluster"
 def describe_corruption(path: str, offset: int, problem: str) -> str:
     return (
         f"corrupt data in {path} at offset {offset}: {problem}. The node cannot start, because it may have lost writes "
-        f"that it acknowledged. On a single node, restore a backup. In a cluster, run {REBUILD_COMMAND} on this node while "
-        "the other nodes keep running. Never start it from an older copy of its data directory"
+        f"that it acknowledged. {REPAIR_ADVICE}. Never start it from an older copy of its data directory"
     )
 
 

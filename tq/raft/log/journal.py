@@ -15,8 +15,8 @@ Nothing is reported as durable until it would survive a power loss.
 - At startup, records that are not known to be synced are rewritten in place and synced. After a failed sync, the page
   cache can show bytes that are not on the disk.
 - A failed write or sync is never retried. Every later operation raises StorageFailed.
-- An invalid record is corruption (DataDamaged) if a later record, a later segment or the store's applied index shows
-  that it was synced. Otherwise, it is a torn tail and is truncated. See ``records.py``.
+- Records are written only over zeros or beyond the end of the file. Recovery relies on that to tell a torn tail, which
+  it truncates, from corruption (DataDamaged). See ``inspection.py``.
 - ``compact`` removes whole segments. The header of the first remaining segment identifies the base entry.
 
 The journal keeps in memory a 4-byte offset per entry, the last few MiB of payloads, and all unsynced entries. It reads
@@ -132,6 +132,7 @@ class Journal:
         membership: the membership lists in the log.
         is_disk_low: use small segments, so that compaction frees space sooner. The disk monitor sets this.
         failure: why the journal rejects all operations, or None.
+        repairs: a description of everything that recovery discarded or restored, for the broker to log.
     """
 
     def __init__(
@@ -153,6 +154,7 @@ class Journal:
         self._job: SyncJob | None = None  # The sync in progress.
         self.failure: str | None = None  # Why all further operations are rejected, if they are.
         self.membership = MembershipHistory(disk, None, [])
+        self.repairs: list[str] = []
         self.is_disk_low = False  # Use small files, so that compaction frees space sooner.
         # The entry just before the first stored one. Only its index and term are known.
         self.base_index, self.base_term = term_runs[0]
@@ -479,11 +481,9 @@ class Journal:
             self._disk.sync_directory(DIRECTORY)
             self._segments.pop()
         segment = self._segments[-1]
-        position = index - segment.header.base_index - 1
         # Cut the last remaining segment at the first removed entry, unless that entry was never written to it.
-        if position < len(segment.offsets):
-            segment.truncate(segment.offsets[position])
-            del segment.offsets[position:]
+        if index <= segment.last_index:
+            segment.remove_entries(index, self._disk)
 
     def compact(self, index: int, keep_bytes: int = 0) -> int:
         """Remove the segments that contain only entries up to ``index``, and return how many were removed.

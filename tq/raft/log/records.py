@@ -3,7 +3,7 @@
 Recovery must decide whether an invalid record was ever acknowledged. Bytes after the last sync were not acknowledged,
 and a power loss can leave them intact, torn or with holes, so a valid record can follow an invalid one. Each record
 therefore stores the journal's durable index at the time of writing. An invalid record is corrupt if a later valid
-record shows that it was synced. Otherwise, it is the torn tail of the last write and is truncated.
+record shows that it was synced. ``inspection.py`` has the complete rules.
 
 The record ``mark`` and the checksum seed are derived from the segment's random salt. Bytes in a user's task therefore
 cannot be mistaken for a record while recovery searches for valid records after an invalid one.
@@ -49,7 +49,9 @@ _HEADER = struct.Struct("<8sQQ8sII")
 _HEADER_CHECKED_BYTES = 32
 _RECORD = struct.Struct("<4sIIQQQQ")
 _BODY = struct.Struct("<IQQQQ")
-_CHECKSUM_START = 8  # the offset from which the checksum covers a record
+CHECKSUM_FIELD = slice(4, 8)  # The checksum covers the rest of the record.
+LENGTH_FIELD = slice(8, 12)
+INDEX_FIELD = slice(12, 20)
 HEADER_BYTES = _HEADER.size
 RECORD_HEADER_BYTES = _RECORD.size
 SALT_BYTES = 8
@@ -148,7 +150,7 @@ def decode_record(header: SegmentHeader, data: memoryview) -> Record | None:
     # for each segment, so bytes inside a payload cannot pass for a record.
     if mark != header.mark or not 1 <= length <= PAYLOAD_BYTES_MAX or len(data) < RECORD_HEADER_BYTES + length:
         return None
-    if checksum != crc32c(data[_CHECKSUM_START : RECORD_HEADER_BYTES + length], header.seed):
+    if checksum != crc32c(data[CHECKSUM_FIELD.stop : RECORD_HEADER_BYTES + length], header.seed):
         return None
     return Record(length, index, term, durable_index, commit_index)
 
@@ -196,7 +198,7 @@ def scan_segment(file: File) -> SegmentScan:
     """Read a segment file up to its first invalid record, and return the offsets, terms and indexes of the valid ones.
 
     The file is read in large blocks, called windows. A record may fail to decode only because it extends past the
-    current window. Its length field (bytes 8 to 12) shows whether that is the case, and a new window is then read from
+    current window. Its length field shows whether that is the case, and a new window is then read from
     the start of the record.
 
     The scan ends at a record that fails to decode for any other reason. It also ends at a record whose index or term is
@@ -214,7 +216,7 @@ def scan_segment(file: File) -> SegmentScan:
         if record is None:
             needed_bytes = RECORD_HEADER_BYTES
             if len(window) - offset >= RECORD_HEADER_BYTES:
-                needed_bytes += int.from_bytes(window[offset + 8 : offset + 12], "little")
+                needed_bytes += int.from_bytes(window[offset:][LENGTH_FIELD], "little")
             # Reading more cannot help if the window already holds all available bytes of the record, or if its length
             # is impossible.
             if (
@@ -247,19 +249,22 @@ def scan_segment(file: File) -> SegmentScan:
     return scan
 
 
-def find_synced_index_after(file: File, scan: SegmentScan) -> int:
-    """Return the highest durable index in any valid record after ``scan.end``, or 0 if there is none.
+def read_scanned_payload(file: File, scan: SegmentScan, index: int) -> bytes:
+    """Return the payload of entry ``index``, whose record ``scan`` has found to be valid. Raises OSError."""
+    position = index - scan.header.base_index - 1
+    start = scan.offsets[position] + RECORD_HEADER_BYTES
+    end = scan.end if index == scan.last_index else scan.offsets[position + 1]
+    return file.read(start, end - start)
 
-    Each record stores how far the log was synced when it was written. The result therefore shows whether the invalid
-    record at ``scan.end`` had been synced, which makes it corruption instead of an interrupted write.
-    """
-    tail = file.read(scan.end, scan.size - scan.end)
-    view = memoryview(tail)
-    highest = 0
-    offset = tail.find(scan.header.mark)
+
+def find_records(header: SegmentHeader, data: bytes) -> list[Record]:
+    """Return the valid records anywhere in ``data``, which is a part of a segment that also has invalid bytes."""
+    view = memoryview(data)
+    records = []
+    offset = data.find(header.mark)
     while offset >= 0:
-        record = decode_record(scan.header, view[offset:])
+        record = decode_record(header, view[offset:])
         if record is not None:
-            highest = max(highest, record.durable_index)
-        offset = tail.find(scan.header.mark, offset + 1)
-    return highest
+            records.append(record)
+        offset = data.find(header.mark, offset + 1)
+    return records

@@ -12,6 +12,7 @@ from tq.system import Disk, File, Random
 DIRECTORY = "raft"
 SEGMENT_SUFFIX = ".seg"
 TEMPORARY_SUFFIX = ".tmp"
+_TRUNCATION_SUFFIX = ".truncation" + TEMPORARY_SUFFIX  # Every release removes temporary files at startup.
 PREALLOCATED_BYTES = 64 * limits.KIB
 SMALL_WRITE_BYTES = PREALLOCATED_BYTES // 8
 FREE_BYTES_MIN = 64 * limits.MIB  # Nothing is preallocated on a disk with less free space.
@@ -74,6 +75,35 @@ class Segment:
         self.file.truncate(end)
         self.file.sync()
 
+    def remove_entries(self, index: int, disk: Disk) -> None:
+        """Durably remove entry ``index`` and all later entries.
+
+        A file system zeroes the rest of the new last block before it stores the new size. A power loss in between
+        leaves zeros in front of records that show that the zeroed ones were synced. An empty *truncation marker* file
+        exists for that time, so that recovery does not report corruption.
+        """
+        marker = f"{DIRECTORY}/{_marker_name(index)}"
+        disk.open(marker, create=True).close()
+        disk.sync_directory(DIRECTORY)
+        self.truncate(self.span(index)[0])
+        del self.offsets[index - self.header.base_index - 1 :]
+        disk.remove(marker)
+        disk.sync_directory(DIRECTORY)
+
+
+def is_being_truncated(disk: Disk, index: int) -> bool:
+    """Return whether a truncation marker shows that entry ``index`` was being removed when the node stopped."""
+    return any(name.endswith(_TRUNCATION_SUFFIX) and name <= _marker_name(index) for name in disk.list(DIRECTORY))
+
+
+def _marker_name(index: int) -> str:
+    return f"{index:020d}{_TRUNCATION_SUFFIX}"
+
+
+def list_segments(disk: Disk) -> list[str]:
+    """Return the paths of the segment files, oldest first."""
+    return [f"{DIRECTORY}/{name}" for name in disk.list(DIRECTORY) if name.endswith(SEGMENT_SUFFIX)]
+
 
 def create_segment(disk: Disk, path: str, header: bytes) -> File:
     """Atomically and durably create a segment file that contains only ``header``, and return the open file."""
@@ -103,12 +133,13 @@ def remove_segments(disk: Disk, segments: list[Segment]) -> None:
         disk.sync_directory(DIRECTORY)
 
 
-def resync_segment(disk: Disk, segment: Segment, durable_index: int) -> None:
+def resync_segment(segment: Segment, durable_index: int) -> None:
     """Truncate a segment's torn tail, and make all of its valid records durable.
 
     Records after ``durable_index`` may exist only in the page cache. If their sync failed, the kernel will never write
     them, so they are rewritten in place. That needs no free space, and a power loss leaves each byte either correct or
-    unchanged.
+    unchanged. The truncation is durable before any new record is written, so a lost sector of that record reads as
+    zeros and never as a part of the old tail.
     """
     file = segment.file
     # ``segment.end`` is the offset after the last valid record.
@@ -121,7 +152,6 @@ def resync_segment(disk: Disk, segment: Segment, durable_index: int) -> None:
         file.write(offset, chunk)
         offset += len(chunk)
     file.sync()
-    disk.sync_directory(DIRECTORY)
 
 
 def segment_path(base_index: int) -> str:

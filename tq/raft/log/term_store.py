@@ -10,7 +10,7 @@ show data that is not on the disk. The trusted copy is written last, so the disk
 Rejected alternatives:
 
 - One file that is replaced by a rename. One bad sector would lose the vote.
-- Records in the journal. A corrupt last record looks like a torn write, so the vote would silently be rolled back.
+- Records in the journal. A corrupt last record can look like a torn write, which would silently roll the vote back.
 
 The layout, with offsets and lengths in bytes, is:
 
@@ -29,6 +29,7 @@ import struct
 import attrs
 from crc32c import crc32c
 
+from tq.raft.log import checksummed_file
 from tq.system import Disk, File
 
 FILE_NAMES = ("term-a", "term-b")
@@ -136,6 +137,12 @@ class TermStore:
     def close(self) -> None:
         for file in self._files:
             file.close()
+
+
+def read_copies(disk: Disk, directory: str) -> dict[str, TermVote | None]:
+    """Return the content of each term file by its path, or None for a missing or invalid one. Raises OSError."""
+    paths = [f"{directory}/{name}" for name in FILE_NAMES]
+    return {path: TermVote.decode(checksummed_file.read(disk, path) or b"") for path in paths}
 
 
 def _write(file: File, record: TermVote) -> None:

@@ -242,12 +242,12 @@ class Identity:
     def _load_or_create(self, disk: Disk, random: Random, node_id: str, *, has_journal: bool) -> IdentityRecord:
         """Read the identity file. In an empty data directory, create it with a new random directory id."""
         try:
-            record = _read(disk)
+            record = load_identity(disk)
             if record is None:
                 if has_journal:
                     raise DataDamaged(
-                        f"the data directory has a Raft log, but its file {FILE_NAME} is missing. Restore that file, "
-                        f"or run {REBUILD_COMMAND}"
+                        f"the data directory has a Raft log, but its file {FILE_NAME} is missing. Restore that file "
+                        f"if you have it. {damage_messages.REPAIR_ADVICE}"
                     )
                 # Fail before writing the file, because `tq restore` needs an empty directory.
                 if len(self._configured_ids) == 1 and not self._may_bootstrap:
@@ -793,7 +793,7 @@ class Identity:
 def read_identity(disk: Disk) -> IdentityRecord | None:
     """Return the identity record, or None if the file is missing or corrupt. Raises OSError."""
     try:
-        return _read(disk)
+        return load_identity(disk)
     except DataDamaged:
         return None
 
@@ -847,7 +847,7 @@ def compute_cluster_id(members: dict[str, bytes]) -> bytes:
     return hashlib.sha256(cbor.dumps(sorted(members.items()))).digest()[: limits.ID_BYTES]
 
 
-def _read(disk: Disk) -> IdentityRecord | None:
+def load_identity(disk: Disk) -> IdentityRecord | None:
     """Return the contents of the identity file, or None if it does not exist. Raises DataDamaged if it is corrupt."""
     data = checksummed_file.read(disk, FILE_NAME)
     if data is None:
@@ -856,8 +856,8 @@ def _read(disk: Disk) -> IdentityRecord | None:
         return IdentityRecord.decode(data)
     except (ValueError, TypeError, IndexError) as error:
         raise DataDamaged(
-            f"cannot read the file {FILE_NAME} in the data directory: {error}. Restore the file from an exact copy, "
-            f"or run {REBUILD_COMMAND}"
+            f"cannot read the file {FILE_NAME} in the data directory: {error}. Restore the file from an exact copy if "
+            f"you have one. {damage_messages.REPAIR_ADVICE}"
         ) from error
 
 

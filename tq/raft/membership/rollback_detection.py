@@ -27,7 +27,7 @@ import attrs
 from tq.errors import DataDamaged, StorageFailed
 from tq.model import cbor
 from tq.raft.log import checksummed_file
-from tq.raft.log.damage_messages import REBUILD_COMMAND, describe_outdated_copy
+from tq.raft.log.damage_messages import REPAIR_ADVICE, describe_outdated_copy
 from tq.raft.transport.rollback_tokens import TOKEN_BYTES, TOKENS_MAX, RollbackTokens
 from tq.system import Disk, Random
 
@@ -65,7 +65,7 @@ class RollbackDetector:
     def __init__(self, disk: Disk, random: Random) -> None:
         self._disk = disk
         self._random = random
-        self.own_tokens, self._peers = _read(disk) or (RollbackTokens(0, ()), {})
+        self.own_tokens, self._peers = load_tokens(disk) or (RollbackTokens(0, ()), {})
         self.generate_token()
 
     def generate_token(self) -> None:
@@ -131,7 +131,7 @@ class RollbackDetector:
             ) from error
 
 
-def _read(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | None:
+def load_tokens(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | None:
     """Return this node's rollback tokens and those recorded for its peers, or None if the file does not exist.
 
     Each node generates a numbered series of random tokens, by which its peers can recognize an older copy of its data.
@@ -148,7 +148,7 @@ def _read(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | None:
         fields: Any = cbor.loads(checksummed_file.verify_checksum(MAGIC, data))
     except ValueError as error:
         raise DataDamaged(
-            f"cannot read the file {FILE_NAME} in the data directory: {error}. Check the disk and run {REBUILD_COMMAND}"
+            f"cannot read the file {FILE_NAME} in the data directory: {error}. {REPAIR_ADVICE}"
         ) from error
     if fields[0] != FORMAT:
         raise DataDamaged(

@@ -366,17 +366,6 @@ def test_torn_tail_is_truncated_at_any_length():
         assert stored(reopened(twin)) == expected(2, 7)
 
 
-def test_corrupt_last_record_is_truncated_permanently():
-    disk = SimDisk()
-    journal = open_test_journal(disk)
-    fill(journal, 3)
-    disk.crash()
-    disk.flip_bit(segment_paths(disk)[0], HEADER_BYTES + 2 * RECORD + RECORD - 1)
-    journal = open_test_journal(disk)
-    assert stored(journal) == expected(2, 3)
-    assert (disk.synced(segment_paths(disk)[0]) or b"").count(b"entry") == 2
-
-
 @pytest.mark.parametrize("which", [0, 1, 2])
 @pytest.mark.parametrize("at", [0, 5, 9, 13, 21, 29, 37, 44, RECORD - 1])
 def test_corrupt_synced_record_is_fatal_and_located(which, at):
@@ -394,11 +383,11 @@ def test_corrupt_synced_record_is_fatal_and_located(which, at):
     assert "`tq cluster rebuild`" in text
 
 
-def test_corrupt_applied_last_record_is_detected():
+def test_incomplete_record_that_the_store_has_applied_is_corruption():
     disk = SimDisk()
     fill(open_test_journal(disk), 4)
     disk.crash()
-    disk.flip_bit(segment_paths(disk)[0], HEADER_BYTES + 3 * RECORD + 50)
+    disk.open(segment_paths(disk)[0]).truncate(HEADER_BYTES + 3 * RECORD + 50)
     with pytest.raises(DataDamaged, match="entry 5 was synced"):
         open_test_journal(disk, floor=5)
     assert open_test_journal(disk, floor=4).last_index == 4
@@ -415,22 +404,6 @@ def test_corrupt_end_of_earlier_segment_is_detected():
     file.truncate(file.size() - 1)
     with pytest.raises(DataDamaged, match="entry 7 was synced"):
         open_test_journal(disk)
-
-
-def test_holes_in_unsynced_data_are_a_torn_tail():
-    """A valid record after an invalid one is not corruption if both were written after the last sync."""
-    disk = SimDisk()
-    journal = open_test_journal(disk, segment_bytes=1 << 20)
-    fill(journal, 3)
-    fill(journal, 4, synced=False)
-    disk.fail_sync()
-    with pytest.raises(StorageFailed):
-        journal.sync()
-    disk.crash()
-    path = segment_paths(disk)[0]
-    disk.flip_bit(path, HEADER_BYTES + 4 * RECORD + 50)
-    journal = open_test_journal(disk)
-    assert stored(journal) == expected(2, 5)
 
 
 @pytest.mark.parametrize("which", [0, 1, 2])

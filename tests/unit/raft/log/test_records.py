@@ -12,7 +12,7 @@ from tq.raft.log.records import (
     SegmentHeader,
     decode_record,
     encode_records,
-    find_synced_index_after,
+    find_records,
     scan_segment,
 )
 from tq.sim.disk import SimDisk
@@ -102,8 +102,7 @@ def test_synced_records_after_corrupt_record_are_found():
     bad = bytearray(records((b"\x01a", 11, 3)))
     bad[-1] ^= 1
     behind = records((b"\x01b", 12, 3), durable=11) + records((b"\x01c", 13, 3), durable=10)
-    file = segment_of(HEADER.encode(), bytes(bad), b"junk", behind)
-    assert find_synced_index_after(file, scan_segment(file)) == 11
+    assert [record.durable_index for record in find_records(HEADER, bytes(bad) + b"junk" + behind)] == [11, 10]
 
 
 def test_payload_cannot_forge_a_record():
@@ -112,5 +111,4 @@ def test_payload_cannot_forge_a_record():
     forged = b"".join(encode_records(other, [(b"\x01x", 12, 3)], 11, 11))
     bad = bytearray(records((b"\x01" + forged, 11, 3)))
     bad[5] ^= 1
-    file = segment_of(HEADER.encode(), bytes(bad))
-    assert find_synced_index_after(file, scan_segment(file)) == 0
+    assert find_records(HEADER, bytes(bad)) == []
