@@ -6,7 +6,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from tq.errors import Backpressure, InvalidRequest, NotLeader
+from tq.errors import Backpressure, DataDamaged, InvalidRequest, NotLeader
+from tq.raft.snapshots import find_pending_id
+from tq.sim.bit_rot import choose_bit
+from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster
 from tq.sim.disk import PowerLoss
 from tq.sim.host import Host
@@ -73,6 +76,7 @@ class FaultInjector:
             (3, "cut between two", self._cut_pair), (14, "heal", self._heal), (4, "reset a connection", self._reset),
             (2, "transfer", self._transfer), (2, "wall clock jumps", self._jump_clock), (2, "map is full", self._fill_store),
             (1, "sync fails", self._fail_sync), (1, "disk is full", self._fill_disk), (2, "disk has room", self._repair_disk),
+            (3, "bit rot", self._rot_bit),
         )  # fmt: skip
         self._total_weight = sum(weight for weight, _name, _fault in self._faults)
 
@@ -209,6 +213,31 @@ class FaultInjector:
     def _fill_disk(self, host: Host) -> None:
         """Leave fewer than 5,000 bytes free on the host's disk, so that its writes soon fail."""
         host.disk.fill_after(self.random.below(5_000))
+
+    def _rot_bit(self, host: Host) -> bool:
+        """Cut the host's power, flip one stored bit, and restart it. Return False if it has no log to check.
+
+        The node must either keep all of its synced entries, its term and its vote, or refuse to start. In the second
+        case, the bit is restored, as if an operator had put back an exact copy of the file.
+        """
+        if host.node is None or find_pending_id(host.disk) is not None:  # A pending snapshot replaces the log.
+            return False
+        before = host.node.journal
+        host.lose_power()
+        host.disk.clear_faults()
+        path, offset, bit = choose_bit(host.disk, self.random)
+        host.disk.flip_bit(path, offset, bit)
+        try:
+            self.cluster.start(host.name)
+        except DataDamaged:
+            host.kill()
+            host.disk.flip_bit(path, offset, bit)
+        if host.node is not None:
+            after = host.node.journal
+            is_vote_kept = after.term > before.durable_term or before.durable_vote in (None, after.vote)
+            if after.last_index < before.durable_index or after.term < before.durable_term or not is_vote_kept:
+                raise InvariantViolation(f"{host.name} lost synced data to a flipped bit at offset {offset} of {path}")
+        return True
 
     def _repair_disk(self, host: Host) -> None:
         host.disk.clear_faults()

@@ -18,10 +18,15 @@ from tests.system.powerloss import preload, strace
 from tests.system.powerloss.calls import Call, Mark, RecordingFailed
 from tests.system.powerloss.disk_model import LOSSES, DiskModel
 from tests.system.powerloss.restart import restart
+from tq.errors import DataDamaged
+from tq.sim.bit_rot import choose_bit
 from tq.sim.random import SeededRandom
+from tq.system import RealDisk
 
 RECORDERS: tuple[ModuleType, ...] = (strace, preload)
 MEMORY = Path("/dev/shm")
+BIT_ROT = "bit rot"  # Any subset of the sectors survives, and one stored bit flips.
+MODES = (*LOSSES, BIT_ROT)
 
 
 @attrs.define
@@ -113,7 +118,8 @@ def lose_power(
             for mode in modes:
                 report.starts[mode] += 1
                 try:
-                    _start(disk_model.lost(mode, random), ack_log, random.below(1 << 30))
+                    lost = disk_model.lost("sectors" if mode == BIT_ROT else mode, random)
+                    _start(lost, ack_log, random.below(1 << 30), has_bit_rot=mode == BIT_ROT)
                 except BaseException as error:
                     error.add_note(f"seed {seed}, power lost in call {number} of {len(calls)}, {call}, kept: {mode}")
                     raise
@@ -121,7 +127,7 @@ def lose_power(
 
 
 def everywhere(_number: int) -> tuple[str, ...]:
-    return LOSSES
+    return MODES
 
 
 def some(seed: int, one_in: int) -> Callable[[int], tuple[str, ...]]:
@@ -129,15 +135,30 @@ def some(seed: int, one_in: int) -> Callable[[int], tuple[str, ...]]:
     random = SeededRandom(seed)
 
     def modes_at(_number: int) -> tuple[str, ...]:
-        return (LOSSES[random.below(len(LOSSES))],) if random.below(one_in) == 0 else ()
+        return (MODES[random.below(len(MODES))],) if random.below(one_in) == 0 else ()
 
     return modes_at
 
 
-def _start(disk_model: DiskModel, ack_log: list[str], seed: int) -> None:
+def _start(disk_model: DiskModel, ack_log: list[str], seed: int, *, has_bit_rot: bool) -> None:
     with scratch() as folder:
-        disk_model.write_to(folder / "data")
-        restart(folder / "data", ack_log, seed)
+        root = folder / "data"
+        disk_model.write_to(root)
+        if has_bit_rot and any((root / "raft").glob("*.seg")):
+            flip = choose_bit(RealDisk(str(root)), SeededRandom(seed))
+            _flip_bit(root, *flip)
+            try:
+                restart(root, ack_log, seed)
+                return
+            except DataDamaged:
+                _flip_bit(root, *flip)  # The refused start must have left everything else usable.
+        restart(root, ack_log, seed)
+
+
+def _flip_bit(root: Path, path: str, offset: int, bit: int) -> None:
+    data = bytearray((root / path).read_bytes())
+    data[offset] ^= 1 << bit
+    (root / path).write_bytes(data)
 
 
 @contextmanager

@@ -83,16 +83,18 @@ def _is_valid_with_another_length(header: SegmentHeader, tail: bytes, length: in
     """Return whether the record is intact except for its length field, which reads ``length``."""
     next_record = tail.find(header.mark, RECORD_HEADER_BYTES)
     data_end = next_record if next_record >= 0 else len(tail.rstrip(b"\0"))
-    length_min, length_max = max(1, data_end - RECORD_HEADER_BYTES), len(tail) - RECORD_HEADER_BYTES
-    # Try the lengths at which the data ends, and those that differ from the stored length in only one byte.
+    data_length = data_end - RECORD_HEADER_BYTES
+    one_byte_changes = (length ^ (change << shift) for shift in range(0, 32, 8) for change in range(1, 256))
     candidates = [
-        *range(length_min, length_min + _TRAILING_ZEROS_MAX + 1),
-        *(length ^ (change << shift) for shift in range(0, 32, 8) for change in range(1, 256)),
+        *(length ^ (1 << bit) for bit in range(32)),
+        *range(data_length, data_length + _TRAILING_ZEROS_MAX + 1),
+        # Each attempt reads the whole record, so these many lengths are tried only where they include all of its data.
+        *(candidate for candidate in one_byte_changes if candidate >= data_length),
     ]
     return any(
         _compute_syndrome(header, tail, candidate) == 0
         for candidate in candidates
-        if length_min <= candidate <= length_max
+        if 1 <= candidate <= len(tail) - RECORD_HEADER_BYTES
     )
 
 

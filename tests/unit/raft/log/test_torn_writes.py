@@ -48,6 +48,7 @@ RECORDS = {
 FOLLOWERS = {
     "end of file": b"",
     "preallocated": PREALLOCATED,
+    "torn batch": bytes(600) + record(TEXT, index=INDEX + 2),
     "same batch": record(TEXT, index=INDEX + 1) + PREALLOCATED,
 }
 
