@@ -216,7 +216,7 @@ def crowd() -> None:
 def lock_file() -> None:
     """LMDB has no space for a new lock file. The broker exits with an error, and starts once there is space."""
     with Sandbox("tq-small-") as sandbox:
-        broker = broker_on(sandbox, 100, 0)
+        broker = broker_on(sandbox, 8, 0)
         assert broker.stop() == 0, broker.tail()
         (sandbox.folder / "disk/data/store/lock.mdb").unlink()
         junk = fill_up(sandbox.folder / "disk")

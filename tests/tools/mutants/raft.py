@@ -130,8 +130,9 @@ MUTANTS = (
 '        self._is_tick_requested = True\n'
 '        return self.reads.add(self.commit_queue.commit_index, self._leader.read_round,')),
     # ---- journal and recovery -----------------------------------------------------------------------------
-    mutant("the stored commit index is too high", ("log/recovery.py", 'max(\n'
-'        scans[0].header.base_index,', 'max(scans[-1].header.base_index,')),
+    mutant("the stored commit index is too high", ("log/recovery.py", 'max(base.base_index,', 'max(segments[-1].header.base_index,')),
+    mutant("a corrupt last record is discarded", ("log/inspection.py", "if not could_be_torn(", "if not tail and not could_be_torn(")),
+    mutant("an interrupted truncation counts as corruption", ("log/inspection.py", "if not is_being_truncated(disk, index):", "if tail:")),
     mutant("entries are written before their term", ("log/journal.py", "        if self.term_vote is not None:\n            self._term_store.write(*self.term_vote)\n        segment = self.segment\n        if segment is None:\n            return\n", "        segment = self.segment\n        if segment is None:\n            if self.term_vote is not None:\n                self._term_store.write(*self.term_vote)\n            return\n"), ("log/journal.py", "        segment.file.sync()\n\n\n@attrs.frozen\nclass JournalStatistics", "        segment.file.sync()\n        if self.term_vote is not None:\n            self._term_store.write(*self.term_vote)\n\n\n@attrs.frozen\nclass JournalStatistics")),
     mutant("a sync covers writes made after it started", ("log/journal.py", 'self.durable_index = job.last_index', 'self.durable_index = self.last_index')),
     mutant("truncation keeps the durable index", ("log/journal.py", "        self.durable_index = min(self.durable_index, index - 1)\n", "")),
@@ -139,9 +140,7 @@ MUTANTS = (
     # ---- snapshots ----------------------------------------------------------------------------------------
     mutant("a snapshot's digest is not verified", ("snapshots.py", 'is_intact = self._digest.digest() == snapshot_id.digest', 'is_intact = True')),
     mutant("a corrupt snapshot is installed on startup", ("snapshots.py", '        if not source.is_intact():\n', '        if source is None:\n')),
-    mutant("an interrupted snapshot installation is not resumed", ("log/recovery.py", '        if snapshot is not None:\n'
-'            _reset_to_snapshot(', '        if snapshot == (0, 0):\n'
-'            _reset_to_snapshot(')),
+    mutant("an interrupted snapshot installation is not resumed", ("log/recovery.py", 'inspect_log(disk, applied_index, snapshot)', 'inspect_log(disk, applied_index)')),
     mutant("the installation marker is removed before the store has the snapshot", ("commit_queue.py", '        if self.pending_snapshot is not None or is_next_entry_compacted', '        if self.pending_snapshot is not None:\n'
 '            self.on_snapshot_installed()\n'
 '        if self.pending_snapshot is not None or is_next_entry_compacted')),

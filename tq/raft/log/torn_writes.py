@@ -53,14 +53,15 @@ def could_be_torn(header: SegmentHeader, index: int, offset: int, tail: bytes) -
         blanks = _find_blanks(tail, offset, RECORD_HEADER_BYTES)
         return all(any(position in blank for blank in blanks) for position in unexpected)
     length = int.from_bytes(tail[LENGTH_FIELD], "little")
-    if not 1 <= length <= PAYLOAD_BYTES_MAX or _is_valid_with_another_length(header, tail, length):
+    if not 1 <= length <= PAYLOAD_BYTES_MAX:
         return False
     end = RECORD_HEADER_BYTES + length
-    if end > len(tail):
-        return True
-    # The mark is correct, so a blank that lies within it has lost nothing.
-    blanks = [blank for blank in _find_blanks(tail, offset, end) if blank.stop > MARK_BYTES]
-    return bool(blanks) and _blanks_explain(_compute_syndrome(header, tail, length), blanks, end)
+    if end <= len(tail):
+        # The mark is correct, so a blank that lies within it has lost nothing.
+        blanks = [blank for blank in _find_blanks(tail, offset, end) if blank.stop > MARK_BYTES]
+        if not blanks or not _blanks_explain(_compute_syndrome(header, tail, length), blanks, end):
+            return False
+    return not _is_valid_with_another_length(header, tail, length)
 
 
 def _find_unexpected_bytes(header: SegmentHeader, index: int, tail: bytes) -> list[int]:

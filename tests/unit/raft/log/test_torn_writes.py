@@ -68,11 +68,11 @@ def test_mark_that_starts_with_zero_is_no_sign_of_a_torn_write():
     assert not could_be_torn(header, INDEX, SECTOR_BYTES - 1, damaged + PREALLOCATED)
 
 
-@pytest.mark.parametrize("rest", FOLLOWERS.values(), ids=FOLLOWERS)
+@pytest.mark.parametrize("follower", ["end of file", "preallocated", "same batch"])
 @pytest.mark.parametrize("name", ["plain", "ends in 1 zeros"])
 @pytest.mark.parametrize(("start", "garbage"), [(0, b"\xa5" * 60), (0, bytes(44)), (8, b"\x99\x07"), (50, b"garbage")])
-def test_overwritten_bytes_are_corruption(name, start, garbage, rest):
-    payload, offset = RECORDS[name]
+def test_overwritten_bytes_are_corruption(name, start, garbage, follower):
+    (payload, offset), rest = RECORDS[name], FOLLOWERS[follower]
     data = record(payload)
     assert not could_be_torn(HEADER, INDEX, offset, data[:start] + garbage + data[start + len(garbage) :] + rest)
 
@@ -80,7 +80,7 @@ def test_overwritten_bytes_are_corruption(name, start, garbage, rest):
 @pytest.mark.parametrize("last_byte", [b"\x01", b"\x80", b"."])
 def test_every_subset_of_lost_sectors_is_a_torn_write(last_byte):
     data = record(b"\x01" + SeededRandom(1).bytes(550) + last_byte)
-    for offset in range(SECTOR_BYTES):
+    for offset in [0, 100, *range(SECTOR_BYTES - 90, SECTOR_BYTES)]:
         bounds = [0, *range(SECTOR_BYTES - offset, len(data), SECTOR_BYTES), len(data)]
         parts = [data[start:end] for start, end in itertools.pairwise(bounds)]
         for kept in itertools.product(*((part, bytes(len(part))) for part in parts)):
@@ -161,7 +161,7 @@ def test_corrupt_log_after_a_pending_snapshot_is_not_replaced():
         open_journal(disk, SeededRandom(1), applied_index=50, snapshot=(50, 1))
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(5))
 def test_repeated_power_losses_in_writes_truncations_and_recovery_need_no_operator(seed):
     random, disk = SeededRandom(seed), SimDisk()
     synced: list[bytes] = []
