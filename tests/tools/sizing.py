@@ -27,6 +27,7 @@ from tq.observability.sizing import Retention, Traffic, estimate_store_size
 from tq.util.quantities import format_bytes
 
 PAYLOADS = (100, 1_000, 3_000, 10_000, 100_000)
+BATCH = 50
 SAMPLE_TASKS_MAX = 50_000
 SAMPLE_BYTES_MAX = 100_000_000
 WAIT_SECONDS_MAX = 300.0
@@ -99,13 +100,13 @@ def main() -> None:
 
 def measure_stored_bytes(payload_bytes: int, *, is_purged: bool = False, has_keys: bool = False) -> float:
     """Run tasks on a new broker, and return the bytes that each one leaves in the store."""
-    count = min(SAMPLE_TASKS_MAX, SAMPLE_BYTES_MAX // payload_bytes)
+    count = min(SAMPLE_TASKS_MAX, SAMPLE_BYTES_MAX // payload_bytes) // BATCH * BATCH
     with BenchCluster(settings={"retention": {"finished_keep_tasks": 0 if is_purged else count}}) as cluster:
         cluster.start_workers(1, 100)
         client, payload = cluster.client, os.urandom(payload_bytes)
         before = client.stats()["store"]["used_bytes"]
-        for _ in range(count // 50):
-            keys = [str(uuid.uuid4()) if has_keys else None for _ in range(50)]
+        for _ in range(count // BATCH):
+            keys = [str(uuid.uuid4()) if has_keys else None for _ in range(BATCH)]
             client.submit_many([TaskSpec(NOOP, payload, idempotency_key=key) for key in keys])
         wait(lambda: count_events(client, "purged" if is_purged else "completed") == count)
         return float(client.stats()["store"]["used_bytes"] - before) / count
