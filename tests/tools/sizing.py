@@ -10,6 +10,7 @@ import os
 import tempfile
 import time
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -108,7 +109,8 @@ def measure_stored_bytes(payload_bytes: int, *, is_purged: bool = False, has_key
         for _ in range(count // BATCH):
             keys = [str(uuid.uuid4()) if has_keys else None for _ in range(BATCH)]
             client.submit_many([TaskSpec(NOOP, payload, idempotency_key=key) for key in keys])
-        wait(lambda: count_events(client, "purged" if is_purged else "completed") == count)
+        expected = Counter() if is_purged else Counter(completed=count)
+        wait(lambda: Counter(client.stats()["tasks"]) == expected)
         return float(client.stats()["store"]["used_bytes"] - before) / count
 
 
@@ -183,10 +185,6 @@ def submit_steadily(client: Client, load: Load, seconds: float) -> int:
         client.submit_many([TaskSpec(NOOP, payload) for _ in range(load.batch)])
         count += load.batch
     return count
-
-
-def count_events(client: Client, name: str) -> int:
-    return sum(count for _queue, event, count in client.stats()["events"] if event == name)
 
 
 def wait(is_done: Callable[[], bool]) -> None:
