@@ -23,6 +23,7 @@ from tq.broker.core.connection import Connection
 from tq.broker.server.connection_limits import ConnectionLimits
 from tq.broker.server.tls import ClientTls, describe_handshake_error
 from tq.broker.server.transport import SocketTransport
+from tq.broker.server.turn_limiter import TurnLimiter
 from tq.config import Config, is_strictly_local
 from tq.errors import Backpressure, ProtocolError, TqError
 from tq.protocol.connection import State
@@ -32,6 +33,8 @@ from tq.raft.transport.preauth_throttle import REJECT_PAUSE_S, AcceptLimiter, Me
 from tq.util.receive_budget import SMALL_BYTES, ReceiveBudget
 
 ACCEPTS_MAX = 64  # Connections accepted before yielding to the event loop.
+HANDSHAKE_STEPS_MAX = 8  # Per turn of the event loop. A step takes up to a few milliseconds.
+READS_MAX = 64  # The connections that are read in one turn.
 DEADLINE_UPDATE_S = 1.0  # Moving the idle deadline after every read would cost more than the read.
 LOG_INTERVAL_S = 1.0
 HTTP_WRONG_PORT_RESPONSE: Final = (
@@ -103,6 +106,8 @@ class _Listener:
         self.uploads = uploads  # Limits the memory for large requests that are only partly received.
         self.tls = tls
         self.is_unix = is_unix
+        self.handshake_steps = TurnLimiter(HANDSHAKE_STEPS_MAX)
+        self.reads = TurnLimiter(READS_MAX)
         self._accepted_count = 0  # The number of connections accepted so far.
         self._nursery = nursery
         self.throttle = AcceptLimiter(connection_limits.preauth_throttle, trio.current_time())
@@ -286,7 +291,7 @@ async def _read_requests(
             if connection.is_closed:
                 return  # The connection was evicted in the meantime.
             context = None if server.tls is None else server.tls.context
-            early_data = await transport.negotiate(context, limits.SOCKET_READ_BYTES, cpu_ticket.spend)
+            early_data = await transport.negotiate(context, limits.SOCKET_READ_BYTES, server.handshake_steps)
             connection.is_handshaking = False
             while not connection.is_closed:
                 # Reading is paused: requests are still buffered, or the client must first read its responses.
@@ -296,7 +301,7 @@ async def _read_requests(
                         break
                     continue
                 # Detecting TLS may already have read the first bytes. Handle those before reading more.
-                data = early_data or await transport.receive(uploads.next_read_size(connection))
+                data = early_data or await transport.receive(uploads.next_read_size(connection), server.reads)
                 early_data = b""
                 if not receive(connection, data):
                     break

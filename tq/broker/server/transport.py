@@ -10,12 +10,11 @@ from typing import Final
 
 import trio
 
-from tq.raft.transport.handshake_threads import HandshakeThreads
+from tq.broker.server.turn_limiter import TurnLimiter
 from tq.raft.transport.tls_socket import TlsSocket
 
 TLS_HANDSHAKE_BYTE: Final = b"\x16"
 """The first byte of every TLS connection. No plaintext tq connection starts with it."""
-CLIENT_HANDSHAKE_THREADS: Final = HandshakeThreads()
 
 
 class SocketTransport:
@@ -42,15 +41,13 @@ class SocketTransport:
         self.shutdown_write: Callable[[], None] = partial(sock.shutdown, socket.SHUT_WR)
         """Closes the sending direction. Raises OSError if the client has disconnected."""
 
-    async def negotiate(
-        self, context: ssl.SSLContext | None, size: int, spend: Callable[[float], object] = lambda _seconds: None
-    ) -> bytes:
+    async def negotiate(self, context: ssl.SSLContext | None, size: int, limiter: TurnLimiter | None = None) -> bytes:
         """Detect TLS from the first byte, which must have arrived, and run the handshake if necessary.
 
         Args:
             context: The TLS context, or None if this listener accepts only plaintext.
             size: The maximum number of plaintext bytes to read.
-            spend: Passed to the TLS handshake, which reports its CPU time to it.
+            limiter: Limits the handshake steps per turn of the event loop.
 
         Returns:
             The client's first application data, which is empty if none has arrived yet.
@@ -68,7 +65,9 @@ class SocketTransport:
             self.send = self.socket.send
             return self.socket.recv(size)
         tls = TlsSocket(self.socket, context)
-        early_data = await tls.handshake(spend, CLIENT_HANDSHAKE_THREADS)
+        early_data = await tls.handshake(
+            None if limiter is None else lambda is_first: limiter.wait(is_new_client=is_first)
+        )
         self.is_secure = True
         self.send, self.recv, self.shutdown_write = tls.send, tls.recv, tls.shutdown
         return early_data
@@ -78,10 +77,15 @@ class SocketTransport:
 
     # ---- async I/O -------------------------------------------------------------------------------------
 
-    async def receive(self, size: int) -> bytes:
-        """Wait for data and return up to ``size`` bytes, or no bytes at the end of the stream. Raises OSError."""
+    async def receive(self, size: int, limiter: TurnLimiter | None = None) -> bytes:
+        """Wait for data and return up to ``size`` bytes, or no bytes at the end of the stream. Raises OSError.
+
+        ``limiter`` limits the reads per turn of the event loop.
+        """
         while True:
             await trio.lowlevel.wait_readable(self.socket)
+            if limiter is not None and not limiter.try_proceed():
+                await limiter.wait()
             try:
                 return self.recv(size)
             except BlockingIOError:

@@ -7,7 +7,6 @@ own copy, without a task switch in between. A task sends any remainder with ``se
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
 from ssl import SSLContext, SSLEOFError, SSLError, SSLZeroReturnError
 from typing import Protocol
 
@@ -124,16 +123,11 @@ async def connect(address: Address, tls: SSLContext | None) -> PeerStream:
     return await open_stream(socket.socket(fileno=stream.socket.detach()), tls, host)
 
 
-async def open_stream(
-    sock: socket.socket,
-    tls: SSLContext | None,
-    host: str | None = None,
-    spend: Callable[[float], object] = lambda _seconds: None,
-) -> PeerStream:
+async def open_stream(sock: socket.socket, tls: SSLContext | None, host: str | None = None) -> PeerStream:
     """Configure a connected socket and perform the TLS handshake, if any. On any error, the socket is closed.
 
-    ``host`` is the server name on an outbound connection. ``spend`` receives the handshake's CPU time. The kernel
-    buffers are several megabytes, so that a large entry does not wait for this process to be scheduled.
+    ``host`` is the server name on an outbound connection. The kernel buffers are several megabytes, so that a large
+    entry does not wait for this process to be scheduled.
     """
     try:
         sock.setblocking(False)
@@ -143,7 +137,7 @@ async def open_stream(
             return SocketStream(sock)
         tls_socket = TlsSocket(sock, tls, host)
         try:
-            return SocketStream(sock, tls_socket, await tls_socket.handshake(spend))
+            return SocketStream(sock, tls_socket, await tls_socket.handshake())
         except (SSLEOFError, SSLZeroReturnError) as error:  # depending on the Python version
             # A server without TLS closes the connection without responding. A TLS server would have sent something,
             # unless the network failed at that moment.

@@ -263,7 +263,7 @@ class PeerTransport:
         with trio.fail_after(limits.PEER_HANDSHAKE_MS / 1000):
             await trio.lowlevel.wait_readable(sock)
             await ticket.wait_for_budget()
-            stream = await open_stream(sock, self._server_tls, spend=ticket.spend)
+            stream = await open_stream(sock, self._server_tls)
         return await self._run_connection(connection, stream)
 
     def _log_close(self, address: str, reason: str) -> None:

@@ -4,8 +4,9 @@ It uses OpenSSL's memory buffers, so that one system call transfers many TLS rec
 the kernel accepts only part of an encrypted chunk, ``send`` does not count that chunk yet. The caller passes the same
 bytes again, and ``send`` counts them once the ciphertext has been written, without encrypting them twice.
 
-Handshakes run on threads (``handshake_threads.py``), because a thousand reconnecting clients would block the event loop
-for longer than an election timeout.
+Handshakes run on the event loop, so a listener must limit how many run in each turn. Threads were rejected. Most of a
+handshake's cost is Python code, and on a machine that is short of CPU time, the loop waited for the GIL after each of
+its system calls until Raft lost its leader.
 
 trio's SSLStream was rejected because its ``send`` is a coroutine, and because it sends no alert when it rejects a
 certificate.
@@ -15,15 +16,13 @@ from __future__ import annotations
 
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
 import trio
 
 from tq import limits
-from tq.raft.transport.handshake_threads import HandshakeThreads
-from tq.system import thread_cpu_s
 
 RECORD_BYTES: Final = 16 * limits.KIB
 """The maximum size of a TLS record's contents."""
@@ -35,8 +34,6 @@ PROTOCOL_VERSION_ALERT: Final = b"\x15\x03\x01\x00\x02\x02\x46"
 """A fatal protocol_version alert."""
 CONTROL_BYTES_MAX: Final = limits.MIB
 """The limit on TLS's own responses, such as key updates, that the peer has not read."""
-PEER_HANDSHAKE_THREADS: Final = HandshakeThreads(threads_max=1)
-"""The threads for connections between nodes. Clients have their own, so that Raft never waits behind them."""
 
 
 class TlsSocket:
@@ -57,21 +54,15 @@ class TlsSocket:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self.has_received = False
-        self._has_started = False  # Whether the first step of the handshake has run.
         self._unsent = b""  # ciphertext that the kernel has not accepted yet
-        self._handshake_step_cpu_s = 0.0  # The CPU time that the latest handshake step used.
         # Plaintext bytes that are already encrypted, but that ``send`` has not reported as sent. The caller will pass
         # them again, and they must not be encrypted twice.
         self._unreported_bytes = 0
 
-    async def handshake(
-        self,
-        spend: Callable[[float], object] = lambda _seconds: None,
-        threads: HandshakeThreads = PEER_HANDSHAKE_THREADS,
-    ) -> bytes:
+    async def handshake(self, before_step: Callable[[bool], Awaitable[object]] | None = None) -> bytes:
         """Perform the TLS handshake, and return any application data that arrived with its end.
 
-        Each computation step runs on one of ``threads``, and ``spend`` is called with the CPU seconds that it used.
+        ``before_step`` can delay each computation step. Its argument is true for the first one.
 
         Raises:
             ssl.SSLError: the handshake failed, and an alert was sent to the peer.
@@ -80,18 +71,15 @@ class TlsSocket:
         """
         if self._tls.server_side:  # A server has nothing to compute before the client's first message.
             await self._receive_handshake_data()
+        is_first_step = True
         while True:
-            try:
-                is_done = await threads.run(self._handshake_step, has_started=self._has_started)
-            except ssl.SSLError:
-                self._send_alert()
-                raise
-            finally:
-                spend(self._handshake_step_cpu_s)
-            self._has_started = True
-            # Another task may have closed the socket while the step was running.
-            if self._socket.fileno() < 0:
-                raise trio.ClosedResourceError("the socket was closed during the TLS handshake")
+            if before_step is not None:
+                await before_step(is_first_step)
+                if self._socket.fileno() < 0:
+                    raise trio.ClosedResourceError("the socket was closed during the TLS handshake")
+                if is_first_step:
+                    self._check_peer_is_waiting()
+            is_done, is_first_step = self._handshake_step(), False
             # Send the bytes that OpenSSL has written to its output buffer during this step.
             self._unsent += self._outgoing.read()
             while self._unsent:
@@ -105,30 +93,25 @@ class TlsSocket:
             await self._receive_handshake_data()
 
     async def _receive_handshake_data(self) -> None:
-        try:
-            self._read_ciphertext(RECORD_BYTES)
-        except BlockingIOError:
-            await trio.lowlevel.wait_readable(self._socket)
-            self._read_ciphertext(RECORD_BYTES)
+        await trio.lowlevel.wait_readable(self._socket)
+        self._read_ciphertext(RECORD_BYTES)
+
+    def _check_peer_is_waiting(self) -> None:
+        """Raise OSError if the peer has given up during the delay, which saves the cost of its handshake."""
+        with suppress(BlockingIOError):
+            if not self._socket.recv(1, socket.MSG_PEEK):
+                raise ConnectionAbortedError("the connection closed before its TLS handshake started")
 
     def _handshake_step(self) -> bool:
-        """Advance the handshake on a worker thread, and return whether it is complete."""
-        started_s = thread_cpu_s()
+        """Advance the handshake, and return whether it is complete."""
         try:
-            if self._tls.server_side and not self._has_started:
-                self._check_client_is_waiting()
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             return False
-        finally:
-            self._handshake_step_cpu_s = thread_cpu_s() - started_s
+        except ssl.SSLError:
+            self._send_alert()
+            raise
         return True
-
-    def _check_client_is_waiting(self) -> None:
-        """Raise OSError if the connection has been closed, which saves the most expensive step of its handshake."""
-        with suppress(BlockingIOError):
-            if not self._socket.recv(1, socket.MSG_PEEK):
-                raise ConnectionAbortedError("the connection closed during the TLS handshake")
 
     def _send_alert(self) -> None:
         """Try to send OpenSSL's pending alert.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import ssl
-import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
@@ -22,11 +21,11 @@ from tests.unit.broker.server.test_listen import Client, Running, eventually, ru
 from tq import limits
 from tq.broker.server.connection_limits import ConnectionLimits
 from tq.broker.server.tls import ClientTls
+from tq.broker.server.turn_limiter import TurnLimiter
 from tq.config import AuthSection, Config, TlsSection
 from tq.errors import Unauthenticated, Unsupported
 from tq.protocol import messages as m
 from tq.protocol.connection import ClientConnection
-from tq.raft.transport.tls_socket import TlsSocket
 
 
 @pytest.fixture(scope="module")
@@ -199,14 +198,12 @@ async def test_disconnect_during_the_handshake_is_harmless(signer: Signer) -> No
 
 
 async def test_eviction_during_the_handshake_is_harmless(signer: Signer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its socket is closed while a thread is running its handshake."""
-    works, is_open = threading.Event(), threading.Event()
-    step = TlsSocket._handshake_step
+    """Its socket is closed while its handshake waits for a turn."""
+    is_waiting, may_continue = trio.Event(), trio.Event()
 
-    def slow(sock: TlsSocket) -> bool:
-        works.set()
-        assert is_open.wait(5)
-        return step(sock)
+    async def wait(_limiter: TurnLimiter, *, is_new_client: bool = False) -> None:
+        is_waiting.set()
+        await may_continue.wait()
 
     output = ssl.MemoryBIO()
     with pytest.raises(ssl.SSLWantReadError):
@@ -215,11 +212,22 @@ async def test_eviction_during_the_handshake_is_harmless(signer: Signer, monkeyp
     async with running(
         config, ClientTls(config, allows_plaintext=False), ConnectionLimits(10, handshakes_max=1)
     ) as run:
-        monkeypatch.setattr(TlsSocket, "_handshake_step", slow)
+        monkeypatch.setattr(TurnLimiter, "wait", wait)
         unauthenticated = await run.connect(hello=False)
         await unauthenticated.stream.send_all(output.read())
-        assert await trio.to_thread.run_sync(works.wait, 5)
+        await is_waiting.wait()
         await run.connect(hello=False)
         await unauthenticated.until_closed()
-        is_open.set()
+        may_continue.set()
         assert await connect(run, signer.client())
+
+
+async def test_abandoned_connection_gets_no_handshake(signer: Signer) -> None:
+    output = ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        signer.client().wrap_bio(ssl.MemoryBIO(), output, server_hostname="127.0.0.1").do_handshake()
+    async with serving(signer) as run:
+        with socket.create_connection(("127.0.0.1", run.port)) as sock:
+            sock.sendall(output.read())
+            sock.shutdown(socket.SHUT_WR)
+            assert await trio.to_thread.run_sync(sock.recv, 1) == b""
