@@ -16,6 +16,7 @@ import attrs
 import pytest
 import structlog
 import trio
+from structlog.testing import capture_logs
 
 from tests.unit.broker.rig import task, task_id
 from tests.unit.broker.server.test_health import exchange, get
@@ -267,6 +268,17 @@ def test_corrupt_store_is_an_error(settings, capsys):
     output = main(settings, capsys)
     assert "data.mdb" in output or "store" in output
     assert "Traceback" not in output
+
+
+def test_discarded_record_is_logged(settings):
+    trio.run(_once, settings)
+    (segment,) = Path(settings.node.data_dir).glob("raft/*.seg")
+    with segment.open("ab") as file:
+        file.write(b"the second sector of a record")
+    with capture_logs() as events:
+        trio.run(_once, settings)
+    (repair,) = [event["repair"] for event in events if "repair" in event]
+    assert segment.name in repair
 
 
 async def _once(settings: config.Config) -> None:

@@ -9,10 +9,12 @@ space, because a node with a full disk must start before an operator can delete 
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator
 
 from tq import limits
 from tq.errors import StorageFailed
+from tq.raft.log.damage_messages import REPAIR_ADVICE
 from tq.raft.log.inspection import InspectedLog, inspect_log
 from tq.raft.log.journal import FIRST_BASE_INDEX, Journal
 from tq.raft.log.segments import DIRECTORY, TEMPORARY_SUFFIX, Segment, list_segments, new_segment, resync_segment
@@ -63,7 +65,11 @@ def open_journal(
             segments = [_start_log(disk, random, *(snapshot or (FIRST_BASE_INDEX, 0)))]
     except OSError as error:
         path = error.filename or DIRECTORY
-        raise StorageFailed(f"cannot open the journal at {path}: {error.strerror or error}") from error
+        # A bad sector, or a file system that verifies checksums, reports corruption as an I/O error.
+        advice = (
+            f". Check the disk, because the file may be corrupt. {REPAIR_ADVICE}" if error.errno == errno.EIO else ""
+        )
+        raise StorageFailed(f"cannot open the journal at {path}: {error.strerror or error}{advice}") from error
     base = segments[0].header
     # ``term_runs`` has a (first index, term) pair for each stretch of entries that have the same term.
     term_runs = [(base.base_index, base.base_term), *(run for scan in log.scans.values() for run in scan.terms)]

@@ -148,6 +148,15 @@ def test_restored_term_file_is_reported():
     assert "raft/term-b" in repair
 
 
+def test_corrupt_members_file_stops_the_node_but_not_a_restore():
+    disk, _ = crashed_after_one_batch()
+    disk.open("raft/members", create=True).append(b"garbage")
+    with pytest.raises(DataDamaged, match="raft/members"):
+        open_large(disk)
+    reader = OfflineLogReader(disk)
+    assert (reader.last_index, reader.read_membership()) == (5, None)
+
+
 def test_corrupt_log_after_a_pending_snapshot_is_not_replaced():
     """The entries after the snapshot may have been acknowledged."""
     disk = SimDisk()
