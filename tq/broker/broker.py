@@ -160,7 +160,6 @@ class Broker:
             if leader != self.config.node.id:
                 self.dispatcher.redispatch_held()
             self.flush()
-        self.replica.snapshots.before_turn()
         # Each turn has a new time budget for requests that followers have forwarded.
         self._relay_deadline_s = None
         self._serve_relayed()

@@ -25,7 +25,7 @@ from tq.raft.log.damage_messages import REPAIR_ADVICE, describe_wrong_owner
 from tq.raft.log.inspection import InspectedLog, inspect_log
 from tq.raft.membership import bootstrap, rollback_detection
 from tq.raft.membership.other_clusters import OtherClusters
-from tq.raft.snapshots import find_pending_id, open_pending_snapshot
+from tq.raft.snapshots import find_pending_id, read_verified
 from tq.store.lmdb_file import find_structure_problem
 from tq.store.lmdb_reader import read_committed_index
 from tq.store.lmdb_store import LmdbStore
@@ -239,10 +239,12 @@ def _check_log(disk: RealDisk, clock: Clock, *, is_stopped: bool) -> Finding:
 def _inspect_log_once(disk: RealDisk, clock: Clock, *, is_stopped: bool) -> Finding:
     try:
         applied_index = _read_applied_index(disk, clock, is_stopped=is_stopped)
-        if is_stopped and (snapshot_file := open_pending_snapshot(disk)) is not None:
-            snapshot_file.close()  # Opening it has verified its digest.
         # A broker finishes the installation of a snapshot before it opens the log.
         pending = find_pending_id(disk)
+        # Once the store has adopted the snapshot, the file is the store's own, and need not match the digest any more.
+        if is_stopped and pending is not None and pending.index > applied_index:
+            for _ in read_verified(disk, pending):
+                pass
         snapshot = None if pending is None else (pending.index, pending.term)
         log = inspect_log(disk, max(applied_index, 0 if pending is None else pending.index), snapshot)
     except TqError as error:

@@ -31,7 +31,7 @@ from tq.broker.core.background import ThreadRunner
 from tq.broker.core.principal import Principal
 from tq.broker.leader.disk_watch import DiskReserve
 from tq.broker.offline import rebuild
-from tq.broker.replica.snapshot_install import find_unfinished_load
+from tq.broker.replica.snapshot_install import stage_pending_snapshot
 from tq.broker.server import addresses, health, listen
 from tq.broker.server.certificates import CertificateMonitor
 from tq.broker.server.config_warnings import config_warnings
@@ -54,7 +54,6 @@ from tq.raft.log.sync import new_sync
 from tq.raft.membership import bootstrap
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
-from tq.raft.snapshots import open_pending_snapshot
 from tq.store.lmdb_store import LmdbStore
 from tq.system import RealClock, RealDisk, RealRandom
 from tq.version import VERSION
@@ -312,7 +311,9 @@ class BrokerProcess:
         """
         config = self.config
         with ExitStack() as stack:
-            store = LmdbStore.open(self.disk, STORE_DIRECTORY, self.clock, needs_copy_support=self.peers is not None)
+            store = LmdbStore.open(
+                self.disk, STORE_DIRECTORY, self.clock, needs_copy_support=self.peers is not None, maps_free_space=True
+            )
             stack.callback(store.close)
             # A crash may have interrupted the installation of a snapshot from the leader.
             await _finish_installation(self.disk, store)
@@ -447,16 +448,12 @@ class BrokerProcess:
 async def _finish_installation(disk: RealDisk, store: LmdbStore) -> None:
     """Finish installing a received snapshot, if a crash interrupted that.
 
-    The snapshot is loaded into a staging copy (``intake``), which then replaces the store's state. The slow parts run
-    on a thread, so that health checks still pass.
+    The slow parts run on a thread, so that health checks still pass.
     """
-    snapshot_file = await trio.to_thread.run_sync(open_pending_snapshot, disk)
-    loader = find_unfinished_load(snapshot_file, store)
-    if loader is not None:
-        await trio.to_thread.run_sync(loader.run)
-        store.adopt(loader.intake)
-    if snapshot_file is not None:
-        snapshot_file.close()
+    intake = await trio.to_thread.run_sync(stage_pending_snapshot, disk, store)
+    if intake is not None:
+        await trio.to_thread.run_sync(intake.install)
+        await trio.to_thread.run_sync(store.adopt(intake))
 
 
 def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:

@@ -19,7 +19,7 @@ TOPICS: Final = {
     "Tasks": ("submit", "status", "list", "explain", "stream", "complete", "signal", "cancel", "retry", "run-again", "resolve", "purge", "jobs"),
     "Queues and schedules": ("queues", "queue-depth", "cron"),
     "Monitoring": ("workers", "failures", "events", "history", "stats"),
-    "Cluster": ("cluster-status", "cluster", "doctor", "config", "backup", "restore"),
+    "Cluster": ("cluster-status", "cluster", "doctor", "config", "backup", "restore", "compact"),
     "Security": ("keys", "certs", "audit"),
     "Testing": ("replay", "verify", "bench"),
 }  # fmt: skip

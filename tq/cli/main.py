@@ -40,6 +40,7 @@ COMMANDS = {
     "keys": ("keys", "audit"),
     "backup": ("backup",),
     "restore": ("restore",),
+    "compact": ("compact",),
     "broker": ("broker",),
     "web": ("web",),
     "worker": ("worker",),

@@ -703,6 +703,7 @@ class BackupPart:
         digest: The BLAKE2b-256 digest of the whole backup.
         data: The bytes of this chunk.
         members: The cluster's nodes as ``[id, peer address, client address]``. Only the first chunk includes them.
+        prepared: While ``size`` is None, the bytes prepared so far and the estimated size, if the broker reports them.
     """
 
     backup: bytes
@@ -711,3 +712,4 @@ class BackupPart:
     digest: bytes
     data: bytes
     members: Sequence[Sequence[str]] = ()
+    prepared: Sequence[int] = ()

@@ -25,6 +25,14 @@ PeerStates = Mapping[str, PeerState]
 """The state of a node's connection to each peer, by the peer's ID (``PeerTable.report``)."""
 
 
+class ByteProgress(TypedDict):
+    """How many of a job's bytes are done. ``left_ms`` is None until the speed is known."""
+
+    bytes: int
+    of_bytes: int
+    left_ms: int | None
+
+
 class CatchUpProgress(TypedDict):
     """The leader's estimate of how far a lagging follower has caught up."""
 
@@ -34,6 +42,8 @@ class CatchUpProgress(TypedDict):
     log_bytes_per_s: int | None
     left_ms: int | None
     is_slow: bool
+    preparation: NotRequired[ByteProgress]  # How far the leader is with creating the snapshot.
+    is_verifying: NotRequired[bool]  # The follower has the snapshot, and the other fields describe its verification.
 
 
 class JoiningNode(TypedDict):

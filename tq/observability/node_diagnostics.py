@@ -13,6 +13,7 @@ import attrs
 from tq import limits
 from tq.model.enums import RejectionKind, join_names, strip_errno
 from tq.model.status import ClusterStatus, JoiningNode, NodeStatus, PeerStates
+from tq.observability.progress import format_progress
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import command as quote_command
 from tq.util.time_format import format_rough_duration
@@ -35,7 +36,6 @@ LOG_TIME_AHEAD_MAX_S: Final = 60.0
 """How far log time may be ahead before it is reported. It advances at half speed after a clock is set back."""
 ID_DIGITS: Final = 8
 """The number of digits of the cluster ID to display."""
-_UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
 
 
 @attrs.frozen
@@ -156,22 +156,10 @@ def describe_copy_progress(node: NodeStatus) -> str:
     if not copy:
         return ""
     if copy["of_bytes"] is None:
-        return "the leader is preparing a snapshot"
-    progress = f"has {_format_fraction(copy['bytes'], copy['of_bytes'])}"
-    return (
-        progress
-        if copy["left_ms"] is None
-        else f"{progress}, about {format_rough_duration(copy['left_ms'] / 1000)} left"
-    )
-
-
-def _format_fraction(part_bytes: int, total_bytes: int) -> str:
-    """Format two sizes in the same unit, such as ``1.2 of 3.4 GiB``."""
-    exponent = next(
-        (exponent for exponent in range(len(_UNITS)) if total_bytes < 1024 ** (exponent + 1)), len(_UNITS) - 1
-    )
-    spec = ".1f" if exponent else ".0f"
-    return f"{part_bytes / 1024**exponent:{spec}} of {total_bytes / 1024**exponent:{spec}} {_UNITS[exponent]}"
+        preparation = copy.get("preparation")
+        return "the leader is preparing a snapshot" + (f": {format_progress(preparation)}" if preparation else "")
+    progress = format_progress({"bytes": copy["bytes"], "of_bytes": copy["of_bytes"], "left_ms": copy["left_ms"]})
+    return f"verifying the snapshot: {progress}" if copy.get("is_verifying") else f"has {progress}"
 
 
 def _format_speed(bytes_per_s: int) -> str:
@@ -535,7 +523,7 @@ def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
         report("disk", "now", text, "free disk space with `tq purge`, or enlarge the disk")
     if node.get("snapshot_refused"):
         text = f"cannot catch up, because it has too little disk space for a snapshot: {node['snapshot_refused']}"
-        report("snapshot", "now", text, "free space on its disk")
+        report("snapshot", "now", text, "free space on its disk, or run `tq cluster rebuild` and delete its old files")
     if node.get("clock") == "far":
         report("clock", "now", "its clock is too far off, so it cannot be the leader", "synchronize its clock")
     elif node.get("clock") == "warn":

@@ -1194,29 +1194,33 @@ class Backup(Message):
 
     backup: the backup id, or None to start a new backup, in which case the reply is immediate. offset: the byte offset
     of the part. min_index: the lowest log index that a new backup must include. members: whether the first part should
-    list the cluster's members.
+    list the cluster's members. progress: whether a reply without a size should report the preparation's progress.
     """
 
     TYPE = 0x18
-    LATER = 1
+    LATER = 2
+    LATEST = 1
     rid: Rid
     backup: Annotated[bytes | None, f.nullable(f.id16)] = None
     offset: Count = 0
     min_index: Index = 0
     members: Flag = False
+    progress: Flag = False
 
 
 @attrs.frozen
 class BackupReply(Message):
     """One part of a backup.
 
-    index: the index of the last entry in the backup. size: the total size, or None if the backup is still being written
-    and the client should ask again. digest: the BLAKE2b-256 hash of the whole backup. members: [id, peer address,
-    client address] for each node. Only in the first part, and only if requested.
+    index: the index of the last entry in the backup. size: the total size, or None if the backup is still being
+    prepared and the client should ask again. digest: the BLAKE2b-256 hash of the whole backup. members: [id, peer
+    address, client address] for each node. Only in the first part, and only if requested. prepared: [bytes prepared,
+    estimated size]. Only while size is None, and only if requested.
     """
 
     TYPE = 0x98
-    LATER = 1
+    LATER = 2
+    LATEST = 1
     rid: Rid
     index: Index
     backup: Id
@@ -1224,6 +1228,7 @@ class BackupReply(Message):
     digest: Annotated[bytes, f.byte_string(32)]
     data: Annotated[bytes, f.byte_string(limits.SNAPSHOT_PART_BYTES)]
     members: Annotated[list[list[str]] | None, f.nullable(f.array(_MEMBER, limits.RAFT_MEMBERS_MAX))] = None
+    prepared: Annotated[list[int] | None, f.nullable(f.array(f.integer(), 2))] = None
 
 
 # ---- keys and audit --------------------------------------------------------------------------------

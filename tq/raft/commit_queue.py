@@ -9,7 +9,7 @@ import attrs
 from tq.errors import InternalError, StorageFailed
 from tq.raft.log.journal import FIRST_BASE_INDEX, Journal
 from tq.raft.log.voter_lists import is_membership_entry
-from tq.raft.snapshots import IncomingSnapshot
+from tq.raft.snapshot_incoming import IncomingSnapshot
 
 
 @attrs.frozen

@@ -59,8 +59,9 @@ from tq.raft.membership.changes import Membership
 from tq.raft.proposals import ProposalQueue
 from tq.raft.pysyncobj_adapter import NO_OP, Role, SyncObjAdapter
 from tq.raft.read_index import ReadIndexQueue
+from tq.raft.snapshot_incoming import IncomingSnapshot
 from tq.raft.snapshot_receiver import SnapshotReceiver
-from tq.raft.snapshots import IncomingSnapshot, SnapshotSource, complete_path, find_pending_id
+from tq.raft.snapshots import SnapshotSource, complete_path, find_pending_id
 from tq.system import Clock, Disk, Random
 
 Send = Callable[[str, bytes], None]
@@ -619,13 +620,15 @@ class Node:
         """
         self._on_leader_contact(peer, message)
         if self._snapshot_receiver.final_part is not None:
-            return  # A snapshot's final part has arrived, and the snapshot is about to replace the log.
+            # A complete snapshot is about to replace the log. Its sender may be gone, so any leader advances that.
+            self._install_snapshot()
+            return
         response = self._follower.handle_append(message, self._syncobj.commit_index, self._wall_ms, self._now_s)
         # Only the entries that are known to match the leader's log may be committed on this node.
         commit_index = min(message.commit_index, self._follower.match_index)
         # An acknowledgement shows that the log matches the leader's, so any partly received snapshot is not needed.
         if isinstance(response, m.Ack):
-            self._snapshot_receiver.abandon()
+            self.incoming_snapshot.abandon()
         self._apply_membership()  # The append may have added or truncated a membership entry.
         self._syncobj.feed_heartbeat(peer, message.term, commit_index, self._now_s)
         if response is not None:
@@ -745,11 +748,7 @@ class Node:
         The tick is skipped while it could commit or send entries that must be synced to disk first (``can_tick``).
         """
         if self.can_tick:
-            try:
-                self.tick()
-            except OSError as error:
-                # The log reports its own I/O errors, so this one comes from a snapshot that the leader is sending.
-                raise StorageFailed(f"cannot read the outgoing snapshot: {error.strerror or error}") from error
+            self.tick()
         self._flush()
 
     def _flush(self) -> None:
@@ -1182,8 +1181,7 @@ class Node:
     def offer_snapshot(self, source: SnapshotSource | None) -> None:
         """Provide the snapshot for peers whose next entries were compacted. None withdraws the current one.
 
-        A replaced snapshot may still be read until ``turn``, the node's main processing step, has run once more. Keep
-        it readable and unchanged until then.
+        A replaced snapshot may still be read until ``turn``, the node's main processing step, has run once more.
         """
         self._check_healthy()
         self._leader.snapshot_source = source

@@ -6,12 +6,12 @@ too, and later entries may have been acknowledged.
 
 from __future__ import annotations
 
-from tq.errors import InternalError
 from tq.raft.follower import Follower
 from tq.raft.log.journal import Journal
 from tq.raft.log.voter_lists import unpack
 from tq.raft.messages import SnapshotAck, SnapshotPart
-from tq.raft.snapshots import IncomingSnapshot, SnapshotId
+from tq.raft.snapshot_incoming import IncomingSnapshot
+from tq.raft.snapshots import SnapshotId
 
 
 class SnapshotReceiver:
@@ -22,11 +22,10 @@ class SnapshotReceiver:
             progress.
     """
 
-    def __init__(self, journal: Journal, incoming: IncomingSnapshot | None) -> None:
+    def __init__(self, journal: Journal, incoming: IncomingSnapshot) -> None:
         # The last part of a complete snapshot, while that snapshot is waiting to replace the log.
         self.final_part: SnapshotPart | None = None
         self._journal = journal
-        # This writes the parts to disk. It is None if the node has no snapshot storage.
         self._incoming = incoming
 
     def handle_part(self, part: SnapshotPart, follower: Follower, wall_ms: int) -> SnapshotAck | None:
@@ -36,7 +35,7 @@ class SnapshotReceiver:
         fails verification. If the log already has the snapshot's last entry, the snapshot is unnecessary and is
         acknowledged as done.
 
-        The result is None if the response must wait, either for a disk sync or for the complete snapshot to replace the
+        The result is None if the response must wait, either for the disk or for the complete snapshot to replace the
         log.
         """
         journal = self._journal
@@ -45,11 +44,9 @@ class SnapshotReceiver:
         # ``index`` and ``snapshot_term`` identify the snapshot's last entry, whereas ``term`` is the leader's current
         # term.
         if follower.has_entry(part.index, part.snapshot_term):
-            self.abandon()
+            self._incoming.abandon()
             is_durable = journal.durable_index >= part.index and journal.durable_term >= part.term
             return _build_ack(part, part.size, wall_ms, done=True) if is_durable else None
-        if self._incoming is None:
-            raise InternalError("received a snapshot, but this node has no snapshot storage")
         if part.size == 0:
             self._incoming.rejection = (
                 "the leader sent an empty snapshot, because its build of lmdb cannot copy an open store"
@@ -57,34 +54,26 @@ class SnapshotReceiver:
             return _build_ack(part, 0, wall_ms, done=False)
         snapshot_id = SnapshotId(part.index, part.snapshot_term, part.size, part.digest)
         offset = self._incoming.write_part(snapshot_id, part.offset, part.data)
-        if offset < part.size:
-            return _build_ack(part, offset, wall_ms, done=False)
+        if not self._incoming.is_received:
+            return None if offset is None else _build_ack(part, offset, wall_ms, done=False)
         if part.voters:
             # This is the cluster's membership as of the snapshot. It is committed, so it can be stored early.
             journal.membership.store(unpack(part.voters))
-        if not self._incoming.finish():
-            return _build_ack(part, 0, wall_ms, done=False)
+        self._incoming.publish()
         self.final_part = part
         return None
-
-    def abandon(self) -> None:
-        """Stop receiving the current snapshot, because the log can continue without it.
-
-        This also clears the stored reason why a snapshot part was last rejected.
-        """
-        incoming = self._incoming
-        if incoming is not None and (incoming.progress is not None or incoming.rejection is not None):
-            incoming.close()
-            incoming.rejection = None
 
     def reset_log(self) -> bool:
         """Replace the log with an empty one that starts after the received snapshot, and return whether that was done.
 
         Nothing happens until the whole snapshot has arrived, which sets ``final_part``. The reset also waits while the
-        log is being synced to disk.
+        snapshot or the log is being synced to disk.
         """
         part = self.final_part
-        if part is None or self._journal.is_syncing:
+        if part is None:
+            return False
+        self._incoming.poll()
+        if self._incoming.is_publishing or self._journal.is_syncing:
             return False
         self.final_part = None
         self._journal.reset(part.index, part.snapshot_term)

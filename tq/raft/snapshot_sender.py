@@ -1,7 +1,7 @@
 """The leader's side of InstallSnapshot, which sends a snapshot to one peer in parts.
 
 - Each response reports how many bytes the peer has. The first message is a *probe*, an empty part that asks where to
-  start. Several parts are then in flight at a time, so that the next part has arrived when the previous one is synced.
+  start. Several parts are then in flight at a time, so that the link stays busy.
 - After a heartbeat interval without sending, the leader probes again. The peer responds in order, so a probe response
   without progress means that the parts in flight were lost or rejected. The leader then sends one part at a time until
   the peer accepts one.
@@ -80,17 +80,19 @@ class SnapshotSender:
         """Return the next snapshot part to send, or None if nothing is due. Call this until it returns None.
 
         Data is sent while the limit on unacknowledged parts allows it. After ``resend_s`` without sending, the result
-        is a probe: an empty part that asks the peer how many bytes it has. Raises OSError.
+        is a probe: an empty part that asks the peer how many bytes it has.
         """
         # This describes the snapshot: its last index and term, its size and its digest.
         snapshot = self.source.id
         acked_bytes, offset, data = self._acked_bytes, self._next_offset, b""
         if acked_bytes is not None and offset < min(snapshot.size, acked_bytes + self._window_parts * part_bytes):
-            data = self.source.read(offset, part_bytes)
-            self._next_offset = min(snapshot.size, offset + part_bytes)
+            data = self.source.read(self, offset, part_bytes) or b""
+        if data:
+            self._next_offset = offset + len(data)
         elif now_s < self._last_sent_s + resend_s:
             return None
         else:
+            self.source.keep(self)
             self._is_probing = True
         self._last_sent_s = now_s
         return SnapshotPart(

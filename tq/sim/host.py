@@ -87,7 +87,7 @@ class Host:
         self.random = random
         self.disk = SimDisk()
         self.clock = VirtualClock()
-        self.store = MemoryStore(self.disk.step, self.clock)
+        self.store = MemoryStore(self.disk.step)
         self.config = _config(name, names, leases)
         self.rate_permille = 1000  # The speed of this host's clock, where 1000 is exact.
         self.sync_ms: tuple[int, int] | None = None  # The range of disk sync durations, or None for instant syncs.
@@ -180,7 +180,7 @@ class Host:
         )  # fmt: skip
         self._bootstrap_due_ms = self._simulation_ms() + self.bootstrap_wait_ms
         if self.identity.is_waiting_to_join:
-            self.store = MemoryStore(self.disk.step, self.clock)  # A rebuild discards the old state.
+            self.store = MemoryStore(self.disk.step)  # A rebuild discards the old state.
         self.peers = SimPeers(
             other_peers, self.identity, self.clock, self.random.fork(), self._network, self._simulation_ms,
             self._on_message, self._on_change, self._on_peer_exit, self._has_address_of,
@@ -261,7 +261,7 @@ class Host:
             self.kill()
         lost = self.disk, self.store
         self.disk = SimDisk()
-        self.store = MemoryStore(self.disk.step, self.clock)
+        self.store = MemoryStore(self.disk.step)
         self.synced_entries = SyncedEntries()
         return lost
 

@@ -1,7 +1,7 @@
 """Computes a digest of the replicated state.
 
 The digest is equal on all nodes that have applied the same entries, regardless of the store implementation and of when
-checkpoints were written. Node-local rows and the store's own metadata are excluded.
+checkpoints were written. The store's own metadata is excluded.
 
 It is a BLAKE2b-256 hash. Each table contributes the bytes 0, 0 and its number, which cannot start a row because keys
 are never empty. Its rows follow in key order, each as a u16 key length, a u32 value length, the key and the value. All
@@ -17,7 +17,7 @@ from operator import lt
 from typing import Final
 
 from tq.errors import DataDamaged
-from tq.store.store import APPLIED_INDEX, LOCAL_PREFIX, STORE_FORMAT_KEY
+from tq.store.store import APPLIED_INDEX, STORE_FORMAT_KEY
 from tq.store.tables import Table
 from tq.store.txn import Pair, ReadTxn
 
@@ -32,10 +32,9 @@ _ROW: Final = struct.Struct(">HI")
 def is_replicated_row(table: Table, key: bytes) -> bool:
     """Return whether the row is the same on every node that has applied the same entries.
 
-    Only the META table has rows that can differ: the node's applied index, its storage format, and the keys that start
-    with ``LOCAL_PREFIX``.
+    Only the META table has rows that can differ: the node's applied index and its storage format.
     """
-    return table is not Table.META or not (key in (APPLIED_INDEX, STORE_FORMAT_KEY) or key.startswith(LOCAL_PREFIX))
+    return table is not Table.META or key not in (APPLIED_INDEX, STORE_FORMAT_KEY)
 
 
 def state_digest(txn: ReadTxn) -> bytes:

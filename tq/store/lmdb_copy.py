@@ -3,7 +3,9 @@
 LMDB makes the copy itself (``mdb_env_copy`` with compaction), by walking the trees of one read transaction and
 renumbering the pages. That runs in C without the GIL, so the event loop continues. The output is a complete store file,
 which the receiver only has to move into place. It passes through a pipe, so the reader can compute its size and digest
-and can stop at any time, which makes LMDB fail and return immediately.
+and can stop at any time, which makes LMDB fail and return.
+
+The output depends only on the transaction's pages and the size of the memory map, so it is the same on every pass.
 
 The memory map must not move and the transaction must not end during the copy. ``abort`` therefore waits for LMDB to
 stop, but it does not wait for the reader.
@@ -43,15 +45,13 @@ class LmdbCopy:
 
     Attributes:
         applied_index: the index of the checkpoint being copied.
-        deadline_ms: the monotonic time after which the store aborts the copy.
     """
 
     def __init__(
-        self, environment: lmdb.Environment, txn: Any, applied_index: int, deadline_ms: int, path: str,
+        self, environment: lmdb.Environment, txn: Any, applied_index: int, path: str,
         fail: Callable[[lmdb.Error], NoReturn], on_close: Callable[[LmdbCopy], None],
     ) -> None:  # fmt: skip
         self.applied_index = applied_index  # The log index of the checkpoint being copied.
-        self.deadline_ms = deadline_ms  # The monotonic time at which the store aborts the copy.
         self._environment = environment
         self._txn = txn  # The read transaction that keeps the checkpoint unchanged.
         self._path = path
@@ -98,16 +98,24 @@ class LmdbCopy:
             if self._is_aborted:
                 return
             self._is_aborted = True
-            if self._thread is not None:
-                # Closing the read end makes the copying thread's next write fail, which ends that thread.
-                os.close(self._pipe)
-                self._thread.join()
+            self._stop_thread()
             self._txn.abort()
+
+    def rewind(self) -> None:
+        with self._lock:
+            self._stop_thread()
 
     def close(self) -> None:
         """Stop the copy, and remove it from the store's list of open copies."""
         self.abort()
         self._on_close(self)
+
+    def _stop_thread(self) -> None:
+        if self._thread is not None:
+            # Closing the read end makes the copying thread's next write fail, which ends that thread.
+            os.close(self._pipe)
+            self._thread.join()
+            self._thread, self._error, self._is_complete = None, None, False
 
     def _start(self) -> None:
         """Create the pipe, and start the thread that writes the copy to it."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import sys
 from typing import Final
 
@@ -109,6 +110,20 @@ def open_environment(real_directory: str, map_bytes: int, *, sync: bool = True) 
         writemap=False,
         lib_version=0,
     )
+
+
+def has_address_space(size: int) -> bool:
+    """Return whether this process can map another ``size`` bytes. The test uses no memory."""
+    try:
+        with mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=0):
+            return True
+    except (OSError, OverflowError):
+        return False
+
+
+def open_read_only(real_directory: str) -> lmdb.Environment:
+    """Open an LMDB database that nothing is writing to, without changing or creating any file."""
+    return lmdb.open(real_directory, max_dbs=len(Table), readonly=True, lock=False, lib_version=0)
 
 
 def create_store(disk: RealDisk, directory: str, map_bytes: int) -> None:

@@ -1,40 +1,46 @@
 """Receives a snapshot into a staging LMDB file, which then replaces the store's own file.
 
-The file is the output of ``LmdbCopy``. Its length, format and index are validated, and the sender's node-local rows are
-replaced with this node's.
+The file is the output of ``LmdbCopy``. Its length, format and index are validated without changing it. A snapshot that
+is already in the data directory is hard-linked instead of copied, so that it needs no further space and keeps its own
+name until the installation has finished.
 """
 
 from __future__ import annotations
 
+import os
+
 import lmdb
 
 from tq import limits
-from tq.errors import Unsupported
+from tq.errors import StorageFailed, Unsupported
 from tq.store import lmdb_file
-from tq.store.store import APPLIED_INDEX, LOCAL_PREFIX, STORE_FORMAT, STORE_FORMAT_KEY, unpack_index
+from tq.store.store import APPLIED_INDEX, STORE_FORMAT, STORE_FORMAT_KEY, unpack_index
 from tq.store.tables import Table
-from tq.store.txn import Pair
 from tq.system import RealDisk, RealFile
 
 SYNC_BYTES = 16 * limits.MIB  # sync this often, so that the final sync is short
 
 
 class LmdbIntake:
-    """The staging file for an incoming snapshot, which implements ``StoreIntake`` for LMDB.
+    """The ``StoreIntake`` for LMDB: a file that will replace the data file of the store in ``store_directory``."""
 
-    ``local_rows`` are the META rows that belong to this node and survive the snapshot's installation.
-    """
-
-    def __init__(self, disk: RealDisk, directory: str, map_bytes: int, local_rows: list[Pair]) -> None:
+    def __init__(self, disk: RealDisk, store_directory: str) -> None:
         self._disk = disk
-        self._directory = directory
-        # The size of LMDB's memory map, which limits the size of the file.
-        self._map_bytes = map_bytes
-        # Rows that belong to this node and are not replicated. They are added to the snapshot.
-        self._local_rows = local_rows
+        self._store_directory = store_directory
+        self._directory = directory = store_directory + lmdb_file.INTAKE_SUFFIX
+        self._is_installed = False
         self._path = f"{directory}/{lmdb_file.FILE_NAME}"
         self._file: RealFile | None = None
         self._unsynced_bytes = 0
+
+    def link(self, path: str) -> bool:
+        self._create_directory()
+        try:
+            os.link(self._disk.real_path(path), self._disk.real_path(self._path))
+        except OSError:
+            return False  # Some file systems have no hard links. Any other problem recurs when the file is copied.
+        self._file = self._disk.open(self._path)
+        return True
 
     def write(self, data: bytes) -> None:
         """Append the next bytes of the snapshot. The file is synced periodically, so that the final sync is short."""
@@ -47,11 +53,7 @@ class LmdbIntake:
             self._file.sync()
 
     def finish(self, applied_index: int) -> None:
-        """Sync the fully received snapshot, check that it holds the state at ``applied_index``, and prepare it for use.
-
-        A few rows of a store describe the node itself and are not replicated. The snapshot has the sender's, which are
-        replaced with this node's.
-        """
+        """Sync the fully received snapshot, and check that it holds the state at ``applied_index``."""
         file = self._file if self._file is not None else self._create()
         real_path = self._disk.real_path(self._path)
         # The file may lack unused pages at its end. Add them, because LMDB crashes if it reads past the end of the
@@ -61,36 +63,10 @@ class LmdbIntake:
         file.close()
         self._file = None
         try:
-            environment = lmdb_file.open_environment(self._disk.real_path(self._directory), self._map_bytes)
-            try:
-                self._validate_and_localize(environment, applied_index, real_path)
-            finally:
-                environment.close()
+            with lmdb_file.open_read_only(self._disk.real_path(self._directory)) as environment:
+                _validate(environment, applied_index, real_path)
         except lmdb.Error as error:
             raise lmdb_file.translate_error(error, real_path) from error
-
-    def _validate_and_localize(self, environment: lmdb.Environment, applied_index: int, real_path: str) -> None:
-        """Check the snapshot's format and index, and replace the sender's node-local rows with this node's."""
-        databases = [environment.open_db(lmdb_file.table_name(table), create=False) for table in Table]
-        meta = databases[Table.META]
-        with environment.begin(write=True) as txn:
-            store_format = int.from_bytes(txn.get(STORE_FORMAT_KEY, db=meta) or b"", "big")
-            if store_format != STORE_FORMAT:
-                raise Unsupported(
-                    f"the snapshot has store format {store_format}, but this version supports only format {STORE_FORMAT}. "
-                    "Run the version of tq that wrote it on all nodes"
-                )
-            snapshot_index = unpack_index(txn.get(APPLIED_INDEX, db=meta))
-            if snapshot_index != applied_index:
-                raise lmdb_file.build_corruption_error(
-                    real_path, f"the snapshot is at log index {snapshot_index}, expected {applied_index}"
-                )
-            cursor = txn.cursor(meta)
-            has_row = cursor.set_range(LOCAL_PREFIX)
-            while has_row and bytes(cursor.key()).startswith(LOCAL_PREFIX):
-                has_row = cursor.delete()
-            for key, value in self._local_rows:
-                txn.put(key, value, db=meta)
 
     def drop(self) -> None:
         """Close and delete the staging file and its directory."""
@@ -102,22 +78,47 @@ class LmdbIntake:
         if self._disk.exists(self._directory):
             self._disk.remove(self._directory)
 
-    def move_into(self, directory: str) -> None:
-        """Make the received snapshot the data file of the store in ``directory``, and delete the staging directory.
+    def install(self) -> None:
+        """Rename the staging file over the store's data file, unless that was already done.
 
-        That store must be closed. Its LMDB lock file belongs to the old data file, so it is deleted first. Raises
-        OSError.
+        An open store keeps using the old file. Its LMDB lock file belongs to that file, so it is deleted first.
         """
-        disk = self._disk
-        lock = f"{directory}/{lmdb_file.LOCK_NAME}"
-        if disk.exists(lock):
-            disk.remove(lock)
-        disk.rename(self._path, f"{directory}/{lmdb_file.FILE_NAME}")
-        disk.sync_directory(directory)
-        self.drop()
+        if self._is_installed:
+            return
+        disk, directory = self._disk, self._store_directory
+        lock, path = f"{directory}/{lmdb_file.LOCK_NAME}", f"{directory}/{lmdb_file.FILE_NAME}"
+        try:
+            if disk.exists(lock):
+                disk.remove(lock)
+            disk.rename(self._path, path)
+            disk.sync_directory(directory)
+            self.drop()
+        except OSError as error:
+            raise StorageFailed(f"cannot replace the store {disk.real_path(path)}: {error.strerror}") from error
+        self._is_installed = True
 
     def _create(self) -> RealFile:
         """Create an empty staging file, and return it open."""
+        self._create_directory()
+        return self._disk.open(self._path, create=True)
+
+    def _create_directory(self) -> None:
         self.drop()  # remove the leftovers of an interrupted intake
         self._disk.make_directory(self._directory)
-        return self._disk.open(self._path, create=True)
+
+
+def _validate(environment: lmdb.Environment, applied_index: int, real_path: str) -> None:
+    """Check the snapshot's tables, format and index."""
+    databases = [environment.open_db(lmdb_file.table_name(table), create=False) for table in Table]
+    with environment.begin(db=databases[Table.META]) as txn:
+        store_format = int.from_bytes(txn.get(STORE_FORMAT_KEY) or b"", "big")
+        snapshot_index = unpack_index(txn.get(APPLIED_INDEX))
+    if store_format != STORE_FORMAT:
+        raise Unsupported(
+            f"the snapshot has store format {store_format}, but this version supports only format {STORE_FORMAT}. "
+            "Run the version of tq that wrote it on all nodes"
+        )
+    if snapshot_index != applied_index:
+        raise lmdb_file.build_corruption_error(
+            real_path, f"the snapshot is at log index {snapshot_index}, expected {applied_index}"
+        )

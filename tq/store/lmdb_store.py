@@ -11,8 +11,9 @@ handles what LMDB does not:
   file when a commit frees its own last pages. Each checkpoint therefore extends the file. A file that is short at
   startup, because of a power loss or lost data, is verified page by page before it is extended.
 - The memory map must be large enough, and can grow only while no transaction is open. It costs only address space. It
-  grows in ``grow``, and at a checkpoint when less than ``MAP_HEADROOM_BYTES`` is left.
-- A snapshot from another node is written to a separate directory, synced, validated, and renamed over the closed
+  grows in ``grow``, and at a checkpoint when less than ``MAP_HEADROOM_BYTES`` is left. Growth aborts copies, so a
+  broker's map also covers the disk's free space, as far as the address space allows.
+- A snapshot from another node is staged in a separate directory, synced, validated, and renamed over the
   store's file. The lock file is removed first, because its reader table describes the old file.
 - Any call can encounter a corrupt page, which raises DataDamaged. Any other write error means that the disk is full or
   broken, and raises StorageFailed. Both close the store and are never retried.
@@ -32,6 +33,7 @@ Rejected alternatives:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from operator import itemgetter
 from typing import Any, Final, NoReturn
 
@@ -40,14 +42,11 @@ import lmdb
 from tq import limits
 from tq.errors import Backpressure, DataDamaged, StorageFailed, Unsupported
 from tq.store import lmdb_copy, lmdb_file, lmdb_sync
-from tq.store.keys import prefix_end
 from tq.store.lmdb_copy import LmdbCopy
 from tq.store.lmdb_intake import LmdbIntake
 from tq.store.lmdb_sync import CommitSync
 from tq.store.store import (
     APPLIED_INDEX,
-    LOCAL_PREFIX,
-    LOCAL_ROWS_MAX,
     READERS_MAX,
     STORE_FORMAT,
     STORE_FORMAT_KEY,
@@ -234,12 +233,13 @@ class LmdbStore:
     This implements ``Store``. Create it with ``open``, after locking the data directory.
     """
 
-    def __init__(self, disk: RealDisk, directory: str, clock: Clock, map_bytes: int) -> None:
+    def __init__(self, disk: RealDisk, directory: str, clock: Clock, map_bytes: int, maps_free_space: bool) -> None:
         self._disk = disk
         self._directory = directory
         self._path = disk.real_path(f"{directory}/{lmdb_file.FILE_NAME}")
         self._clock = clock
         self._map_bytes = map_bytes  # The configured size of the memory map.
+        self._maps_free_space = maps_free_space
         self._closed = False
         self._failure: str | None = None  # Why the store rejects all operations, once it has failed.
         self._is_map_full = False  # LMDB rejects all use of the transaction once the memory map is full.
@@ -263,10 +263,12 @@ class LmdbStore:
         *,
         map_bytes: int = limits.MAP_BYTES_INITIAL,
         needs_copy_support: bool = False,
+        maps_free_space: bool = False,
     ) -> LmdbStore:
         """Open or create the store in ``directory``, which is relative to the data directory.
 
-        ``needs_copy_support`` means that other nodes may need a snapshot of this store.
+        ``needs_copy_support`` means that other nodes may need a snapshot of this store. ``maps_free_space`` makes the
+        memory map so large that the disk fills up first.
 
         Raises:
             DataDamaged: the file is corrupt or is not a store.
@@ -275,13 +277,13 @@ class LmdbStore:
         """
         if needs_copy_support:
             lmdb_copy.check_build()
-        return LmdbStore(disk, directory, clock, map_bytes)
+        return LmdbStore(disk, directory, clock, map_bytes, maps_free_space)
 
-    def _open(self) -> None:
+    def _open(self, *, is_durable: bool = False) -> None:
         """Open the database, creating it if necessary, validate it, and begin the write transaction.
 
-        The file and its directory are synced first, because the previous process may have died before its own sync. On
-        an error, everything is closed again.
+        Unless ``is_durable``, the file and its directory are synced first, because the previous process may have died
+        before its own sync. On an error, everything is closed again.
         """
         disk, directory, path = self._disk, self._directory, self._path
         file: RealFile | None = None
@@ -289,14 +291,15 @@ class LmdbStore:
         try:
             if not disk.exists(directory):
                 lmdb_file.create_store(disk, directory, self._map_bytes)
-            disk.sync_directory()
             file = lmdb_file.open_file(disk, f"{directory}/{lmdb_file.FILE_NAME}")
-            lmdb_sync.revert_unsynced_commit(disk, directory, file, *lmdb_file.read_headers(file, path))
-            # LMDB maps the file into memory. If the file were shorter than its header declares, a read could cause
-            # SIGBUS.
-            lmdb_file.extend_file(file, path)
-            file.sync()
-            lmdb_sync.forget_synced_header(disk, directory)
+            if not is_durable:
+                disk.sync_directory()
+                lmdb_sync.revert_unsynced_commit(disk, directory, file, *lmdb_file.read_headers(file, path))
+                # LMDB maps the file into memory. If the file were shorter than its header declares, a read could cause
+                # SIGBUS.
+                lmdb_file.extend_file(file, path)
+                file.sync()
+                lmdb_sync.forget_synced_header(disk, directory)
             self._has_synced_header = False
             environment = lmdb_file.open_environment(disk.real_path(directory), self._map_bytes, sync=False)
             lmdb_file.check_header_layout(file, path, environment)
@@ -346,12 +349,11 @@ class LmdbStore:
             self.end_checkpoint()
 
     def begin_checkpoint(self, applied_index: int) -> Callable[[], None] | None:
-        """Commit all changes and return the sync job. Copies that have exceeded their time limit are aborted first."""
+        """Commit all changes and return the sync job."""
         if applied_index < self._index:
             raise AssertionError(f"the applied index decreased from {self._index} to {applied_index}")
         assert self._sync is None, "another checkpoint is in progress"
         self._check_open()
-        self._abort_copies(until_ms=self._clock.monotonic_ms())
         self._clear_stale_readers()
         if applied_index == self._index and not self._txn.dirty_bytes:
             return None
@@ -408,7 +410,7 @@ class LmdbStore:
         """Discard all changes since the last commit. Snapshot copies in progress are aborted."""
         self._check_open()
         # Aborting the write transaction would block until the copies have finished.
-        self._abort_copies(until_ms=None)
+        self._abort_copies()
         self._inner.abort()
         self._begin()
 
@@ -420,15 +422,8 @@ class LmdbStore:
         map_bytes = self._environment.info()["map_size"]
         self._resize(map_bytes + min(map_bytes, MAP_GROWTH_BYTES_MAX))
 
-    def copy(self, limit_ms: int) -> LmdbCopy:
-        """Start a copy of the last commit, for a snapshot or a backup. The caller reads and closes it.
-
-        The copy holds a read transaction, which keeps LMDB from reusing pages. The first checkpoint after ``limit_ms``
-        therefore aborts it. Raises Backpressure if too many copies are open.
-        """
-        txn = self._begin_reading()
-        deadline_ms = self._clock.monotonic_ms() + limit_ms
-        copy = LmdbCopy(self._environment, txn, self._index, deadline_ms, self._path, self.fail, self._forget_copy)
+    def copy(self) -> LmdbCopy:
+        copy = LmdbCopy(self._environment, self._begin_reading(), self._index, self._path, self.fail, self._forget_copy)
         self._open_copies.append(copy)
         return copy
 
@@ -452,31 +447,27 @@ class LmdbStore:
             self._open_copies.remove(copy)
 
     def intake(self) -> LmdbIntake:
-        """Return the object that receives a snapshot into a staging file, which will later replace this store.
-
-        A few rows of the store describe this node itself and are not replicated. They are read now, to be added to the
-        snapshot.
-        """
         self._check_open()
-        local_rows = self._txn.scan(Table.META, LOCAL_PREFIX, prefix_end(LOCAL_PREFIX), LOCAL_ROWS_MAX)
-        return LmdbIntake(self._disk, self._directory + lmdb_file.INTAKE_SUFFIX, self._map_bytes, local_rows)
+        return LmdbIntake(self._disk, self._directory)
 
-    def adopt(self, intake: StoreIntake) -> None:
-        """Replace the store's file with the fully received snapshot in ``intake``, and reopen the store.
+    def adopt(self, intake: StoreIntake) -> Callable[[], None]:
+        """Switch to the file of the finished snapshot in ``intake``, and return the job that closes the old file.
 
-        Uncommitted changes are discarded. Copies of the old store that are in progress, for snapshots or backups, are
-        aborted.
+        The old file has no name any more, so closing it frees its space, which takes seconds for a large store.
         """
         assert isinstance(intake, LmdbIntake)
         self._check_open()
         self.end_checkpoint()
-        self.close()
-        try:
-            intake.move_into(self._directory)
-        except OSError as error:
-            raise StorageFailed(f"cannot replace the store {self._path} with the snapshot: {error.strerror}") from error
-        self._closed = False
-        self._open()
+        self._abort_copies()
+        self._inner.abort()
+        self._closed = True  # stays set if the replacement fails
+        with ExitStack() as old_store:
+            old_store.callback(self._file.close)
+            old_store.callback(self._environment.close)
+            intake.install()
+            self._closed = False
+            self._open(is_durable=True)
+            return old_store.pop_all().close
 
     def statistics(self) -> StoreStatistics:
         """Return the store's sizes, row counts and checkpoint timings.
@@ -521,7 +512,7 @@ class LmdbStore:
         except OSError as error:
             raise StorageFailed(f"cannot close the store {self._path}: {error.strerror}") from error
         finally:
-            self._abort_copies(until_ms=None)
+            self._abort_copies()
             self._inner.abort()
             self._environment.close()
             self._file.close()
@@ -584,16 +575,29 @@ class LmdbStore:
             raise self._record_failure(
                 StorageFailed(f"cannot extend the store {self._path} to {required_bytes} bytes: {error.strerror}")
             ) from error
+        if self._maps_free_space and not self._open_copies:
+            self._map_free_space(required_bytes, info["map_size"] - required_bytes)
         while (
             self._environment.info()["map_size"] - required_bytes < limits.MAP_HEADROOM_BYTES and not self._open_copies
         ):
             self.grow()
 
+    def _map_free_space(self, required_bytes: int, headroom_bytes: int) -> None:
+        """Enlarge the memory map if the file could outgrow it before the disk is full."""
+        wanted_bytes = 2 * self._disk.free_bytes()  # The excess makes this rare.
+        while wanted_bytes > 2 * headroom_bytes + limits.MAP_HEADROOM_BYTES:
+            map_bytes = (required_bytes + wanted_bytes) // limits.MIB * limits.MIB
+            # Leave address space for the heap, and for the second map that exists while a snapshot is adopted.
+            if lmdb_file.has_address_space(4 * map_bytes):
+                self._resize(map_bytes)
+                return
+            wanted_bytes //= 2
+
     def _resize(self, map_bytes: int) -> None:
         """Set the size of the memory map. LMDB allows that only with no open transaction, so all of them are aborted
         first.
         """
-        self._abort_copies(until_ms=None)
+        self._abort_copies()
         self._inner.abort()
         try:
             self._environment.set_mapsize(map_bytes)
@@ -603,13 +607,10 @@ class LmdbStore:
             ) from error
         self._begin()
 
-    def _abort_copies(self, until_ms: int | None) -> None:
-        """Abort the copies whose deadline is at or before ``until_ms``, or all copies if it is None."""
-        for copy in list(self._open_copies):
-            if until_ms is None or copy.deadline_ms <= until_ms:
-                self._open_copies.remove(copy)
-                self._aborted_copy_count += 1
-                copy.abort()
+    def _abort_copies(self) -> None:
+        while self._open_copies:
+            self._aborted_copy_count += 1
+            self._open_copies.pop().abort()
 
     def _clear_stale_readers(self) -> None:
         """Periodically release the reader slots of killed processes, which would otherwise prevent pages from being

@@ -16,12 +16,9 @@ from sortedcontainers import SortedList
 
 from tq.errors import Backpressure, DataDamaged, StorageFailed
 from tq.store.digest import state_rows
-from tq.store.keys import prefix_end
 from tq.store.store import (
     APPLIED_INDEX,
     KEY_BYTES_MAX,
-    LOCAL_PREFIX,
-    LOCAL_ROWS_MAX,
     READERS_MAX,
     STORE_FORMAT,
     STORE_FORMAT_KEY,
@@ -35,7 +32,6 @@ from tq.store.store import (
 )
 from tq.store.tables import Table
 from tq.store.txn import Pair
-from tq.system import Clock
 
 ROW_OVERHEAD_BYTES = 32
 _CHECKSUM_BYTES = 16
@@ -256,11 +252,8 @@ class MemoryTxn(_MemoryReads):
 class MemoryCopy:
     """A byte stream of an in-memory store's last checkpoint: a checksum, the log index and all replicated rows."""
 
-    def __init__(
-        self, tables: list[_Rows], applied_index: int, deadline_ms: int | None, on_close: Callable[[MemoryCopy], None]
-    ) -> None:
+    def __init__(self, tables: list[_Rows], applied_index: int, on_close: Callable[[MemoryCopy], None]) -> None:
         self.applied_index = applied_index
-        self.deadline_ms = deadline_ms  # The monotonic time at which the store aborts the copy, or None for never.
         self.is_aborted = False
         self._txn = _MemoryReads(tables)
         self._on_close = on_close  # Removes the copy from the store's list of open copies.
@@ -273,6 +266,9 @@ class MemoryCopy:
         if self._chunks is None:
             self._chunks = self._serialize()
         return self._chunks.pop() if self._chunks else b""
+
+    def rewind(self) -> None:
+        self._chunks = None
 
     def _serialize(self) -> list[bytes]:
         """Return the chunks of the copy in reverse order, for ``read`` to pop."""
@@ -293,17 +289,18 @@ class MemoryCopy:
 class MemoryIntake:
     """The buffer for an incoming snapshot, which implements ``StoreIntake`` for the in-memory store."""
 
-    def __init__(self, local_rows: list[Pair]) -> None:
+    def __init__(self) -> None:
         self._chunks: list[bytes] = []
-        # Rows that belong to this node and are not replicated. They are added to the snapshot.
-        self._local_rows = local_rows
         self.state: MemoryStore | None = None  # The store built from the snapshot, once ``finish`` has run.
+
+    def link(self, path: str) -> bool:
+        return False
 
     def write(self, data: bytes) -> None:
         self._chunks.append(data)
 
     def finish(self, applied_index: int) -> None:
-        """Verify the received snapshot, and load it into a new store, ``state``, together with this node's own rows.
+        """Verify the received snapshot, and load it into a new store, ``state``.
 
         The snapshot is a checksum, the 8-byte log index, and the rows. Raises DataDamaged if the checksum is wrong or
         the index is not ``applied_index``.
@@ -319,9 +316,11 @@ class MemoryIntake:
             key_end = position + _ROW.size + key_bytes
             state.txn.put(Table(table), body[position + _ROW.size : key_end], body[key_end : key_end + value_bytes])
             position = key_end + value_bytes
-        state.txn.put_many(Table.META, self._local_rows)
         state.checkpoint(applied_index)
         self.state = state
+
+    def install(self) -> None:
+        """Do nothing, because ``adopt`` is both instant and durable."""
 
     def drop(self) -> None:
         self._chunks.clear()
@@ -334,14 +333,12 @@ class MemoryStore:
     Args:
         crash_point: called just before and just after a checkpoint becomes durable, so that it can simulate a power
             loss. A simulated disk's ``step`` method fits.
-        clock: enforces the time limit of copies. Without it, they never expire.
     """
 
-    def __init__(self, crash_point: Callable[[], None] | None = None, clock: Clock | None = None) -> None:
+    def __init__(self, crash_point: Callable[[], None] | None = None) -> None:
         self._tables = [_Rows() for _ in Table]
         self._txn = MemoryTxn(self._tables)
         self._crash_point = crash_point  # Called before and after a checkpoint, where a test may simulate a power loss.
-        self._clock = clock  # Enforces the time limit of copies. Without a clock, they never expire.
         self._checkpointed_index = self._committed_index = 0
         self._unsynced_undo: list[dict[bytes, bytes | None]] | None = None  # The undo logs of an unsynced commit.
         self._checkpoints = 0
@@ -389,7 +386,6 @@ class MemoryStore:
             raise AssertionError(f"the applied index decreased from {self._committed_index} to {applied_index}")
         assert self._unsynced_undo is None, "another checkpoint is in progress"
         self._check_open()
-        self._abort_expired_copies()
         if applied_index == self._committed_index and not self._txn.dirty_bytes:
             return None
         self._txn.put(Table.META, APPLIED_INDEX, pack_index(applied_index))
@@ -437,22 +433,15 @@ class MemoryStore:
         self._txn.puts_until_full = None
         self._abort_all_copies()
 
-    def copy(self, limit_ms: int) -> MemoryCopy:
-        """Start a copy of the last commit, for a snapshot or a backup. The caller reads and closes it.
-
-        If the store has a clock, the first checkpoint after ``limit_ms`` aborts the copy. Raises Backpressure if too
-        many copies are open.
-        """
+    def copy(self) -> MemoryCopy:
         self._check_open()
         if len(self._open_copies) >= READERS_MAX:
             raise Backpressure(
                 f"{READERS_MAX} snapshots or backups are already being copied. Retry later", retry_after=1
             )
-        deadline_ms = None if self._clock is None else self._clock.monotonic_ms() + limit_ms
         copy = MemoryCopy(
             [_Rows(rows.copy_checkpoint()) for rows in self._tables],
             self._committed_index,
-            deadline_ms,
             self._forget_copy,
         )
         self._open_copies.append(copy)
@@ -464,13 +453,10 @@ class MemoryStore:
             self._open_copies.remove(copy)
 
     def intake(self) -> MemoryIntake:
-        """Create the buffer for a snapshot that will replace this store. Rows that belong to this node are carried
-        over.
-        """
         self._check_open()
-        return MemoryIntake(self._txn.scan(Table.META, LOCAL_PREFIX, prefix_end(LOCAL_PREFIX), LOCAL_ROWS_MAX))
+        return MemoryIntake()
 
-    def adopt(self, intake: StoreIntake) -> None:
+    def adopt(self, intake: StoreIntake) -> Callable[[], None]:
         """Replace the store's state with the fully received snapshot in ``intake``. Tests can crash just before or
         after.
         """
@@ -484,9 +470,9 @@ class MemoryStore:
         self._tables[:] = intake.state.tables
         self._checkpointed_index = self._committed_index = intake.state.checkpointed_index
         self._commit()
-        intake.drop()
         if self._crash_point is not None:
             self._crash_point()
+        return intake.drop
 
     def _abort_all_copies(self) -> None:
         """Abort all snapshot copies in progress, so that their next read raises CopyAborted."""
@@ -494,17 +480,6 @@ class MemoryStore:
             copy.is_aborted = True
         self._aborted_copy_count += len(self._open_copies)
         self._open_copies.clear()
-
-    def _abort_expired_copies(self) -> None:
-        """Abort the snapshot copies that have exceeded their time limit."""
-        if self._clock is None or not self._open_copies:
-            return
-        now_ms = self._clock.monotonic_ms()
-        for copy in list(self._open_copies):
-            if copy.deadline_ms is not None and copy.deadline_ms <= now_ms:
-                copy.is_aborted = True
-                self._aborted_copy_count += 1
-                self._open_copies.remove(copy)
 
     def statistics(self) -> StoreStatistics:
         """Return the same statistics as the LMDB store.

@@ -13,8 +13,8 @@ run on another thread. Only one checkpoint is in progress at a time.
 - All calls come from one thread, except where a copy or an intake states otherwise.
 - After ``StoreFull``, the transaction is unusable. The caller must call ``rollback()`` and ``grow()``, and then reapply
   the entries after ``committed_index``. ``StorageFailed`` and ``DataDamaged`` close the store permanently.
-- A copy contains the last commit. It prevents pages from being reused, so it has a time limit. Growth or a rollback
-  can abort it earlier. Its ``read`` then raises ``CopyAborted``, and the caller starts another copy.
+- A copy contains the last commit. While it is open, the store cannot reuse the pages that it frees, so the caller must
+  watch the free disk space. Growth or a rollback aborts it, and its ``read`` then raises ``CopyAborted``.
 """
 
 from __future__ import annotations
@@ -30,10 +30,6 @@ from tq.store.txn import Txn
 APPLIED_INDEX: Final = b"applied_index"  # META: the last entry in the checkpoint, 8 bytes, big-endian
 STORE_FORMAT_KEY: Final = b"store.format"  # META: STORE_FORMAT, 4 bytes, big-endian
 STORE_FORMAT: Final = 1
-LOCAL_PREFIX: Final = (
-    b"local."  # META: node-local keys, which the digest excludes and a snapshot installation preserves
-)
-LOCAL_ROWS_MAX: Final = 1_000
 KEY_BYTES_MAX: Final = 511  # LMDB's limit
 READERS_MAX: Final = 32
 
@@ -43,7 +39,7 @@ class StoreFull(Exception):
 
 
 class CopyAborted(Exception):
-    """A copy exceeded its time limit, or the store had to grow, roll back or close. Start another copy."""
+    """The store had to grow, roll back or close during a copy. Start another copy."""
 
 
 class CopyFailed(Exception):
@@ -59,7 +55,7 @@ class BadKey(ValueError):
 
 @frozen
 class StoreStatistics:
-    """The store's sizes and counters. ``file_bytes`` never shrinks, but unused pages are reused."""
+    """The store's sizes and counters. ``file_bytes`` includes unused pages, which are reused later."""
 
     map_bytes: int
     file_bytes: int
@@ -89,13 +85,28 @@ class StoreCopy(Protocol):
         """
         ...
 
+    def rewind(self) -> None:
+        """Make ``read`` return the same bytes again from the start. Call this on the thread that reads.
+
+        This can wait for the disk. Afterwards, ``close`` does not.
+        """
+        ...
+
     def close(self) -> None:
         """End the copy, interrupting any blocked ``read``. Call this on the store's thread. It may be called twice."""
         ...
 
 
 class StoreIntake(Protocol):
-    """The staging area for an incoming snapshot. One thread other than the store's may write and finish it."""
+    """The staging area for an incoming snapshot. One thread other than the store's may use it."""
+
+    def link(self, path: str) -> bool:
+        """Use the file ``path`` in the data directory as the whole snapshot, without copying it. Raises OSError.
+
+        Return False if that is not possible, and the caller must ``write`` the snapshot. Otherwise, the file becomes
+        the store's own file, and changes with the store after ``adopt``.
+        """
+        ...
 
     def write(self, data: bytes) -> None:
         """Append the next bytes of the snapshot. Raises OSError."""
@@ -105,6 +116,13 @@ class StoreIntake(Protocol):
         """Make the complete snapshot durable, and check that it holds the state at ``applied_index``.
 
         Raises DataDamaged, Unsupported (for another store format), StorageFailed or OSError.
+        """
+        ...
+
+    def install(self) -> None:
+        """Durably make the finished snapshot the state that the store has after a restart. Raises StorageFailed.
+
+        The store must not be changed between this call and ``adopt``. It keeps serving its old state until then.
         """
         ...
 
@@ -175,11 +193,10 @@ class Store(Protocol):
         """Enlarge the memory map. Call this after ``rollback`` and before the next change."""
         ...
 
-    def copy(self, limit_ms: int) -> StoreCopy:
+    def copy(self) -> StoreCopy:
         """Start a copy of the last commit, for a snapshot or a backup. The caller reads the copy and must close it.
 
-        The store may abort a copy that takes longer than ``limit_ms``. Raises Backpressure if ``READERS_MAX`` copies
-        are already open.
+        Raises Backpressure if ``READERS_MAX`` copies are already open.
         """
         ...
 
@@ -187,11 +204,13 @@ class Store(Protocol):
         """Create a staging area for a snapshot that will replace this store's state."""
         ...
 
-    def adopt(self, intake: StoreIntake) -> None:
-        """Atomically and durably replace the state with the fully received snapshot in ``intake``. Raises
-        StorageFailed.
+    def adopt(self, intake: StoreIntake) -> Callable[[], None]:
+        """Atomically and durably replace the state with the finished snapshot in ``intake``. Raises StorageFailed.
 
-        Running copies are aborted, ``txn`` remains the same object, and node-local rows (``LOCAL_PREFIX``) are kept.
+        This does not wait for the disk if ``intake.install`` was called and no checkpoint is in progress. Running
+        copies are aborted, and ``txn`` remains the same object.
+
+        Return a job that frees the old state, which can be slow. The caller must run it, on any thread.
         """
         ...
 

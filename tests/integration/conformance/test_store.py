@@ -38,7 +38,7 @@ def new_store(request: pytest.FixtureRequest, tmp_path: Path, clock: VirtualCloc
 
     def new() -> Store:
         if request.param == "memory":
-            store: Store = MemoryStore(clock=clock)
+            store: Store = MemoryStore()
         else:
             store = LmdbStore.open(RealDisk(str(tmp_path / str(len(stores)))), "store", clock)
         stores.append(store)
@@ -242,7 +242,7 @@ def test_dirty_bytes_rise_with_changes_and_fall_at_checkpoints(store: Store) -> 
 def test_grow_keeps_rows_and_aborts_copies(store: Store) -> None:
     fill(store, TASKS, b"a")
     store.checkpoint(1)
-    copy = store.copy(1_000)
+    copy = store.copy()
     store.grow()
     with pytest.raises(CopyAborted):
         copy.read()
@@ -275,7 +275,7 @@ def test_close_is_idempotent(store: Store) -> None:
 def test_closed_store_rejects_operations(store: Store) -> None:
     store.checkpoint(1)
     store.close()
-    calls = (lambda: store.checkpoint(2), store.rollback, store.grow, store.statistics, lambda: store.copy(1_000))
+    calls = (lambda: store.checkpoint(2), store.rollback, store.grow, store.statistics, lambda: store.copy())
     for call in calls:
         with pytest.raises(StorageFailed, match="closed"):
             call()
@@ -289,7 +289,6 @@ def test_digest_covers_replicated_state_only(new_store: StoreFactory) -> None:
         for change in changes:
             store.txn.put(*change)
         digest = state_digest(store.txn)
-        store.txn.put(META, b"local.name", b"n1")
         store.checkpoint(77)
         assert state_digest(store.txn) == digest
         digests.add(digest)
@@ -390,7 +389,7 @@ def test_lmdb_store_matches_sorted_dict(steps: list[tuple[object, ...]]) -> None
 
 
 def read_snapshot(store: Store) -> list[bytes]:
-    copy = store.copy(60_000)
+    copy = store.copy()
     try:
         return list(iter(copy.read, b""))
     finally:
@@ -402,7 +401,7 @@ def install_snapshot(store: Store, pieces: list[bytes], index: int) -> None:
     for piece in pieces:
         intake.write(piece)
     intake.finish(index)
-    store.adopt(intake)
+    store.adopt(intake)()
 
 
 def test_copy_contains_checkpoint_despite_later_writes(new_store: StoreFactory) -> None:
@@ -411,7 +410,7 @@ def test_copy_contains_checkpoint_despite_later_writes(new_store: StoreFactory) 
         store.txn.put(TASKS, b"%04d" % number, bytes(1000))
     store.checkpoint(7)
     digest = state_digest(store.txn)
-    copy = store.copy(60_000)
+    copy = store.copy()
     store.txn.put(TASKS, b"later", b"1")
     store.checkpoint(8)
     store.txn.put(TASKS, b"open", b"1")
@@ -431,7 +430,7 @@ def test_adopted_state_is_durable_and_writable(new_store: StoreFactory) -> None:
     store.checkpoint(5)
     txn = other.txn
     fill(other, TASKS, b"x")
-    copy = other.copy(60_000)
+    copy = other.copy()
     install_snapshot(other, read_snapshot(store), 5)
     with pytest.raises(CopyAborted):
         copy.read()
@@ -449,15 +448,22 @@ def test_adopted_state_is_durable_and_writable(new_store: StoreFactory) -> None:
     assert state_digest(other.txn) == state_digest(store.txn)
 
 
-def test_node_local_rows_are_not_transferred(new_store: StoreFactory) -> None:
-    store, other = new_store(), new_store()
-    store.txn.put(META, b"local.theirs", b"1")
-    store.txn.put(META, b"local.both", b"theirs")
-    store.checkpoint(5)
-    other.txn.put(META, b"local.both", b"ours")
-    other.checkpoint(1)
-    install_snapshot(other, read_snapshot(store), 5)
-    assert other.txn.scan(META, b"local.", b"local/", 9) == [(b"local.both", b"ours")]
+def test_copy_yields_the_same_bytes_on_every_pass(new_store: StoreFactory) -> None:
+    store = new_store()
+    for number in range(3000):
+        store.txn.put(TASKS, b"%04d" % number, bytes([number % 251]) * (number * 7 % 6000))
+    store.checkpoint(1)
+    copy, twin = store.copy(), store.copy()
+    first = b"".join(iter(copy.read, b""))
+    for index in (2, 3, 4):
+        for number in range(0, 3000, index):
+            store.txn.put(TASKS, b"%04d" % number, b"changed %d" % index)
+        store.checkpoint(index)
+        copy.rewind()
+        copy.read()
+    copy.rewind()
+    assert b"".join(iter(copy.read, b"")) == first
+    assert b"".join(iter(twin.read, b"")) == first
 
 
 def test_intake_rejects_wrong_index_and_corrupt_data(new_store: StoreFactory) -> None:
@@ -481,25 +487,22 @@ def test_intake_rejects_wrong_index_and_corrupt_data(new_store: StoreFactory) ->
     assert other.checkpointed_index == 5
 
 
-def test_copy_aborts_after_timeout_or_close(new_store: StoreFactory, clock: VirtualClock) -> None:
+def test_copy_has_no_time_limit(new_store: StoreFactory, clock: VirtualClock) -> None:
     store = new_store()
     for number in range(3000):
         store.txn.put(TASKS, b"%04d" % number, bytes(1000))
     store.checkpoint(1)
-    copy, closed = store.copy(1_000), store.copy(1_000)
+    copy, closed = store.copy(), store.copy()
     assert copy.read() != b""
     assert store.statistics().readers == 2
     closed.close()
     closed.close()
-    clock.advance_ms(1_000)
+    clock.advance_ms(7 * 86_400_000)
     store.checkpoint(2)
-    for reader in (copy, closed):
-        with pytest.raises(CopyAborted):
-            reader.read()
-        reader.close()
-    assert (store.statistics().readers, store.statistics().readers_ended) == (0, 1)
-    copy = store.copy(1_000)
-    copy.read()
+    with pytest.raises(CopyAborted):
+        closed.read()
+    assert copy.read() != b""
+    assert (store.statistics().readers, store.statistics().readers_ended) == (1, 0)
     store.grow()
     with pytest.raises(CopyAborted):
         copy.read()
@@ -507,9 +510,9 @@ def test_copy_aborts_after_timeout_or_close(new_store: StoreFactory, clock: Virt
 
 def test_number_of_copies_is_limited(new_store: StoreFactory) -> None:
     store = new_store()
-    copies = [store.copy(1_000) for _ in range(READERS_MAX)]
+    copies = [store.copy() for _ in range(READERS_MAX)]
     with pytest.raises(Backpressure):
-        store.copy(1_000)
+        store.copy()
     for copy in copies:
         copy.close()
-    store.copy(1_000).close()
+    store.copy().close()

@@ -21,7 +21,7 @@ from tq.raft.commit_queue import Entry
 from tq.raft.log.sync import InlineSync, SyncStrategy
 from tq.raft.log.voter_lists import MemberRecord, MembershipList, MemberState
 from tq.raft.node import Node
-from tq.raft.snapshots import SnapshotId, new_digest, open_pending_snapshot
+from tq.raft.snapshots import SnapshotId, find_pending_id, new_digest, read_verified
 from tq.sim.checkers.raft_committed import CommitChecker
 from tq.sim.checkers.raft_leaders import ElectionChecker
 from tq.sim.checkers.raft_logs import LogMatchingChecker
@@ -54,8 +54,11 @@ class StateSource:
         digest.update(self._data)
         self.id = SnapshotId(applied[-1].index, applied[-1].term, len(self._data), digest.digest())
 
-    def read(self, offset: int, count: int) -> bytes:
+    def read(self, receiver: object, offset: int, count: int) -> bytes:
         return self._data[offset : offset + count]
+
+    def keep(self, receiver: object) -> None:
+        pass
 
 
 def decode_state(data: bytes) -> list[Entry]:
@@ -187,9 +190,9 @@ class SimGroup(EventLoop):
         member.start_count += 1
         member.applied = member.applied[: member.checkpointed]
         member.mailbox = []
-        pending = open_pending_snapshot(member.disk)
-        if pending is not None and member.checkpointed < pending.id.index:
-            member.take_state(decode_state(pending.read(0, pending.id.size)))
+        pending = find_pending_id(member.disk)
+        if pending is not None and member.checkpointed < pending.index:
+            member.take_state(decode_state(b"".join(read_verified(member.disk, pending))))
         member.late = None if member.sync_ms is None else DelayedSync()
         member.sync_due_ms = None
         sync: SyncStrategy = member.late or InlineSync(member.clock)

@@ -60,7 +60,7 @@ class SimHost:
         self.random = SeededRandom(seed)
         self.clock = VirtualClock()
         self.disk = SimDisk()
-        self.store = MemoryStore(self.disk.step, self.clock)
+        self.store = MemoryStore(self.disk.step)
         self.entries: dict[int, tuple[int, bytes]] = {}  # Committed entries: index -> (term, data)
         self.led: list[int] = []  # terms
         self.specs: list[bytes] = []

@@ -497,7 +497,7 @@ def test_removed_node_moves_its_files_and_can_be_added_again(is_founder: bool) -
     cluster_id = host.identity.cluster_id
     cluster.kill(gone)
     rebuild.begin(host.disk, SeededRandom(2), gone, cluster_id)
-    host.store = MemoryStore(host.disk.step, host.clock)
+    host.store = MemoryStore(host.disk.step)
     cluster.start(gone)
     cluster.run_until(lambda: newcomers(cluster) == [gone], 5_000, "it waits")
     cluster.run(2_000)
@@ -517,7 +517,7 @@ def test_member_with_empty_disk_is_added_under_old_name() -> None:
     host = cluster.hosts[lost]
     cluster.kill(lost)
     host.disk = SimDisk()
-    host.store = MemoryStore(host.disk.step, host.clock)
+    host.store = MemoryStore(host.disk.step)
     cluster.start(lost)
     cluster.run(2_000)
     assert ScriptClient(cluster, leader).call(m.ChangeCluster, "plan", {"add": [lost]}).answer["replaced"] == [lost]

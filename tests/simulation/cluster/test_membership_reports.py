@@ -43,7 +43,7 @@ def test_an_empty_directory_is_forgotten_when_its_broker_stops(cluster: SimClust
     cluster.kill(name)
     good = host.disk, host.store
     host.disk = SimDisk()
-    host.store = MemoryStore(host.disk.step, host.clock)
+    host.store = MemoryStore(host.disk.step)
     cluster.start(name)
     for _ in range(3 * EXPIRY_MS // 500):
         cluster.run(500)

@@ -16,7 +16,7 @@ from tests.simulation.cluster.three_brokers import STEP_MS, Brokers
 from tests.unit.broker.snapshot_rig import HeldRunner
 from tq import limits
 from tq.protocol import messages as m
-from tq.raft.snapshots import DIRECTORY, open_pending_snapshot
+from tq.raft.snapshots import DIRECTORY, find_pending_id
 from tq.sim.disk import PowerLoss
 from tq.sim.random import SeededRandom
 from tq.statemachine.views import queries
@@ -61,8 +61,8 @@ def check(brokers: Brokers) -> None:
     store = brokers["n1"].store
     assert all(queries.get_task(store.txn, id, 0)["state"] == "pending" for id in brokers.ids)
     for member in brokers.members.values():
-        assert open_pending_snapshot(member.disk) is None
-        assert [name for name in member.disk.list(DIRECTORY) if not name.endswith((".copy", ".part"))] == []
+        assert find_pending_id(member.disk) is None
+        assert [name for name in member.disk.list(DIRECTORY) if not name.endswith(".part")] == []
 
 
 def installed(brokers: Brokers, name: str) -> int:
@@ -94,8 +94,8 @@ def test_lagging_member_receives_snapshot(late: bool) -> None:
     check(brokers)
     statistics = leader.broker.replica.snapshots.statistics()
     assert (statistics["made"], statistics["given_up"]) == (1, 0)
-    assert any(name.endswith(".copy") for name in leader.disk.list(DIRECTORY))
-    brokers.run_until(lambda: leader.disk.list(DIRECTORY) == [], "nobody needs it any more", within_ms=40_000)
+    assert leader.disk.list(DIRECTORY) == [], "the sender needs no disk space"
+    brokers.run_until(lambda: leader.store.statistics().readers == 0, "nobody needs it any more", within_ms=40_000)
     check(brokers)
 
 
@@ -108,7 +108,7 @@ def test_power_loss_during_receipt_and_installation(late: bool) -> None:
     steps = brokers[behind].disk.steps - before
     assert steps > 25
     met: set[str] = set()
-    for step in range(1, steps) if LONG else range(1, steps, 2):
+    for step in range(1, steps) if LONG else [*range(1, steps - 12, 2), *range(steps - 12, steps + 1)]:
         for loss in range(LOSSES):
             brokers, behind = with_one_behind(2, late=late)
             brokers.random = SeededRandom(1000 * step + loss)
@@ -132,12 +132,12 @@ def on_loss(brokers: Brokers, name: str, met: set[str]) -> None:
     def noting(lost: str) -> None:
         lose(lost)
         if lost == name:
-            pending = open_pending_snapshot(member.disk)
+            pending = find_pending_id(member.disk)
             if pending is not None:
                 logs = member.disk.list("raft")
-                is_new = [log for log in logs if log.endswith(".seg")] == [f"{pending.id.index:020d}.seg"]
+                is_new = [log for log in logs if log.endswith(".seg")] == [f"{pending.index:020d}.seg"]
                 met.add(f"whole, log {'new' if is_new else 'old'}")
-                if member.store.checkpointed_index == pending.id.index:
+                if member.store.checkpointed_index >= pending.index:
                     met.add("whole, store new")
             elif any(part.endswith(".part") for part in member.disk.list(DIRECTORY)):
                 met.add("part")
@@ -208,16 +208,12 @@ def test_index_waiter_is_served_from_installed_state() -> None:
 
 def holding(brokers: Brokers, name: str) -> list[HeldRunner]:
     """Start a member whose installation is blocked until released. Return once it has received a snapshot."""
-    works: list[HeldRunner] = []
-
-    def new_work() -> HeldRunner:
-        works.append(HeldRunner())
-        works[-1].is_held = True
-        return works[-1]
-
-    brokers.new_work = new_work
     brokers.start(name)
-    node = brokers[name].node
+    node, broker = brokers[name].node, brokers[name].broker
+    assert broker is not None
+    works = [HeldRunner()]
+    works[0].is_held = True
+    broker.replica.snapshots._installer._background = works[0]
     brokers.run_until(lambda: node is not None and node.commit_queue.pending_snapshot is not None, "it is whole")
     return works
 
@@ -249,7 +245,7 @@ def test_second_snapshot_arrives_during_installation() -> None:
     works = holding(brokers, behind)
     first = brokers[behind].node.commit_queue.pending_snapshot  # type: ignore[union-attr]
     assert first is not None
-    brokers.run_until(lambda: works[1].job is not None, "it has begun")
+    brokers.run_until(lambda: works[0].job is not None, "it has begun")
     cut = {(behind, name) for name in brokers.members} | {(name, behind) for name in brokers.members}
     brokers.cut |= cut
     for _ in range(limits.SNAPSHOT_OFFER_HOLD_MS // STEP_MS + 1):

@@ -28,7 +28,7 @@ from tq.store.memory import MemoryStore
 
 def copied(store: MemoryStore) -> tuple[bytes, int]:
     """Return a backup of ``store`` and its log index."""
-    copy = store.copy(1_000)
+    copy = store.copy()
     pieces = []
     while piece := copy.read():
         pieces.append(piece)

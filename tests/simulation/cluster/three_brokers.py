@@ -43,7 +43,7 @@ class Member:
         self.random = random
         self.disk = SimDisk()
         self.clock = VirtualClock()
-        self.store = MemoryStore(self.disk.step, self.clock)
+        self.store = MemoryStore(self.disk.step)
         self.node: Node | None = None
         self.broker: Broker | None = None
         self.sync: InlineSync | DelayedSync = InlineSync(self.clock)

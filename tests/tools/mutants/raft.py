@@ -138,8 +138,8 @@ MUTANTS = (
     mutant("truncation keeps the durable index", ("log/journal.py", "        self.durable_index = min(self.durable_index, index - 1)\n", "")),
     mutant("the journal is never synced", ("log/journal.py", "        segment.file.sync()\n", "")),
     # ---- snapshots ----------------------------------------------------------------------------------------
-    mutant("a snapshot's digest is not verified", ("snapshots.py", 'is_intact = self._digest.digest() == snapshot_id.digest', 'is_intact = True')),
-    mutant("a corrupt snapshot is installed on startup", ("snapshots.py", '        if not source.is_intact():\n', '        if source is None:\n')),
+    mutant("a snapshot's digest is not verified", ("snapshot_incoming.py", 'is_intact = self._digest.digest() == self.id.digest', 'is_intact = True')),
+    mutant("a corrupt snapshot is installed on startup", ("snapshots.py", '    if digest.digest() != snapshot_id.digest:\n', '    if not digest.digest():\n')),
     mutant("an interrupted snapshot installation is not resumed", ("log/recovery.py", 'inspect_log(disk, applied_index, snapshot)', 'inspect_log(disk, applied_index)')),
     mutant("the installation marker is removed before the store has the snapshot", ("commit_queue.py", '        if self.pending_snapshot is not None or is_next_entry_compacted', '        if self.pending_snapshot is not None:\n'
 '            self.on_snapshot_installed()\n'

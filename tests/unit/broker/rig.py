@@ -135,7 +135,7 @@ class BrokerRig:
         self.random = SeededRandom(seed)
         self.clock = VirtualClock()
         self.disk = SimDisk()
-        self.store = MemoryStore(self.disk.step, self.clock)
+        self.store = MemoryStore(self.disk.step)
         self.peers: list[Peer] = []
         self.on_broker: Callable[[Broker], None] = lambda broker: None  # Called before a new broker applies anything.
         self.start()

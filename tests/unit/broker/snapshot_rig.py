@@ -7,7 +7,7 @@ from typing import Any
 
 from tq.broker.core.background import Job
 from tq.raft.commit_queue import PendingSnapshot
-from tq.raft.snapshots import DIRECTORY, SnapshotSource
+from tq.raft.snapshots import DIRECTORY, SnapshotId, SnapshotSource
 from tq.sim.clock import VirtualClock
 from tq.sim.disk import SimDisk
 from tq.store.memory import MemoryStore
@@ -47,6 +47,8 @@ class FakeNode:
         self.base_index = 3
         self.offers: list[SnapshotSource | None] = []
         self.pending_snapshot: PendingSnapshot | None = None
+        self.complete_id: SnapshotId | None = None
+        self.is_busy = False
         self.rejection: str | None = None
         self.progress: tuple[int, int] | None = None
         self.is_disk_low = False
@@ -59,6 +61,12 @@ class FakeNode:
     def offer_snapshot(self, source: SnapshotSource | None) -> None:
         self.offers.append(source)
         self.wants_snapshot = False
+
+    def poll(self) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
 
     def on_snapshot_installed(self) -> None:
         assert self.pending_snapshot is not None
@@ -81,8 +89,9 @@ class SnapshotRig:
         self.node: Any = FakeNode()
         self.disk = SimDisk()
         self.clock = VirtualClock()
-        self.store = MemoryStore(clock=self.clock)
-        self.background = HeldRunner()
+        self.store = MemoryStore()
+        self.runners: list[HeldRunner] = []
+        self.is_held = False
         self.log = FakeLog()
         self.wakes = 0
         self.free_bytes_min = 0
@@ -96,7 +105,15 @@ class SnapshotRig:
         )  # fmt: skip
 
     def new_background(self) -> HeldRunner:
-        return self.background
+        self.runners.append(HeldRunner())
+        self.runners[-1].is_held = self.is_held
+        return self.runners[-1]
+
+    def hold(self, is_held: bool) -> None:
+        """Stop or resume all background jobs, including future ones."""
+        self.is_held = is_held
+        for runner in self.runners:
+            runner.is_held = is_held
 
     def wake(self) -> None:
         self.wakes += 1

@@ -21,7 +21,7 @@ COMMANDS = (
     "dev submit status list complete signal cancel retry purge run-again resolve replay "
     "jobs explain events stream queues cron queue-depth "
     "workers stats history failures cluster-status cluster broker "
-    "worker config certs verify bench backup restore doctor keys audit web outbox"
+    "worker config certs verify bench backup restore compact doctor keys audit web outbox"
 )
 PROGRAM = [sys.executable, "-c", "from tq.cli.main import main; main()"]
 

@@ -8,23 +8,19 @@ import re
 import attrs
 import pytest
 
+from tests.support.snapshot_files import read_pending_snapshot
+from tests.unit.broker.snapshot_rig import HeldRunner
 from tests.unit.raft.rig import open_node
 from tests.unit.raft.scripted_peers import ScriptedPeers, ack, append, reject
 from tq import limits
 from tq.errors import DataDamaged, InternalError
+from tq.raft import snapshot_incoming
 from tq.raft.log.recovery import open_journal
 from tq.raft.log.voter_lists import MembershipList, pack
 from tq.raft.messages import Append, Reject, SnapshotAck, SnapshotPart, Stale, encode
 from tq.raft.pysyncobj_adapter import Role
-from tq.raft.snapshots import (
-    DIRECTORY,
-    FileSource,
-    IncomingSnapshot,
-    SnapshotId,
-    compute_digest,
-    new_digest,
-    open_pending_snapshot,
-)
+from tq.raft.snapshot_incoming import IncomingSnapshot
+from tq.raft.snapshots import DIRECTORY, SnapshotId, new_digest
 from tq.sim.delayed_sync import DelayedSync
 from tq.sim.disk import PowerLoss, SimDisk, SimFile
 from tq.sim.random import SeededRandom
@@ -48,8 +44,18 @@ class Bytes:
         self.data = data
         self.id = id_of(data, index, term)
 
-    def read(self, offset: int, count: int) -> bytes:
+    def read(self, receiver: object, offset: int, count: int) -> bytes | None:
         return self.data[offset : offset + count]
+
+    def keep(self, receiver: object) -> None:
+        pass
+
+
+def finish(incoming: IncomingSnapshot) -> bool:
+    is_received = incoming.is_received
+    if is_received:
+        incoming.publish()
+    return is_received
 
 
 # ---- storing an incoming snapshot -------------------------------------------------------------------------
@@ -72,11 +78,9 @@ def test_chunks_are_accepted_in_order_and_once(disk):
     assert incoming.write_part(id_of(), 300, DATA[300:400]) == 100
     assert incoming.write_part(id_of(), 100, DATA[100:] + b"more") == 100
     assert incoming.write_part(id_of(), 100, DATA[100:]) == len(DATA)
-    assert incoming.finish()
+    assert finish(incoming)
     assert incoming.complete_id == id_of()
-    source = open_pending_snapshot(disk)
-    assert source is not None
-    assert source.read(0, 1 << 20) == DATA
+    assert read_pending_snapshot(disk) == DATA
 
 
 @pytest.fixture
@@ -95,11 +99,10 @@ def test_transfer_resumes_after_power_loss(disk, small_parts, seed):
     offset = incoming.write_part(id_of(), 0, b"")
     assert 1400 <= offset <= 1800
     incoming.write_part(id_of(), offset, DATA[offset:])
-    assert incoming.finish()
+    assert finish(incoming)
 
 
 def test_chunks_share_a_sync(disk, small_parts, monkeypatch):
-    """Each sync blocks the event loop."""
     syncs = []
     sync = SimFile.sync
     monkeypatch.setattr(SimFile, "sync", lambda file: (syncs.append(file.size()), sync(file)))
@@ -110,19 +113,19 @@ def test_chunks_share_a_sync(disk, small_parts, monkeypatch):
 
 
 def test_snapshot_is_rejected_until_there_is_space(disk):
-    """A snapshot needs twice its size, because the store is built from it."""
+    """A snapshot needs its own size, and a tenth more for the log."""
     incoming = IncomingSnapshot(disk)
     assert incoming.write_part(id_of(), 0, DATA[:1000]) == 1000
     assert (incoming.rejection, incoming.progress) == (None, (1000, len(DATA)))
-    disk.fill_after(2 * len(DATA) - 1001)
+    disk.fill_after(len(DATA) + 512 - 1001)
     written = disk.steps
     assert incoming.write_part(id_of(), 1000, DATA[1000:2000]) == 1000
     assert disk.steps == written
-    assert re.findall(r"\d+", str(incoming.rejection)) == ["5120", "9240", "9239"]
-    disk.fill_after(2 * len(DATA) - 1000)
+    assert re.findall(r"\d+", str(incoming.rejection)) == ["5120", "4632", "4631"]
+    disk.fill_after(len(DATA) + 512 - 1000)
     assert incoming.write_part(id_of(), 1000, DATA[1000:]) == len(DATA)
     assert incoming.rejection is None
-    assert incoming.finish()
+    assert finish(incoming)
 
 
 @pytest.mark.parametrize("call", ["write", "sync"])
@@ -140,7 +143,7 @@ def test_full_disk_discards_partial_file(disk, monkeypatch, call):
     assert "disk filled up" in str(incoming.rejection)
     assert (disk.list(DIRECTORY), incoming.progress) == ([], None)
     assert incoming.write_part(id_of(), 0, DATA) == len(DATA)
-    assert incoming.finish()
+    assert finish(incoming)
 
 
 def test_other_disk_errors_are_fatal(disk):
@@ -166,36 +169,36 @@ def test_corrupt_snapshot_is_discarded(disk, small_parts):
     disk.flip_bit(f"{DIRECTORY}/{disk.list(DIRECTORY)[0]}", 17)
     assert incoming.write_part(id_of(), 0, b"") == 600
     incoming.write_part(id_of(), 600, DATA[600:])
-    assert not incoming.finish()
-    assert (incoming.complete_id, disk.list(DIRECTORY), open_pending_snapshot(disk)) == (None, [], None)
+    assert not finish(incoming)
+    assert (incoming.complete_id, disk.list(DIRECTORY), read_pending_snapshot(disk)) == (None, [], None)
     assert incoming.write_part(id_of(), 0, DATA) == len(DATA)
-    assert incoming.finish()
+    assert finish(incoming)
 
 
 def test_corruption_after_completion_is_fatal(disk):
     """H10: unmodified PySyncObj ignores a corrupt dump and can lead with an empty state."""
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA)
-    incoming.finish()
+    finish(incoming)
     disk.flip_bit(incoming.path, 99)
     with pytest.raises(DataDamaged, match="digest"):
-        open_pending_snapshot(disk)
+        read_pending_snapshot(disk)
 
 
 def test_newer_snapshot_can_arrive_during_install(disk):
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA)
-    incoming.finish()
+    finish(incoming)
     later = id_of(DATA[1:], index=90)
     incoming.write_part(later, 0, DATA[1:100])
     incoming.on_installed()
     incoming.write_part(later, 99, DATA[100:])
-    assert incoming.finish()
+    assert finish(incoming)
     assert incoming.complete_id == later
     incoming.write_part(id_of(DATA[2:], index=95), 0, DATA[2:])
-    assert incoming.finish()
+    assert finish(incoming)
     incoming.on_installed()
-    assert (disk.list(DIRECTORY), open_pending_snapshot(disk)) == ([], None)
+    assert (disk.list(DIRECTORY), read_pending_snapshot(disk)) == ([], None)
 
 
 def test_transfer_survives_power_loss_at_any_step(disk):
@@ -208,7 +211,7 @@ def test_transfer_survives_power_loss_at_any_step(disk):
         try:
             incoming.write_part(id_of(), 0, DATA[:3000])
             incoming.write_part(id_of(), 3000, DATA[3000:])
-            incoming.finish()
+            finish(incoming)
             notifications.append("whole")
             incoming.on_installed()
             notifications.append("installed")
@@ -216,26 +219,53 @@ def test_transfer_survives_power_loss_at_any_step(disk):
             pass
         disk.stop_at(None)
         disk.power_loss(chance)
-        source = open_pending_snapshot(disk)
+        source = read_pending_snapshot(disk)
         if notifications == ["whole"] and source is None:
             assert disk.list(DIRECTORY) == [], "the mark went by installed() alone"
         if notifications == ["whole", "installed"]:
             assert source is None
         if source is not None:
-            assert source.read(0, 1 << 20) == DATA
+            assert source == DATA
         elif notifications != ["whole", "installed"]:
             incoming = IncomingSnapshot(disk)
             offset = incoming.write_part(id_of(), 0, b"")
             incoming.write_part(id_of(), offset, DATA[offset:])
-            if not incoming.finish():
+            if not finish(incoming):
                 incoming.write_part(id_of(), 0, DATA)
-                assert incoming.finish()
+                assert finish(incoming)
 
 
-def test_digest_memory_is_bounded_by_chunk_size(disk):
-    file = disk.open("x", create=True)
-    file.append(DATA * 300)
-    assert compute_digest(file, len(DATA) * 300) == id_of(DATA * 300).digest
+def test_slow_disk_pauses_the_transfer_but_not_the_caller(disk, small_parts, monkeypatch):
+    monkeypatch.setattr(snapshot_incoming, "QUEUE_BYTES_MAX", 300)
+    incoming = IncomingSnapshot(disk)
+    incoming.background = runner = HeldRunner()
+    assert incoming.write_part(id_of(), 0, b"") is None, "the offset is unknown until the file is open"
+    assert incoming.write_part(id_of(), 0, b"") == 0
+    runner.is_held, steps = True, disk.steps
+    offsets = [incoming.write_part(id_of(), offset, DATA[offset : offset + 100]) for offset in range(0, 2000, 100)]
+    assert (offsets, disk.steps) == ([100, 200] + [None] * 18, steps)
+    runner.is_held = False
+    assert incoming.write_part(id_of(), 0, b"") == 700, "the queue is limited"
+    incoming.write_part(id_of(), 700, DATA[700:])
+    assert not incoming.is_received
+    incoming.poll()
+    runner.is_held, steps = True, disk.steps
+    incoming.publish()
+    incoming.poll()
+    assert (incoming.complete_id, disk.steps) == (None, steps)
+    runner.is_held = False
+    incoming.poll()
+    assert (incoming.complete_id, read_pending_snapshot(disk)) == (id_of(), DATA)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_partial_file_is_deleted_when_the_log_continues_without_it(disk, is_restarted):
+    incoming = IncomingSnapshot(disk)
+    incoming.write_part(id_of(), 0, DATA[:1000])
+    if is_restarted:
+        incoming = IncomingSnapshot(disk)
+    incoming.abandon()
+    assert (disk.list(DIRECTORY), incoming.is_busy) == ([], False)
 
 
 # ---- the log after a snapshot -----------------------------------------------------------------------------
@@ -410,6 +440,22 @@ def test_install_waits_for_running_sync():
     assert harness.sent_of_type(SnapshotAck)[-1][1].done
 
 
+def test_new_leader_continues_while_the_snapshot_is_being_published():
+    harness, incoming = follower()
+    incoming.background = runner = HeldRunner()
+    harness.receive("n2", part(0, b"", id_of()), part(0, DATA, id_of()))
+    incoming.poll()
+    runner.is_held = True
+    harness.receive("n2", part(0, b"", id_of()))
+    harness.sent()
+    harness.receive("n3", append(6, 1, 0, ((3, b"\x01x"),)))
+    assert (incoming.is_publishing, harness.journal.last_index, harness.sent()) == (True, 1, [])
+    runner.is_held = False
+    for _ in range(4):
+        harness.receive("n3", append(6, 50, 3, ((6, b"\x01x"),)))
+    assert (harness.journal.base_index, harness.journal.last_index) == (50, 51)
+
+
 def test_snapshot_membership_survives_restart():
     harness, incoming = follower()
     snapshot = id_of()
@@ -481,7 +527,7 @@ def test_leader_requests_snapshot_and_sends_chunks():
             harness.tick()
         sent = parts(harness)
         assert [message.offset >> 20 for message in sent] == ahead
-        assert all(message.data == source.read(message.offset, 1 << 20) for message in sent)
+        assert all(message.data == source.read(None, message.offset, 1 << 20) for message in sent)
     harness.receive("n2", answer_of(source, term, source.id.size, done=True))
     harness.propose(b"next")
     [message] = [message for peer, message in harness.sent_of_type(Append) if message.entries and peer == "n2"]
@@ -646,12 +692,19 @@ def test_unreachable_follower_retains_nothing():
     assert harness.node.wants_snapshot
 
 
-def test_file_can_be_snapshot_source(disk):
-    file = disk.open("dump", create=True)
-    file.append(DATA)
-    source = FileSource(disk, "dump", id_of())
-    assert source.read(100, 50) == DATA[100:150]
-    source.close()
+def test_leader_waits_for_a_source_that_has_no_data_yet():
+    harness, term = leader_of_a_compacted_log()
+    source = Bytes(DATA, harness.journal.last_index, term)
+    available = 0
+    source.read = lambda _receiver, offset, _count: DATA[offset:available] or None
+    harness.node.offer_snapshot(source)
+    harness.tick()
+    harness.sent()
+    for available, expected in ((0, []), (100, [(0, DATA[:100])]), (len(DATA), [(100, DATA[100:])])):  # noqa: B007
+        harness.receive("n2", answer_of(source, term, 0))
+        harness.node.offer_snapshot(source)
+        harness.tick()
+        assert [(message.offset, message.data) for message in parts(harness)] == expected
 
 
 def test_a_probe_below_the_log_is_answered(disk):

@@ -11,7 +11,6 @@ from tq.store.tables import Table
 def test_digest_ignores_node_local_data() -> None:
     assert not is_replicated_row(Table.META, APPLIED_INDEX)
     assert not is_replicated_row(Table.META, STORE_FORMAT_KEY)
-    assert not is_replicated_row(Table.META, b"local.name")
     assert is_replicated_row(Table.META, b"machine.cluster")
     assert is_replicated_row(Table.TASKS, APPLIED_INDEX)
 

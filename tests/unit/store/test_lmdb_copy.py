@@ -42,7 +42,7 @@ def store(disk: RealDisk) -> Iterator[LmdbStore]:
 
 def test_copy_is_readable_during_writes(store: LmdbStore, disk: RealDisk) -> None:
     digest = state_digest(store.txn)
-    copy = store.copy(60_000)
+    copy = store.copy()
     pieces: list[bytes] = []
     started = threading.Event()
 
@@ -65,30 +65,41 @@ def test_copy_is_readable_during_writes(store: LmdbStore, disk: RealDisk) -> Non
     for piece in pieces:
         intake.write(piece)
     intake.finish(1)
-    other.adopt(intake)
+    other.adopt(intake)()
     assert state_digest(other.txn) == digest
     other.close()
 
 
+@pytest.mark.parametrize("address_bytes", [1 << 47, 4 << 30, 0])
+def test_map_covers_the_free_space_that_a_copy_can_use(disk, monkeypatch, address_bytes) -> None:
+    """Enlarging the map later would abort the copy."""
+    monkeypatch.setattr(disk, "free_bytes", lambda: 50 << 30)
+    monkeypatch.setattr("tq.store.lmdb_file.has_address_space", lambda size: size <= address_bytes)
+    store = LmdbStore.open(disk, "store", VirtualClock(), maps_free_space=True)
+    map_bytes = store.statistics().map_bytes
+    store.close()
+    assert min(50 << 30, address_bytes // 8) <= map_bytes <= max(256 << 20, address_bytes // 4)
+
+
 def test_copy_closes_while_reader_is_stalled(store: LmdbStore) -> None:
     """LMDB is blocked on the full pipe, but the store must not wait for the reader."""
-    copy = store.copy(60_000)
+    copy = store.copy()
     assert copy.read() != b""
     copy.close()
     with pytest.raises(CopyAborted):
         copy.read()
     before = len(os.listdir("/proc/self/fd"))
-    store.copy(60_000).close()
+    store.copy().close()
     assert len(os.listdir("/proc/self/fd")) <= before
 
 
 def test_copy_leaks_no_threads_or_files(store: LmdbStore) -> None:
     threads, files = threading.active_count(), len(os.listdir("/proc/self/fd"))
     for _ in range(5):
-        copy = store.copy(60_000)
+        copy = store.copy()
         copy.read()
         copy.close()
-        copy = store.copy(60_000)
+        copy = store.copy()
         while copy.read():
             pass
         copy.close()
@@ -96,7 +107,7 @@ def test_copy_leaks_no_threads_or_files(store: LmdbStore) -> None:
 
 
 def test_closing_store_ends_copy(store: LmdbStore) -> None:
-    copy = store.copy(60_000)
+    copy = store.copy()
     copy.read()
     store.close()
     with pytest.raises(CopyAborted):
@@ -120,7 +131,7 @@ class Environment:
 def test_lmdb_errors_are_reported(
     store: LmdbStore, monkeypatch: pytest.MonkeyPatch, error: lmdb.Error, raised: type[Exception]
 ) -> None:
-    copy = store.copy(60_000)
+    copy = store.copy()
     monkeypatch.setattr(copy, "_environment", Environment(error))
     with pytest.raises(raised):
         copy.read()
@@ -129,7 +140,7 @@ def test_lmdb_errors_are_reported(
 
 def test_rollback_does_not_wait_for_copy(store: LmdbStore) -> None:
     """The map fills up while a snapshot is being sent, and the event loop must not block."""
-    copy = store.copy(60_000)
+    copy = store.copy()
     assert copy.read() != b""
     ended = threading.Event()
 
@@ -160,7 +171,7 @@ def test_pipe_resize_failure_is_ignored(store: LmdbStore, monkeypatch: pytest.Mo
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
     monkeypatch.setattr("fcntl.fcntl", refuse)
-    copy = store.copy(60_000)
+    copy = store.copy()
     assert sum(map(len, iter(copy.read, b""))) > ROWS * 900
     copy.close()
 
@@ -172,7 +183,7 @@ def test_failed_copy_start_leaks_nothing(store: LmdbStore, monkeypatch: pytest.M
     monkeypatch.setattr(threading.Thread, "start", refuse)
     files = len(os.listdir("/proc/self/fd"))
     for _ in range(3):
-        copy = store.copy(60_000)
+        copy = store.copy()
         with pytest.raises(CopyFailed, match="can't start new thread"):
             copy.read()
         copy.close()
@@ -190,7 +201,7 @@ def test_unsupported_lmdb_build_sends_nothing(
     store: LmdbStore, disk: RealDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lmdb, "version", lambda **_options: (0, 9, 33, 0))
-    copy = store.copy(60_000)
+    copy = store.copy()
     monkeypatch.setattr(copy, "_environment", UnpatchedEnvironment())
     with pytest.raises(CopyFailed, match="LMDB_FORCE_SYSTEM"):
         copy.read()

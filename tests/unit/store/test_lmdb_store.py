@@ -228,7 +228,7 @@ def test_corruption_closes_store(filled: Path, open_store: Callable[[], LmdbStor
     store = open_store()
     with pytest.raises(DataDamaged, match="lmdb verify"):
         state_digest(store.txn)
-    for call in (lambda: store.checkpoint(9), store.rollback, store.grow, lambda: store.copy(1_000)):
+    for call in (lambda: store.checkpoint(9), store.rollback, store.grow, lambda: store.copy()):
         with pytest.raises(StorageFailed, match="earlier error"):
             call()
 
@@ -316,7 +316,7 @@ def test_the_map_grows_at_checkpoints_before_it_is_full(
 
 def test_copy_defers_map_growth(small: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAP_HEADROOM_BYTES", MAP_BYTES)
-    copy = small.copy(60_000)
+    copy = small.copy()
     small.txn.put(TASKS, b"new", b"1")
     small.checkpoint(2)
     assert small.statistics().map_bytes == MAP_BYTES

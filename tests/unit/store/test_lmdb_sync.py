@@ -81,7 +81,7 @@ def test_reverted_store_passes_verification_and_can_be_copied(store, tmp_path):
     with open_store(root) as recovered, open_store(tmp_path / "other") as other:
         assert lmdb_file.find_structure_problem(str(data_file(root))) is None
         intake = other.intake()
-        with closing(recovered.copy(1_000)) as copy:
+        with closing(recovered.copy()) as copy:
             for piece in iter(copy.read, b""):
                 intake.write(piece)
         intake.finish(3)

@@ -21,7 +21,7 @@ def test_power_loss_leaves_the_last_checkpoint() -> None:
     store.txn.put(TASKS, b"changed", b"2")
     store.txn.put(TASKS, b"added", b"2")
     assert store.txn.delete(TASKS, b"deleted")
-    copy = store.copy(1_000)
+    copy = store.copy()
     store.power_loss()
     with pytest.raises(CopyAborted):
         copy.read()

@@ -11,7 +11,7 @@ from typing import Final
 
 import attrs
 
-from tq.model.status import CatchUpProgress
+from tq.model.status import ByteProgress, CatchUpProgress
 from tq.raft.node import Node
 from tq.system import Clock
 
@@ -118,5 +118,18 @@ class ReplicationProgress:
         """Discard all samples when leadership ends. The next leader takes its own."""
         self._followers = {}
 
-    def by_node(self) -> dict[str, CatchUpProgress]:
-        return {peer: progress.as_dict() for peer, progress in self._followers.items()}
+    def by_node(self, preparation: ByteProgress | None = None) -> dict[str, CatchUpProgress]:
+        """Return each lagging follower's progress. Those that wait for a snapshot get its ``preparation``."""
+        copies = {peer: progress.as_dict() for peer, progress in self._followers.items()}
+        for copy in copies.values():
+            if preparation is not None and copy["of_bytes"] is None:
+                copy["preparation"] = preparation
+        return copies
+
+
+def describe_verification(verification: ByteProgress) -> CatchUpProgress:
+    """Return the progress of a node that is verifying a received snapshot, which only that node knows."""
+    return {
+        "bytes": verification["bytes"], "of_bytes": verification["of_bytes"], "left_ms": verification["left_ms"],
+        "bytes_per_s": None, "log_bytes_per_s": None, "is_slow": False, "is_verifying": True,
+    }  # fmt: skip

@@ -127,7 +127,7 @@ def restore(
         for data in read_state(stream, header):
             intake.write(data)
         intake.finish(header.index)
-        store.adopt(intake)
+        store.adopt(intake)()
         return header
 
     return _restore(disk, clock, random, node_id, header, fill, with_keys=with_keys)

@@ -17,20 +17,18 @@ from contextlib import closing, contextmanager
 
 import attrs
 
-from tq import limits
 from tq.broker.offline.backup_file import BackupHeader
+from tq.broker.offline.compact import replace_with_copy
 from tq.broker.offline.read_tasks import STORE_DIRECTORY, apply_log, describe_gap, lock_data_dir
-from tq.broker.replica.snapshot_install import SnapshotLoader
 from tq.errors import ConfigError
 from tq.model import cbor
 from tq.raft.log.voter_lists import MembershipList
 from tq.raft.membership import bootstrap
 from tq.raft.offline_reader import OfflineLogReader
-from tq.raft.snapshots import find_pending_id, open_pending_snapshot
+from tq.raft.snapshots import find_pending_id, read_verified
 from tq.statemachine.views import queries
 from tq.store import keys
 from tq.store.lmdb_store import LmdbStore
-from tq.store.store import CopyFailed
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.system import Clock, RealDisk
@@ -80,23 +78,15 @@ class StoppedNode:
 
     def _copy_state(self, store: LmdbStore) -> None:
         """Copy the node's store, or its pending snapshot if that is newer, into ``store``."""
-        intake = store.intake()  # A staging area, whose content ``adopt`` then makes the store's state.
-        pending_snapshot = open_pending_snapshot(self._disk)
-        if pending_snapshot is not None:
-            with closing(pending_snapshot):
-                if pending_snapshot.id.index > self._store.checkpointed_index:
-                    SnapshotLoader(pending_snapshot, intake).run()
-                    store.adopt(intake)
-                    return
-        try:
-            time_limit_ms = limits.DAY_MS  # No broker is using the store, so the copy may take as long as it needs.
-            with closing(self._store.copy(time_limit_ms)) as copy:
-                while data := copy.read():
-                    intake.write(data)
-        except CopyFailed as error:
-            raise ConfigError(f"cannot copy the stopped node's store: {error}") from error
-        intake.finish(self._store.checkpointed_index)
-        store.adopt(intake)
+        pending = find_pending_id(self._disk)
+        if pending is None or pending.index <= self._store.checkpointed_index:
+            replace_with_copy(store, self._store)
+            return
+        intake = store.intake()
+        for data in read_verified(self._disk, pending):
+            intake.write(data)
+        intake.finish(pending.index)
+        store.adopt(intake)()
 
 
 @contextmanager

@@ -1,44 +1,44 @@
 """Snapshot installation on a follower: replaces the store with the state that the leader sent.
 
 Installation has four steps. The Raft layer takes the first two: it renames the file to mark the snapshot as complete,
-and restarts the log after the snapshot's index. Then the store adopts the snapshot, and finally the file is removed. A
-crash at any step leaves the marked file behind, so the next start finishes the job: the store adopts the snapshot if it
-has not yet, and creating the Raft node does the rest. Every step is therefore idempotent, and none can be skipped.
+and restarts the log after the snapshot's index. Then the store adopts the snapshot, and finally the file's name is
+removed. A crash at any step leaves the marked file behind, so the next start finishes the job: the store adopts the
+snapshot if it has not yet, and creating the Raft node does the rest. Every step is therefore idempotent, and none can
+be skipped.
 
-A background thread copies the state next to the store. It verifies the digest again, because the check on arrival
-covered the received bytes and not the file on disk. The store then switches to the copy atomically. Until then, the
-node serves reads from its old state and applies no entries.
+The received file itself becomes the store's file. A background thread first verifies the digest again, because the
+check on arrival covered the received bytes and not the file on disk. Until the store switches, the node serves reads
+from its old state and applies no entries.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from tq import limits
 from tq.broker.core.context import NodeContext
-from tq.errors import DataDamaged, StorageFailed
-from tq.raft.commit_queue import PendingSnapshot
-from tq.raft.snapshots import FileSource, SnapshotId, new_digest, open_pending_snapshot
+from tq.errors import StorageFailed
+from tq.model.status import ByteProgress
+from tq.observability.progress import estimate_progress
+from tq.raft.snapshots import DIRECTORY, SnapshotId, complete_path, find_pending_id, read_verified
 from tq.store.store import CopyAborted, Store, StoreIntake
 from tq.system import Disk
 
-READ_BYTES = 1 * limits.MIB
-COMPLETE_SUFFIX = ".whole"
-
 
 class SnapshotLoader:
-    """Copies a snapshot file into an *intake*: a staging copy of the store, which later replaces the store's state.
+    """Verifies a received snapshot, and puts it into an *intake*: a staging area that later replaces the store's state.
 
-    Only ``run`` may be called from another thread.
+    ``run`` and ``discard`` may be called from another thread.
     """
 
-    def __init__(self, source: FileSource, intake: StoreIntake) -> None:
+    def __init__(self, disk: Disk, snapshot_id: SnapshotId, intake: StoreIntake) -> None:
+        self.id = snapshot_id
         self.intake = intake
-        self.source = source
+        self.verified_bytes = 0
         self.is_cancelled = False
+        self._disk = disk
 
     def run(self) -> None:
-        """Copy the snapshot and verify its digest.
+        """Verify and stage the snapshot.
 
         Raises:
             CopyAborted: The load was cancelled.
@@ -46,73 +46,64 @@ class SnapshotLoader:
             StorageFailed: The disk failed.
             Unsupported: This version cannot read the snapshot's format.
         """
-        source = self.source
+        path = complete_path(self.id)
         try:
-            self._copy(source)
-            self.intake.finish(source.id.index)
+            is_linked = self.intake.link(path)
+            for data in read_verified(self._disk, self.id):
+                if self.is_cancelled:
+                    raise CopyAborted
+                if not is_linked:
+                    self.intake.write(data)
+                self.verified_bytes += len(data)
+            self.intake.finish(self.id.index)
         except OSError as error:
-            raise StorageFailed(f"cannot install snapshot {source.path}: {error.strerror or error}") from error
-
-    def _copy(self, source: FileSource) -> None:
-        """Stream the snapshot file into the store's staging copy. Raise DataDamaged if its digest does not match."""
-        digest = new_digest()
-        offset = 0
-        while offset < source.id.size:
-            if self.is_cancelled:
-                raise CopyAborted
-            data = source.read(offset, READ_BYTES)
-            if not data:
-                break
-            digest.update(data)
-            self.intake.write(data)
-            offset += len(data)
-        if digest.digest() != source.id.digest:
-            raise DataDamaged(
-                f"snapshot {source.path} is corrupt, so this node is stopping. Check its disk, then run `tq cluster "
-                "rebuild`"
-            )
+            raise StorageFailed(f"cannot install snapshot {path}: {error.strerror or error}") from error
 
     def discard(self) -> None:
-        """Close the snapshot file and delete the staging copy, because a newer snapshot has made them obsolete."""
-        self.source.close()
-        try:
-            self.intake.drop()
-        except OSError as error:
-            raise StorageFailed(
-                f"cannot remove the files of an outdated snapshot: {error.strerror or error}"
-            ) from error
+        """Delete the staging area, because a newer snapshot has made it obsolete."""
+        _drop(self.intake)
 
 
-def find_unfinished_load(pending: FileSource | None, store: Store) -> SnapshotLoader | None:
-    """Return a loader that finishes a snapshot installation that a crash interrupted, or None if there is nothing to
-    load.
+def stage_pending_snapshot(disk: Disk, store: Store) -> StoreIntake | None:
+    """Stage the snapshot whose installation a crash interrupted, or return None if the store needs none.
 
-    ``pending`` is the received snapshot file, from ``open_pending_snapshot``. There is nothing to load if that file
-    does not exist or the store already includes it. Otherwise, the caller must run the loader and pass
-    ``loader.intake``, the loaded copy, to ``store.adopt`` before it creates the Raft node.
+    The caller must pass the result to ``store.adopt`` before it creates the Raft node. The store must not be in use.
+    The exceptions are those of ``SnapshotLoader.run``.
     """
-    if pending is None or store.checkpointed_index >= pending.id.index:
+    _remove_old_copies(disk)
+    intake, pending = store.intake(), find_pending_id(disk)
+    # Once the store has adopted the snapshot, the file is the store's own, and need not match the digest any more.
+    if pending is None or store.checkpointed_index >= pending.index:
+        _drop(intake)  # An interrupted installation or compaction may have left a large file there.
         return None
-    return SnapshotLoader(pending, store.intake())
+    SnapshotLoader(disk, pending, intake).run()
+    return intake
 
 
 def finish_installation(disk: Disk, store: Store) -> None:
-    """Load a received snapshot into the store if a crash interrupted its installation, and otherwise do nothing.
+    """Stage and adopt an interrupted snapshot on the calling thread, as the simulator does when it starts a node."""
+    if (intake := stage_pending_snapshot(disk, store)) is not None:
+        store.adopt(intake)()
 
-    The simulator calls this when it starts a node. Unlike a real broker, it loads the snapshot on the calling thread.
-    The exceptions are those of ``SnapshotLoader.run``.
-    """
-    pending = open_pending_snapshot(disk)
-    loader = find_unfinished_load(pending, store)
-    if loader is not None:
-        loader.run()
-        store.adopt(loader.intake)
-    if pending is not None:
-        pending.close()
+
+def _remove_old_copies(disk: Disk) -> None:
+    """Delete the copies of the store that a release before 0.5.0 was sending when it stopped."""
+    for path in [f"{DIRECTORY}/{name}" for name in disk.list(DIRECTORY) if name.endswith(".copy")]:
+        try:
+            disk.remove(path)
+        except OSError as error:
+            raise StorageFailed(f"cannot remove {path}: {error.strerror or error}") from error
+
+
+def _drop(intake: StoreIntake) -> None:
+    try:
+        intake.drop()
+    except OSError as error:
+        raise StorageFailed(f"cannot remove an outdated copy of the store: {error.strerror or error}") from error
 
 
 class SnapshotInstaller:
-    """Installs each snapshot that the Raft node has received.
+    """Installs each snapshot that the Raft node has received. Everything that waits for the disk is a background job.
 
     Args:
         on_installed: Called when the store has the new state, before any further entry is applied. It must rebuild
@@ -120,73 +111,81 @@ class SnapshotInstaller:
     """
 
     def __init__(self, context: NodeContext, on_installed: Callable[[], None]) -> None:
-        self._node, self._store, self._disk = context.node, context.store, context.disk
+        self._node, self._store, self._disk, self._clock = context.node, context.store, context.disk, context.clock
         self._background = context.new_background()
+        self._node.incoming_snapshot.background = context.new_background()
         self._on_installed = on_installed
         self._wake = context.wake
         self._log = context.log
-        # While a snapshot is being loaded in the background, these are its loader and its description.
-        self._loader: SnapshotLoader | None = None
-        self._installation: PendingSnapshot | None = None
+        self._loader: SnapshotLoader | None = None  # Set from the start of an installation until the store switches.
+        self._next_step: Callable[[SnapshotLoader], None] | None = None  # What follows the running job.
+        self._is_running = False
+        self._started_ms = 0
         self.installed_count = 0
 
     @property
     def is_installing(self) -> bool:
         return self._loader is not None
 
+    @property
+    def verification(self) -> ByteProgress | None:
+        loader = self._loader
+        if loader is None:
+            return None
+        return estimate_progress(loader.verified_bytes, loader.id.size, self._clock.monotonic_ms() - self._started_ms)
+
     def tick(self) -> None:
-        """Start loading a snapshot that was received from the leader, or install it once the background load has
-        finished.
+        """Advance the receipt and the installation of a snapshot.
 
         DataDamaged, StorageFailed and Unsupported propagate and stop the node. The next start resumes the installation.
         """
-        if self._loader is None:
-            if (installation := self._node.commit_queue.pending_snapshot) is not None:
-                self._start_load(installation)
+        try:
+            self._node.incoming_snapshot.poll()
+        except OSError as error:
+            raise StorageFailed(f"cannot store the incoming snapshot: {error.strerror or error}") from error
+        if self._is_running and not self._background.poll():
             return
-        if not self._background.poll():
-            return
-        loader, self._loader = self._loader, None
-        if self._node.commit_queue.pending_snapshot != self._installation:
-            loader.discard()  # A newer snapshot has arrived in the meantime.
-            return
-        self._install(loader)
+        self._is_running = False
+        if self._loader is not None and self._next_step is not None:
+            self._next_step(self._loader)
+        elif (snapshot_id := self._pending_id) is not None:
+            self._loader = SnapshotLoader(self._disk, snapshot_id, self._store.intake())
+            self._started_ms = self._clock.monotonic_ms()
+            self._log.info("installing snapshot", index=snapshot_id.index, bytes=snapshot_id.size)
+            self._start(self._loader.run, then=self._replace_file)
 
     def close(self) -> None:
-        """Cancel the installation at shutdown. The next start repeats it."""
+        """Cancel the receipt and the installation at shutdown. The next start resumes them."""
         if self._loader is not None:
             self._loader.is_cancelled = True
         self._background.close()
-        if self._loader is not None:
-            self._loader.source.close()
+        self._node.incoming_snapshot.close()
+
+    @property
+    def _pending_id(self) -> SnapshotId | None:
+        """The complete snapshot after which the log starts, if the store has not installed it yet."""
+        return None if self._node.commit_queue.pending_snapshot is None else self._node.incoming_snapshot.complete_id
+
+    def _start(self, job: Callable[[], None], then: Callable[[SnapshotLoader], None] | None = None) -> None:
+        self._background.start(job)
+        self._is_running, self._next_step = True, then
+
+    def _replace_file(self, loader: SnapshotLoader) -> None:
+        if self._pending_id == loader.id:
+            self._start(loader.intake.install, then=self._switch_store)
+        else:  # A newer snapshot has arrived in the meantime.
             self._loader = None
+            self._start(loader.discard)
 
-    def _start_load(self, installation: PendingSnapshot) -> None:
-        """Start a background copy of a fully received snapshot file into a staging copy of the store (``intake``).
-
-        The store itself does not change until the copy has finished.
-        """
-        name = installation.path.rpartition("/")[2].removesuffix(COMPLETE_SUFFIX)
-        try:
-            source = FileSource(self._disk, installation.path, SnapshotId.from_name(name))
-        except OSError as error:
-            raise StorageFailed(f"cannot open snapshot {installation.path}: {error.strerror or error}") from error
-        self._installation = installation
-        self._loader = SnapshotLoader(source, self._store.intake())
-        self._log.info("installing snapshot", index=installation.index, bytes=source.id.size)
-        self._background.start(self._loader.run)
-
-    def _install(self, loader: SnapshotLoader) -> None:
-        """Replace the store's state with the staging copy (``intake``) that the loader has filled from the snapshot.
-
-        The broker then rebuilds whatever it had derived from the old state, and the Raft node resumes delivering
-        committed entries.
-        """
-        loader.source.close()
-        self._store.adopt(loader.intake)
+    def _switch_store(self, loader: SnapshotLoader) -> None:
+        """Make the store serve the new state, and let the Raft node resume delivering committed entries."""
+        if self._store.checkpointed_index < self._store.committed_index:
+            return  # Adopting would wait for the sync of the old state's last checkpoint.
+        self._loader = None
+        self._start(self._store.adopt(loader.intake))
         self._on_installed()
-        self._node.commit_queue.on_snapshot_installed()
+        if self._pending_id == loader.id:
+            self._node.commit_queue.on_snapshot_installed()
         self.installed_count += 1
-        self._log.info("snapshot installed", index=loader.source.id.index)
-        # Wake the Raft node's loop, so that it delivers those entries now.
+        self._log.info("snapshot installed", index=loader.id.index)
         self._wake()

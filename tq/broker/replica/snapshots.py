@@ -7,6 +7,7 @@ from collections.abc import Callable
 from tq.broker.core.context import NodeContext
 from tq.broker.replica.snapshot_create import SnapshotCreator
 from tq.broker.replica.snapshot_install import SnapshotInstaller
+from tq.model.status import ByteProgress
 
 
 class SnapshotManager:
@@ -20,10 +21,6 @@ class SnapshotManager:
         self._logged_rejection: str | None = None
         self._creator = SnapshotCreator(context)
         self._installer = SnapshotInstaller(context, on_installed)
-
-    def before_turn(self) -> None:
-        """Count one iteration of the Raft node's loop. A withdrawn snapshot is deleted only after a few iterations."""
-        self._creator.before_turn()
 
     def tick(self) -> None:
         """Advance creation and installation, and log when this node starts or stops rejecting the leader's snapshot.
@@ -45,11 +42,10 @@ class SnapshotManager:
         """Whether a snapshot is being created, offered, received, installed or rejected."""
         node = self._node
         return (
-            self._creator.is_creating
-            or self._creator.offered is not None
+            self._creator.is_busy
             # A follower needs a snapshot that does not exist yet.
             or node.wants_snapshot
-            or node.incoming_snapshot.progress is not None
+            or node.incoming_snapshot.is_busy
             # A received snapshot awaits installation.
             or node.commit_queue.pending_snapshot is not None
             or self._logged_rejection is not None
@@ -58,8 +54,8 @@ class SnapshotManager:
     def compactable_index(self, index: int) -> int:
         """Return the highest index, at most ``index``, up to which the Raft log may be compacted.
 
-        A follower needs the entries after a snapshot that is being prepared for it, so those are kept unless disk space
-        is low.
+        A follower needs the entries after a snapshot that is being prepared or sent, so those are kept unless disk
+        space is low.
         """
         # `hold_index` is the log index of that snapshot, or None if no entries need to be kept.
         held_index = None if self._node.journal.is_disk_low else self._creator.hold_index
@@ -75,6 +71,16 @@ class SnapshotManager:
         """The number of snapshots that this process has installed."""
         return self._installer.installed_count
 
+    @property
+    def preparation(self) -> ByteProgress | None:
+        """The progress of the snapshot that this leader is preparing, or None."""
+        return self._creator.preparation
+
+    @property
+    def verification(self) -> ByteProgress | None:
+        """The progress of the received snapshot that this node is verifying before it installs it, or None."""
+        return self._installer.verification
+
     def activity(self) -> str | None:
         """Return the ``snapshot`` field of the node's status, or None if no snapshot is in progress.
 
@@ -85,7 +91,7 @@ class SnapshotManager:
         arriving = self._node.incoming_snapshot.progress
         if arriving is not None:
             return f"receives: {arriving[0]} of {arriving[1]} bytes"
-        if self._creator.is_creating:
+        if self.preparation is not None:
             return "makes"
         return None if self._creator.offered is None else "sends"
 
@@ -100,7 +106,7 @@ class SnapshotManager:
             "made": self._creator.created_count,
             "given_up": self._creator.failed_count,
             "installed": self._installer.installed_count,
-            "is_making": self._creator.is_creating,
+            "is_making": self.preparation is not None,
             "is_installing": self._installer.is_installing,
             "offered_index": None if offered is None else offered.index,
             "offered_bytes": 0 if offered is None else offered.size,

@@ -14,6 +14,7 @@ from tq.broker.cluster.remote_nodes import RemoteNodes
 from tq.broker.core.connection import Connection
 from tq.broker.core.context import NodeContext
 from tq.broker.leader.leadership import Leadership
+from tq.broker.leader.replication_progress import describe_verification
 from tq.broker.replica.replica import Replica
 from tq.broker.stats.counters import Counters
 from tq.config import PeerEntry
@@ -22,6 +23,7 @@ from tq.model.cron import tzdata_version
 from tq.model.enums import NODE_KEYS, MembershipStatus
 from tq.model.status import (
     ApplierStats,
+    CatchUpProgress,
     ClusterInfo,
     ClusterStatus,
     ListenerStatus,
@@ -195,11 +197,18 @@ class StatusReporter:
             "raft": raft,
             # The nodes in this node's ``cluster.peers`` setting. They are not reported if ``cluster.join`` is in use.
             "listed": sorted(peer.id for peer in cluster.peers) if cluster.join == "false" else [],
-            # The progress of each follower that is catching up with the leader.
-            "copies": self._leadership.replication_progress.by_node(),
+            "copies": self._describe_copies(),
             # The nodes that are waiting to be added to the cluster.
             "newcomers": self._leadership.membership.join_requests.status(),
         }
+
+    def _describe_copies(self) -> dict[str, CatchUpProgress]:
+        """Return the progress of the followers that this leader is updating, or of this node's own installation."""
+        snapshots = self._replica.snapshots
+        copies = self._leadership.replication_progress.by_node(snapshots.preparation)
+        if (verification := snapshots.verification) is not None:
+            copies[self._context.id] = describe_verification(verification)
+        return copies
 
     def collect_cluster_status(self, done: Callable[[ClusterStatus], None]) -> None:
         """Query all nodes, and call ``done`` with the cluster view.
@@ -296,7 +305,11 @@ def cluster_view(
     for node in nodes:
         # A node that is connected but did not respond in time may only be busy receiving the data that it lacks.
         is_disconnected = not node["reachable"] and node["reason"] != NO_RESPONSE
-        node["copy"] = None if is_disconnected else progress_by_node.get(node["id"])
+        node["copy"] = (
+            None
+            if is_disconnected
+            else ((node.get("copies") or {}).get(node["id"]) or progress_by_node.get(node["id"]))
+        )
         if node["copy"] and not node["reachable"]:
             node["reason"] = "its connection is busy while it catches up with the leader"
         if membership_states:

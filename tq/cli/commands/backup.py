@@ -14,6 +14,7 @@ from tq.cli.base import DEFAULT_OPTIONS, EXIT_USAGE, CommonOptions, Format, conn
 from tq.cli.console import close_output, print_message
 from tq.cli.options import completion
 from tq.cli.output import render
+from tq.cli.output.progress import ProgressPrinter
 from tq.errors import BrokerUnavailable, DataDamaged, NotFound, NotLeader, ResourceFailed, Unsupported
 from tq.util.atomic_write import open_replacement
 
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 STANDARD_STREAM: Final = Path("-")
 ATTEMPTS_MAX: Final = 3
 """How often to start the download. If the broker stops partway through, another one must start from scratch."""
+PART_ATTEMPTS_MAX: Final = 5
+"""How often to request one chunk. A request can time out while the broker waits for its disk."""
 LEADER_TIMEOUT_S: Final = 5.0
 """How long to wait for a leader to confirm the latest state."""
 
@@ -59,11 +62,14 @@ def backup(
     complete, and replaces an older backup with the same name. If you write the backup to standard output, check the
     stored copy with --verify.
 
+    The broker reads its store twice: first to prepare a checksum, and then to send it. The command reports its progress
+    on standard error, and continues for as long as it makes progress.
+
     Example: tq backup tq.backup
     """
     env = get_env(context)
     if verify:
-        header = _verify(file)
+        header = _verify(file, env.now)
     elif file != STANDARD_STREAM:
         _check_target(file)
         with connect(context, common) as client:
@@ -100,6 +106,15 @@ def open_backup(file: Path) -> IO[bytes]:
         fail(f"cannot read {file}: {error.strerror}", EXIT_USAGE)
 
 
+def _report_progress(chunks: Iterator[bytes], header: BackupHeader, printer: ProgressPrinter) -> Iterator[bytes]:
+    """Yield the chunks of a backup unchanged, and print the progress."""
+    done_bytes = 0
+    for data in chunks:
+        yield data
+        done_bytes += len(data)
+        printer.update(done_bytes, header.size)
+
+
 def _header_to_json(head: BackupHeader) -> dict[str, Any]:
     return {
         "cluster": head.cluster, "name": head.name, "index": head.index, "bytes": head.size, "digest": head.digest.hex(),
@@ -107,13 +122,13 @@ def _header_to_json(head: BackupHeader) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _verify(file: Path) -> BackupHeader:
+def _verify(file: Path, now: Callable[[], float]) -> BackupHeader:
     """Read a whole backup, which validates its size and digest, and return its header."""
     from tq.broker.offline.backup_file import read_header, read_state
 
     with open_backup(file) as stream:
         header = read_header(stream)
-        for _ in read_state(stream, header):
+        for _ in _report_progress(read_state(stream, header), header, ProgressPrinter("verifying", now)):
             pass
     return header
 
@@ -201,15 +216,18 @@ def _download(client: Any, now: Callable[[], float], target: IO[bytes]) -> Backu
             "this broker's version of tq does not support backups. Upgrade it, or connect to another node with "
             "--brokers"
         ) from error
+    preparation = ProgressPrinter("preparing", now)
     while part.size is None:
-        # `part.backup` is the ID that the broker gave this backup.
-        part = client.read_backup(part.backup)
+        if part.prepared:
+            preparation.update(part.prepared[0], part.prepared[-1])
+        part = _read_part(client, part.backup, 0)
     created_ms = int(started_at * 1000)
     header = BackupHeader(
         part.index, part.size, part.digest, created_ms, cluster["id"], cluster["name"], VERSION, part.members
     )
     target.write(header.encode())
-    for data in verify_chunks(_iter_chunks(client, part), header):
+    chunks = verify_chunks(_iter_chunks(client, part), header)
+    for data in _report_progress(chunks, header, ProgressPrinter("downloading", now)):
         target.write(data)
     target.flush()
     return header
@@ -239,5 +257,15 @@ def _iter_chunks(client: Any, part: Any) -> Iterator[bytes]:
     while part.data:
         yield part.data
         offset += len(part.data)
-        # `part.backup` is the ID that the broker gave this backup.
-        part = client.read_backup(part.backup, offset)
+        part = _read_part(client, part.backup, offset)
+
+
+def _read_part(client: Any, backup_id: bytes, offset: int) -> Any:
+    """Fetch one chunk. A request that gets no response is repeated, so that a pause does not restart the backup."""
+    for _ in range(PART_ATTEMPTS_MAX - 1):
+        try:
+            return client.read_backup(backup_id, offset)
+        except BrokerUnavailable as error:
+            if not error.detail.get("sent"):
+                raise
+    return client.read_backup(backup_id, offset)

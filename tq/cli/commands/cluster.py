@@ -21,6 +21,7 @@ from tq.cli.base import (
     connect,
     fail,
     get_env,
+    is_on_command_line,
     parse_watch_interval,
     reports_errors,
 )
@@ -133,7 +134,8 @@ def wait_ready(
 ) -> None:
     """Wait until the cluster has a leader and all nodes are reachable and up to date.
 
-    The exit code is 1 if the cluster is not ready within the --within time.
+    The exit code is 1 if the cluster is not ready within the --within time. Without that option, the command also
+    waits for as long as a node makes progress in copying the cluster's data.
 
     Example: tq cluster wait-ready --within 30s
     """
@@ -145,7 +147,8 @@ def wait_ready(
             client,
             lambda status, allowed_lag: cli_wait_ready.describe_unready(status, nodes, allowed_lag),
             timeout_s,
-            progress_delay_s=0 if common.verbose else float("inf"),  # Progress is printed only with --verbose.
+            progress_delay_s=0 if common.verbose else float("inf"),  # Reasons are printed only with --verbose.
+            waits_for_copies=not is_on_command_line(context, "within"),
         )
     if unready_reason or status is None:
         fail(f"the cluster was not ready within {times.format_duration(timeout_s)}: {unready_reason}", EXIT_FAILED)

@@ -29,6 +29,7 @@ from tq.cli.base import (
 from tq.cli.console import echo, print_message
 from tq.cli.options import completion
 from tq.cli.output import render
+from tq.cli.output.progress import REPORT_INTERVAL_S
 from tq.cli.wait_ready import POLL_INTERVAL_S, normalize_status
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.model.enums import NOT_TRIED, MembershipStatus, join_names
@@ -50,9 +51,6 @@ NEW_NODE_TIMEOUT_S: Final = 5.0
 
 REACHABILITY_TIMEOUT_S: Final = 15.0
 """How long the cluster may take to find that a node is unreachable. An attempt takes 5 s if packets are dropped."""
-
-PROGRESS_INTERVAL_S: Final = 5.0
-"""The interval between progress reports."""
 
 Plan = dict[str, Any]
 
@@ -257,7 +255,7 @@ class MembershipCommand:
                     progress = f"waiting for the cluster: {error.message}"  # The next leader continues the change.
                 if self._env.now() >= report_at:
                     print_message(progress)
-                    report_at = self._env.now() + PROGRESS_INTERVAL_S
+                    report_at = self._env.now() + REPORT_INTERVAL_S
                 self._env.sleep(POLL_INTERVAL_S)
         except KeyboardInterrupt:
             fail("the cluster continues the change. `tq cluster-status` shows its progress", EXIT_INTERRUPTED)

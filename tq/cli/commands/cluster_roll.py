@@ -31,6 +31,7 @@ from tq.cli.base import (
     connect,
     fail,
     get_env,
+    is_on_command_line,
     reports_errors,
 )
 from tq.cli.console import echo, print_message
@@ -83,7 +84,8 @@ def roll(
 
     COMMAND runs in a shell on this machine, once for each node. The leader goes last, and transfers leadership before
     it restarts. After each restart, tq waits until the nodes are up to date. If COMMAND fails or a node does not catch
-    up in time, tq stops and prints the command that resumes the rollout.
+    up in time, tq stops and prints the command that resumes the rollout. Without --within, tq also waits for as long as
+    a node makes progress in copying the cluster's data.
 
     Example: tq cluster roll 'ssh {host} sudo upgrade-tq'
     """
@@ -97,6 +99,7 @@ def roll(
             command,
             selected_ids=nodes or [],
             timeout_s=timeout_s,
+            waits_for_copies=not is_on_command_line(context, "within"),
             progress_delay_s=0 if verbose else PROGRESS_DELAY_S,
             status=status,
         )
@@ -133,6 +136,7 @@ class RollingRestart:
     command: str
     selected_ids: list[str]
     timeout_s: float
+    waits_for_copies: bool
     progress_delay_s: float
     status: ClusterStatus
     restarted_ids: list[str] = attrs.field(factory=list)
@@ -279,7 +283,12 @@ class RollingRestart:
             return wait_ready.describe_unready({**status, "nodes": nodes}, required_nodes=None, allowed_lag=allowed_lag)
 
         status, unready_reason = wait_ready.wait_until_ready(
-            self.env, self.client, describe_unready_nodes, self.timeout_s, self.progress_delay_s
+            self.env,
+            self.client,
+            describe_unready_nodes,
+            self.timeout_s,
+            self.progress_delay_s,
+            waits_for_copies=self.waits_for_copies,
         )
         self.status = status or self.status
         if unready_reason:

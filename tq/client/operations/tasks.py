@@ -750,13 +750,16 @@ class Operations(
         index = self.read_index(min_index)
         self.core.may_move = False  # Only this node has the backup.
         wants_members = id is None  # A new backup also asks for the list of the cluster's members.
+        wants_progress = id is not None and not offset
         try:
             reply = yield from self.request(
-                lambda rid: m.Backup(rid, id, offset, index, wants_members), m.BackupReply, timeout
+                lambda rid: m.Backup(rid, id, offset, index, wants_members, wants_progress), m.BackupReply, timeout
             )  # fmt: skip
-        except Unsupported:  # Brokers of 0.2.0 cannot include the member list.
+        except Unsupported:  # Brokers of 0.2.0 report no members, and those before 0.5.0 report no progress.
             reply = yield from self.request(lambda rid: m.Backup(rid, id, offset, index), m.BackupReply, timeout)
-        return BackupPart(reply.backup, reply.index, reply.size, reply.digest, reply.data, reply.members or ())
+        return BackupPart(
+            reply.backup, reply.index, reply.size, reply.digest, reply.data, reply.members or (), reply.prepared or ()
+        )
 
 
 class TaskPager:

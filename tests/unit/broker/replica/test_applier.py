@@ -233,7 +233,7 @@ def test_replaced_state_resets_the_applier(rig):
         other.applier.apply([other.submit(number)])
     other.applier.checkpoint()
     rig.applier.apply([rig.submit(1)])
-    copy, intake = other.store.copy(1000), rig.store.intake()
+    copy, intake = other.store.copy(), rig.store.intake()
     for piece in iter(copy.read, b""):
         intake.write(piece)
     intake.finish(5)

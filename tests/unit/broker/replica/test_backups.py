@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import errno
 from hashlib import blake2b
 from typing import Any
 
 import pytest
 
 from tests.unit.broker.rig import BrokerRig, Peer, task, task_id
+from tests.unit.broker.snapshot_rig import HeldRunner
 from tq import config, limits
-from tq.broker.replica.snapshot_create import COPY_SUFFIX
-from tq.errors import Backpressure, BrokerUnavailable, DiskFull, NotFound
+from tq.errors import Backpressure, BrokerUnavailable, NotFound
 from tq.protocol import messages as m
-from tq.raft.snapshots import DIRECTORY
 from tq.statemachine.views import queries
 from tq.store.memory import MemoryStore
 
@@ -47,7 +45,7 @@ def test_backup_contains_everything_applied_before(monkeypatch):
     intake = other.intake()
     intake.write(data)
     intake.finish(reply.index)
-    other.adopt(intake)
+    other.adopt(intake)()
     assert queries.get_task(other.txn, task_id(2), 0)["state"] == "pending"
 
 
@@ -74,17 +72,17 @@ def test_backup_waits_for_min_index():
     assert peer.reply(rid).size is not None
 
 
-def test_file_is_removed_after_its_reader_disappears():
+def test_store_is_released_after_its_reader_disappears():
     rig = BrokerRig()
     peer, other = rig.connect(), rig.connect()
     _, reply = read(rig, peer)
-    assert rig.disk.list(DIRECTORY) != []
+    assert rig.store.statistics().readers == 1
     peer.connection.close()
     rig.advance_ms(limits.BACKUP_ORPHAN_KEEP_MS - 1_000)
     assert other.call(m.Backup, reply.backup, 0).data, "a reconnected reader continues"
     other.connection.close()
     rig.advance_ms(limits.BACKUP_ORPHAN_KEEP_MS + 1_000)
-    assert rig.disk.list(DIRECTORY) == []
+    assert rig.store.statistics().readers == 0
     assert not rig.broker.replica.backups.is_busy
     with pytest.raises(NotFound, match="new backup"):
         rig.connect().call(m.Backup, reply.backup, 0)
@@ -99,54 +97,52 @@ def test_number_of_backups_is_limited():
         peer.call(m.Backup)
 
 
-@pytest.mark.parametrize("is_created", [False, True])
-def test_nearly_full_disk_rejects_a_backup(is_created):
+def test_nearly_full_disk_does_not_prevent_a_backup():
     rig = BrokerRig(settings=config.Config())
-    peer = rig.connect()
-    if is_created:
-        backup = read(rig, peer)[1].backup
-    else:
-        backup = peer.call(m.Backup).backup
-        rid = peer.ask(m.Backup, backup)
     rig.disk.free_bytes = lambda: 1_000  # type: ignore[method-assign]
-    rig.advance_ms(500)
-    if not is_created:
-        assert isinstance(peer.error(rid), DiskFull)
-    assert rig.disk.list(DIRECTORY) == []
+    assert read(rig, rig.connect())[0]
 
 
-def test_copy_is_repeated_after_the_store_grows():
+def test_slow_download_has_no_time_limit(monkeypatch):
+    monkeypatch.setattr(limits, "SNAPSHOT_PART_BYTES", 10)
     rig = BrokerRig()
     peer = rig.connect()
     backup = peer.call(m.Backup).backup
-    rid = peer.ask(m.Backup, backup)
-    copies = []
-    copy = rig.store.copy
-    rig.store.copy = lambda limit_ms: copies.append(copy(limit_ms)) or copies[-1]
-    while not copies:
-        rig.broker.tick()
-        rig.clock.advance_ms(50)
-    rig.store.grow() if not rig.store.dirty_bytes else copies[0].close()
     rig.advance_ms(500)
-    assert peer.reply(rid).size is not None
-    assert len(copies) == 2
+    peer.ask(m.Backup, backup)
+    rig.advance_ms(500)
+    for offset in range(10, 100, 10):
+        rig.clock.advance_ms(limits.BACKUP_KEEP_MS // 2)
+        rig.broker.replica.backups.tick()
+        assert len(peer.call(m.Backup, backup, offset).data) == 10
 
 
-def test_unreadable_copy_leaves_no_file():
+def test_progress_is_reported_only_on_request():
+    """Clients before 0.5.0 reject a reply with more fields."""
     rig = BrokerRig()
     peer = rig.connect()
-    rid = peer.ask(m.Backup, peer.call(m.Backup).backup)
-    open_file = rig.disk.open
+    runner = HeldRunner()
+    runner.is_held = True
+    object.__setattr__(rig.broker._context, "new_background", lambda: runner)
+    backup = peer.call(m.Backup).backup
+    for progress in (False, True):
+        rid = peer.ask(m.Backup, backup, progress=progress)
+        rig.advance_ms(limits.BACKUP_REPLY_MS + 100)
+        assert peer.reply(rid).prepared == ([0, rig.store.statistics().used_bytes] if progress else None)
 
-    def fails(path, *, create=False):
-        if path.endswith(COPY_SUFFIX) and not create:
-            raise OSError(errno.EMFILE, "Too many open files")
-        return open_file(path, create=create)
 
-    rig.disk.open = fails
+def test_failure_between_requests_is_reported_with_its_reason():
+    rig = BrokerRig()
+    peer = rig.connect()
+    backup = peer.call(m.Backup).backup
     rig.advance_ms(500)
-    assert "Too many open files" in peer.error(rid).message
-    assert rig.disk.list(DIRECTORY) == []
+    rig.store.grow()
+    peer.ask(m.Backup, backup)
+    rig.settle()
+    peer.connection.close()
+    rig.advance_ms(500)
+    with pytest.raises(BrokerUnavailable, match="memory map"):
+        rig.connect().call(m.Backup, backup)
     assert not rig.broker.replica.backups.is_busy
 
 
@@ -157,7 +153,7 @@ def test_finished_backup_frees_its_slot():
         data, reply = read(rig, peer)
         assert peer.call(m.Backup, reply.backup, len(data)).data == b""
         rig.advance_ms(100)
-    assert rig.disk.list(DIRECTORY) == []
+    assert rig.store.statistics().readers == 0
 
 
 def test_reconnected_reader_survives_the_late_close_of_its_old_connection():

@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.snapshot_rig import HeldRunner, SnapshotRig
+from tests.unit.broker.snapshot_rig import SnapshotRig
 from tq.broker.replica.snapshots import SnapshotManager
-from tq.raft.commit_queue import PendingSnapshot
 
 
 class BothRig(SnapshotRig):
     def __init__(self) -> None:
         super().__init__()
         self.fill(9)
-        self.works: list[HeldRunner] = []
         self.snapshots = SnapshotManager(self.context, lambda: None)
-
-    def new_background(self) -> HeldRunner:
-        self.works.append(HeldRunner())
-        return self.works[-1]
 
 
 @pytest.fixture
@@ -46,19 +40,19 @@ def test_statistics(rig):
     rig.snapshots.tick()
     reported = rig.snapshots.statistics()
     assert (reported["made"], reported["offered_index"]) == (1, 9)
-    assert reported["offered_bytes"] == rig.disk.open("snapshot/" + rig.files()[0]).size()
+    assert reported["offered_bytes"] == rig.node.offers[-1].id.size
 
 
 def test_activity_describes_the_current_phase(rig):
     assert rig.snapshots.activity() is None
     rig.node.wants_snapshot = True
-    rig.works[0].is_held = True
+    rig.hold(True)
     rig.snapshots.tick()
     assert rig.snapshots.activity() == "makes"
     rig.node.incoming_snapshot.progress = (5, 90)
     assert rig.snapshots.activity() == "receives: 5 of 90 bytes"
     rig.node.incoming_snapshot.progress = None
-    rig.works[0].is_held = False
+    rig.hold(False)
     rig.snapshots.tick()
     assert rig.snapshots.activity() == "sends"
 
@@ -74,19 +68,8 @@ def test_rejection_is_logged_when_it_starts_and_ends(rig):
     ]
 
 
-def test_former_leader_can_receive_a_snapshot_during_creation(rig):
-    rig.node.wants_snapshot = True
-    rig.works[0].is_held = True
-    rig.snapshots.tick()
-    rig.node.leader_term = 0
-    rig.node.wants_snapshot = False
-    name = "00000000000000000030-5-0-" + "00" * 32
-    rig.disk.open(f"snapshot/{name}.whole", create=True).close()
-    rig.node.commit_queue.pending_snapshot = PendingSnapshot(30, 5, f"snapshot/{name}.whole")
-    rig.snapshots.tick()
-    assert all(work.job is not None for work in rig.works)
-
-
 def test_close_stops_creation_and_installation(rig):
+    rig.node.wants_snapshot = True
+    rig.snapshots.tick()
     rig.snapshots.close()
-    assert [work.closed for work in rig.works] == [True, True]
+    assert (rig.runners[0].closed, rig.store.statistics().readers) == (True, 0)

@@ -22,7 +22,8 @@ from tq.errors import BrokerUnavailable, ConfigError, DataDamaged, NotFound, Uns
 from tq.raft.log.recovery import create_restored_journal, open_journal
 from tq.raft.log.voter_lists import MemberRecord, encode
 from tq.raft.membership.bootstrap import Identity, begin_joining, begin_restoring, read_identity
-from tq.raft.snapshots import IncomingSnapshot, SnapshotId
+from tq.raft.snapshot_incoming import IncomingSnapshot
+from tq.raft.snapshots import SnapshotId
 from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.commands import Claim, ClusterForm, KeyCreate, SessionOpen, Submit, Timer
@@ -54,7 +55,7 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> bytes:
             ),
         )
         store.checkpoint(88)
-        with closing(store.copy(10_000)) as copy:
+        with closing(store.copy()) as copy:
             return b"".join(iter(copy.read, b""))
 
 
@@ -92,6 +93,50 @@ def config_of(folder: Path) -> Path:
     config = folder / "n1.toml"
     config.write_text(f'[node]\nid = "n1"\ndata_dir = "{folder / "data"}"\n')
     return config
+
+
+def test_slow_backup_reports_progress_and_survives_a_timeout(tmp_path: Path, state: bytes) -> None:
+    class SlowCluster(Cluster):
+        clock_s = 0.0
+        reads = 0
+
+        def read_backup(self, backup=None, offset=0):
+            self.clock_s += 60
+            self.reads += 1
+            if self.reads == 2:
+                return BackupPart(backup, 88, None, b"", b"", (), [1 << 20, 4 << 20])
+            if self.reads == 5:
+                raise BrokerUnavailable("no response", detail={"sent": True})
+            assert backup is not None or self.reads == 1, "the download must not start again"
+            return super().read_backup(backup, offset)
+
+    cluster = SlowCluster(state)
+    done = run(cluster, "backup", str(tmp_path / "tq.backup"), now=lambda: cluster.clock_s)
+    assert done.exit_code == 0, done.stderr
+    lines = [" ".join(line.split()) for line in done.stderr.splitlines()]
+    assert lines[0] == "preparing: 1.0 of 4.0 MiB, about 3 min left"
+    assert lines[-2].startswith("downloading: ")
+
+
+def test_compact_shrinks_a_stopped_node_only(tmp_path: Path) -> None:
+    config, disk = config_of(tmp_path), RealDisk(str(tmp_path / "data"))
+    with closing(LmdbStore.open(disk, "store", RealClock())) as store:
+        store.txn.put(Table.SPECS, b"large", bytes(5 << 20))
+        store.checkpoint(1)
+        store.txn.put(Table.SPECS, b"large", b"small")
+        store.checkpoint(2)
+    file = tmp_path / "data/store/data.mdb"
+    disk.lock()
+    assert run(FakeClient(), "compact", "--config", str(config)).exit_code == 2
+    disk.unlock()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RealDisk, "free_bytes", lambda _disk: 1_000)
+        assert run(FakeClient(), "compact", "--config", str(config)).exit_code == 1
+    assert file.stat().st_size > 5 << 20
+    assert run(FakeClient(), "compact", "--config", str(config)).exit_code == 0
+    assert file.stat().st_size < 100_000
+    with closing(LmdbStore.open(disk, "store", RealClock())) as store:
+        assert (store.checkpointed_index, store.txn.get(Table.SPECS, b"large")) == (2, b"small")
 
 
 def test_backup_file_is_complete_or_absent(tmp_path: Path, state: bytes) -> None:
@@ -399,7 +444,7 @@ def test_log_that_diverged_from_a_snapshot_is_ignored(tmp_path: Path, state: byt
     _write_stopped_node(old, more=90)
     incoming = IncomingSnapshot(RealDisk(str(old)))
     incoming.write_part(SnapshotId(88, 2, len(state), blake2b(state, digest_size=32).digest()), 0, state)
-    assert incoming.finish()
+    incoming.publish()
     done = run(FakeClient(), "restore", str(old), "--config", str(config))
     assert done.exit_code == 0, done.stderr
     assert "up to entry 88 of term 2, with 3 pending tasks" in " ".join(done.stderr.split())
