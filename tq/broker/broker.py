@@ -167,7 +167,9 @@ class Broker:
         self.flush()
         # Let waiting workers claim newly submitted tasks in the same log entry that submits them.
         if self.leadership.proposer.has_work:
-            self.leadership.claims.wake_for_expected(has_capacity=self.leadership.proposer.has_capacity)
+            self.leadership.claims.before_entry(
+                self.node.last_index + 1, has_capacity=self.leadership.proposer.has_capacity
+            )
         # True means that a command was rejected, so there is an error response to send.
         if self.leadership.proposer.before_turn():
             self.flush()

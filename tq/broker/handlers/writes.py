@@ -124,9 +124,7 @@ class WriteHandlers:
             size,
             make_responder(requester, rid, reply),
         )
-        # ``claims`` is truthy while any worker is waiting for tasks.
-        if self._leadership.claims:
-            self._notify_claims(specs)
+        self._leadership.claims.upcoming.queued.append(specs)
 
     def _with_queue_check(
         self, requester: Requester, command: commands.Submit | commands.SubmitGroups
@@ -317,20 +315,6 @@ class WriteHandlers:
         tasks are removed. ``hidden`` has the "not found" result for each hidden ID, by its position in the request.
         """
         return queue_filter.merge_hidden(queue_filter.redact_errors(self._replica.txn, requester, items), hidden)
-
-    def _notify_claims(self, specs: list[bytes]) -> None:
-        """Announce a proposed submission to the claims (requests for tasks) of idle workers.
-
-        Their claims can then enter the same log entry as the submission, so the tasks start without a second commit.
-        Only the first task is inspected, and the others are assumed to be like it. Nothing is announced if that task
-        cannot start immediately, because it is delayed or has dependencies.
-        """
-        try:
-            first = task_spec.parse(specs[0])
-        except TqError:
-            return  # The state machine rejects the malformed task.
-        if not first.delay_ms and first.not_before_ms is None and not first.depends_on:
-            self._leadership.claims.expect_tasks(first.queue, first.type, len(specs))
 
     def _propose_by_ids_or_filter(
         self,

@@ -2,8 +2,8 @@
 
 Proposing:
 
-- The leader proposes a claim only if it sees a ready task for it, or a task that is submitted in the same entry. The
-  state machine decides what is granted.
+- The leader proposes a claim only if it sees a ready task for it, or a task whose submission precedes it in
+  the log. The state machine decides what is granted.
 - A claim that repeats the sequence number of the session's last grant is proposed if the session still holds any of
   those tasks, because the reply may have been lost. No other grant can use that number. If the session holds none of
   them, the claim waits briefly and gets nothing. A lower number is rejected.
@@ -11,6 +11,7 @@ Proposing:
   accepted, which saves an entry and a sync. The match is only a guess, because the first task of a batch represents all
   of them and a task may be a duplicate. A claim that gets nothing returns to the front of the line, and tasks that no
   claim took wake other claims.
+- A claim that arrives while such a submission is in flight follows it immediately, instead of waiting for its result.
 - A queue that is paused or at its limits counts as empty: it causes no proposals and wakes no claims.
 - A worker may prefetch more tasks than it has free slots, but only tasks that no other worker could start. If another
   claim is parked for the same tasks, it gets at most its number of free slots. Without a free slot, it is never parked.
@@ -48,6 +49,7 @@ from tq.broker.core.request_limits import text_bytes
 from tq.broker.core.requester import Requester
 from tq.broker.leader.lease_holders import LeaseHolders
 from tq.broker.leader.long_poll import ParkedClaim, ParkedClaims, QueueAndType
+from tq.broker.leader.upcoming_tasks import UpcomingTasks
 from tq.broker.replica.applier import Applier
 from tq.broker.replica.leader_check import ConfirmLeader
 from tq.errors import InvalidRequest, TqError
@@ -94,9 +96,7 @@ class ClaimManager:
         self._proposed: dict[bytes, dict[ParkedClaim, QueueAndType | None]] = {}
         # The maximum number of tasks that those proposed claims will take.
         self._tasks_being_claimed: dict[QueueAndType, int] = {}
-        self._upcoming_task_counts: dict[
-            QueueAndType, int
-        ] = {}  # The number of tasks that the next log entry will submit.
+        self.upcoming = UpcomingTasks()
         # An ordered set of the queues and task types for which an applied claim may have left ready tasks behind.
         self._to_recheck: dict[QueueAndType, None] = {}
         self._is_stopped = False
@@ -159,33 +159,27 @@ class ClaimManager:
         else:
             self._park(request, wait_ms)
 
-    def expect_tasks(self, queue: str, type_: str, count: int) -> None:
-        """Record that ``count`` submitted tasks will be in the next log entry, if a worker is waiting for such tasks.
+    def before_entry(self, index: int, *, has_capacity: bool) -> None:
+        """Add parked claims to the entry ``index``, which is about to be proposed, if it submits tasks for them.
 
-        ``wake_for_expected`` then adds the waiting claims to the same entry, which saves a disk sync.
+        ``has_capacity`` is False if too many commands are already queued for the log. The claims then keep waiting, and
+        are woken once the tasks are ready.
         """
-        queue_and_type = (queue, type_)
-        if self._parked_index.first(queue_and_type) is not None:
-            self._upcoming_task_counts[queue_and_type] = self._upcoming_task_counts.get(queue_and_type, 0) + count
+        if self.upcoming.queued:
+            self.upcoming.assign_queued(index, self._applier.applied_index)
+            if self._parked and has_capacity:
+                self._wake_for_upcoming()
 
-    def wake_for_expected(self, *, has_capacity: bool) -> None:
-        """Add waiting workers' requests for tasks (claims) to the log entry that is about to submit matching tasks.
-
-        One entry then both submits and leases the tasks, which saves a disk sync. ``has_capacity`` is False if too many
-        commands are already queued for the log. The claims then keep waiting, and are woken once the tasks are ready.
-        """
-        if not self._upcoming_task_counts:
-            return
-        expected, self._upcoming_task_counts = self._upcoming_task_counts, {}
-        if not has_capacity:
-            return
+    def _wake_for_upcoming(self) -> None:
+        """Propose parked claims for the submitted tasks that are not applied yet and have no claim."""
         machine = self._applier.machine
-        for queue_and_type, count in expected.items():
-            queue_name, _type_name = queue_and_type
-            queue_number = machine.queue_number(queue_name)  # None for a new queue, which has no limits yet.
-            self._wake(
-                queue_and_type, count if queue_number is None else min(count, machine.queue_capacity(queue_number))
-            )
+        for counts in self.upcoming.unclaimed_counts(self._applier.applied_index):
+            for queue_and_type, count in counts.items():
+                if count and self._parked_index.first(queue_and_type) is not None:
+                    queue_name, _type_name = queue_and_type
+                    queue = machine.queue_number(queue_name)  # None for a new queue, which has no limits yet.
+                    startable = count if queue is None else min(count, machine.queue_capacity(queue))
+                    counts[queue_and_type] = self._wake(queue_and_type, startable)
 
     def on_tasks_ready(self, ready: Mapping[tuple[int, int], int]) -> None:
         """Offer the tasks that the last log entry made ready to the workers that are waiting for tasks.
@@ -227,7 +221,7 @@ class ClaimManager:
 
     def clear(self, error: TqError | None) -> None:
         """Respond to all parked claims with ``error``, or with an empty reply if it is None."""
-        self._upcoming_task_counts.clear()
+        self.upcoming.clear()
         for request in list(self._parked.values()):
             self._unpark(request)
             if error is None:
@@ -290,11 +284,12 @@ class ClaimManager:
 
     # ---- claim lifecycle ---------------------------------------------------------------------------
 
-    def _wake(self, queue_and_type: QueueAndType, count: int) -> None:
+    def _wake(self, queue_and_type: QueueAndType, count: int) -> int:
         """Offer ``count`` ready tasks of one queue and type to the workers that have waited longest for such tasks.
 
         Each waiting request for tasks (claim) is proposed to the Raft log, where it takes its tasks when it is applied.
         This stops when the proposed claims can take ``count`` tasks between them, or when no claim is left waiting.
+        Return the number of tasks that are left.
         """
         while count > 0 and (request := self._parked_index.first(queue_and_type)) is not None:
             self._unpark(request)
@@ -302,6 +297,7 @@ class ClaimManager:
             has_other_claims = self._parked_index.first(queue_and_type) is not None
             max_tasks_taken = self._propose_claim(request, queue_and_type, has_other_claims=has_other_claims)
             count -= max_tasks_taken
+        return max(0, count)
 
     @property
     def _can_prefetch(self) -> bool:
@@ -396,6 +392,7 @@ class ClaimManager:
         self._parked_index.add(request)
         request.deadline = self._deadlines.call_later(remaining_ms, lambda: self._on_timeout(request))
         request.requester.on_close[request] = lambda: self._unpark(request)
+        self._wake_for_upcoming()
 
     def _unpark(self, request: ParkedClaim) -> None:
         """Remove a claim from the waiting claims and cancel its timeout, without replying. Do nothing if it is not

@@ -25,6 +25,7 @@ from tq.broker.leader.leases import LeaseTable, session_lost_error
 from tq.broker.leader.membership import MembershipManager
 from tq.broker.leader.name_admission import NameAdmission
 from tq.broker.leader.node_replacement import NodeReplacement
+from tq.broker.leader.pipeline import Pipeline
 from tq.broker.leader.proposer import Proposer
 from tq.broker.leader.replication_progress import ReplicationProgress
 from tq.broker.leader.services import incremental
@@ -59,7 +60,7 @@ class Leadership:
 
         # The path of commands into the log.
         self.fast_path = FastPath(node, context.wake)
-        self.proposer = Proposer(node, log_time, format_gate, self.fast_path.request_turn)
+        self.proposer = Proposer(node, log_time, format_gate, Pipeline(clock.monotonic_s), self.fast_path.request_turn)
         propose = self.proposer.propose
         self.disk_watch = DiskWatch(
             context.disk, clock, config.limits.disk_free_min_bytes, DiskUsage(context, self.proposer)

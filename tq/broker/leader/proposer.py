@@ -2,8 +2,9 @@
 
 Invariants:
 
-- At most one entry is in flight. Commands that arrive in the meantime form the next entry, so the load determines the
+- Commands that arrive while the pipeline is full (``pipeline.py``) form the next entry, so the load determines the
   batch size: a single command is proposed immediately, and a thousand share one sync.
+- Commands are applied in the order in which they were queued.
 - An entry has at least one command. It is closed at ``ENTRY_OPERATIONS_MAX`` tasks or ``ENTRY_TARGET_BYTES``.
 - Every callback is called exactly once. It gets the command's result when this node applies the entry at the term and
   index at which it was proposed. It gets an error if that entry or leadership is lost.
@@ -11,10 +12,7 @@ Invariants:
 - No entry has a format that some voter cannot read (``cluster/format_gate.py``). Commands that need such a format are
   rejected individually. Commands that only benefit from a newer format get it as soon as all voters support it.
 
-Rejected alternatives:
-
-- Several entries in flight. That gains nothing with one disk, and complicates the responses.
-- One entry per command. That reaches an eighth of the throughput.
+One entry per command was rejected, because it reaches an eighth of the throughput.
 """
 
 from __future__ import annotations
@@ -27,6 +25,7 @@ import attrs
 
 from tq import limits
 from tq.broker.cluster.format_gate import FormatGate
+from tq.broker.leader.pipeline import Pipeline
 from tq.broker.leader.submit_batching import Done, merge_submissions
 from tq.broker.replica.log_time import LogTime
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, PayloadTooLarge, TqError
@@ -57,12 +56,14 @@ class ProposerStatistics:
 
 
 class Proposer:
-    """The leader's queue of commands, which it combines into Raft log entries with one entry in flight at a time.
+    """The leader's queue of commands, which it combines into Raft log entries.
 
     It calls ``wake`` when it has something to propose.
     """
 
-    def __init__(self, node: Node, log_time: LogTime, format_gate: FormatGate, wake: Callable[[], None]) -> None:
+    def __init__(
+        self, node: Node, log_time: LogTime, format_gate: FormatGate, pipeline: Pipeline, wake: Callable[[], None]
+    ) -> None:
         """Create an empty queue.
 
         ``log_time`` timestamps the entries, and ``format_gate`` reports which log formats all voters can read. ``wake``
@@ -74,7 +75,7 @@ class Proposer:
         self._wake = wake
         self._queue: deque[Proposal] = deque()
         self._queued_bytes = 0
-        self._in_flight: tuple[int, int, list[Done]] | None = None  # (term, index, one callback per command)
+        self._pipeline = pipeline
         self._entry_count = 0
         self._command_count = 0
         self._rejected_count = 0
@@ -104,22 +105,22 @@ class Proposer:
             )
         self._queue.append((command, operations, size, done))
         self._queued_bytes += size
-        if self._in_flight is None:
+        if len(self._pipeline.entries) < self._pipeline.entries_max:
             self._wake()
 
     def before_turn(self) -> bool:
-        """Combine queued commands into the next Raft log entry and propose it, unless an entry is still in flight.
+        """Combine queued commands into the next Raft log entry and propose it, unless the pipeline is full.
 
         Return True if a command was rejected. The caller must then flush the connections to send the error response.
 
         During a leadership transfer, commands stay queued. They fail if the transfer succeeds, and are proposed if it
         does not.
         """
-        if self._in_flight is not None or not self._queue or not self._node.is_leader:
+        if not self._queue or not self.has_work or not self._node.is_leader:
             return False
         if self._node.transfer_target is not None:
             return False
-        batch = self._take_batch()
+        batch, operations = self._take_batch()
         merged, data = self._encode_entry(batch)
         has_rejected = False
         # The entry needs a newer log format, which a voter that runs an older version may be unable to read.
@@ -148,7 +149,9 @@ class Proposer:
         self._entry_count += 1
         self._command_count += len(batch)
         term, index = self._node.propose(data)
-        self._in_flight = (term, index, [done for _command, done in merged])
+        self._pipeline.add(term, index, [done for _command, done in merged], operations, len(data))
+        if self._queue and self.has_work:
+            self._wake()
         return has_rejected
 
     def _encode_entry(self, batch: list[Proposal]) -> tuple[list[tuple[Command, Done]], bytes]:
@@ -191,15 +194,15 @@ class Proposer:
                 done(rejection, 0)
         return supported
 
-    def _take_batch(self) -> list[Proposal]:
-        """Take the first queued command, and as many following ones as fit into an entry."""
+    def _take_batch(self) -> tuple[list[Proposal], int]:
+        """Take the first queued command, and as many following ones as fit. Return them and their operations."""
         batch: list[Proposal] = []
+        operations_max = limits.ENTRY_OPERATIONS_MAX - self._pipeline.operations
         operations = entry_bytes = 0
         while self._queue:
             _command, item_operations, item_bytes, _done = item = self._queue[0]
             if batch and (
-                operations + item_operations > limits.ENTRY_OPERATIONS_MAX
-                or entry_bytes + item_bytes > limits.ENTRY_TARGET_BYTES
+                operations + item_operations > operations_max or entry_bytes + item_bytes > limits.ENTRY_TARGET_BYTES
             ):
                 break
             self._queue.popleft()
@@ -207,7 +210,7 @@ class Proposer:
             operations += item_operations
             entry_bytes += item_bytes
         self._queued_bytes -= entry_bytes
-        return batch
+        return batch, operations
 
     def _requeue(self, items: list[Proposal]) -> None:
         """Put commands that did not fit into a log entry back at the front of the queue, in their original order."""
@@ -215,30 +218,25 @@ class Proposer:
         self._queued_bytes += sum(size for _command, _operations, size, _done in items)
 
     def on_applied(self, term: int, index: int, results: list[object]) -> None:
-        """Deliver the results of an applied entry, or fail the entry in flight if another entry has replaced it."""
-        if self._in_flight is None:
-            return
-        flight_term, flight_index, callbacks = self._in_flight
-        if flight_index > index:
-            return
-        self._in_flight = None
-        if self._queue:
-            self._wake()
-        if (flight_term, flight_index) != (term, index):
-            error = _outcome_unknown_error("a new leader overwrote its log entry")
-            for done in callbacks:
-                done(error, index)
-            return
-        for done, result in zip(callbacks, results, strict=True):
-            done(result, index)
+        """Deliver the results of an applied entry, and fail the entries in flight that other entries have replaced."""
+        in_flight = self._pipeline.entries
+        while in_flight and in_flight[0].log_index <= index:
+            entry = self._pipeline.finish_oldest()
+            if self._queue:
+                self._wake()
+            if entry.term == term and entry.log_index == index:
+                for done, result in zip(entry.callbacks, results, strict=True):
+                    done(result, index)
+            else:
+                error = _outcome_unknown_error("a new leader overwrote its log entry")
+                for done in entry.callbacks:
+                    done(error, index)
 
     def on_leadership_lost(self, leader: str | None) -> None:
         """Fail all commands. The outcome of those in flight is unknown, and the queued ones were not executed."""
         # Each callback receives a result and a log index. The index is 0, because no entry was applied.
-        if self._in_flight is not None:
-            _term, _index, callbacks = self._in_flight
-            self._in_flight = None
-            for done in callbacks:
+        for entry in self._pipeline.clear():
+            for done in entry.callbacks:
                 done(_outcome_unknown_error("the leader changed during the request"), 0)
         queued = list(self._queue)
         self._queue.clear()
@@ -248,7 +246,7 @@ class Proposer:
 
     @property
     def is_idle(self) -> bool:
-        return self._in_flight is None and not self._queue
+        return not self._pipeline.entries and not self._queue
 
     @property
     def has_capacity(self) -> bool:
@@ -258,7 +256,13 @@ class Proposer:
     @property
     def has_work(self) -> bool:
         """Whether the next turn will propose an entry."""
-        return self._in_flight is None and bool(self._queue)
+        if not self._queue:
+            return False
+        if not self._pipeline.entries:
+            return True
+        _command, operations, size, _done = self._queue[0]
+        # A single voter appends nothing during a sync, so its commands may as well wait for one larger entry.
+        return self._pipeline.has_room(operations, size) and not self._node.membership.is_only_voter
 
     def statistics(self) -> ProposerStatistics:
         return ProposerStatistics(

@@ -10,8 +10,8 @@ Invariants:
   reaches ``CHECKPOINT_DIRTY_BYTES_MAX`` in the meantime, which limits memory use.
 - An exception from the state machine indicates a bug or corruption. It propagates and stops the node before any
   response to that entry is sent.
-- A full LMDB map is not the entry's fault. The store rolls back to its last commit and grows, and the entries since then
-  are replayed. Their results are discarded, because they were already delivered.
+- A full LMDB map is not the entry's fault. The store rolls back to its last commit and grows, and the entries since
+  then are replayed. Their results are discarded, because they were already delivered.
 """
 
 from __future__ import annotations

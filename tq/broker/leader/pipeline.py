@@ -1,0 +1,95 @@
+"""The entries that the leader has proposed but not yet applied, and the decision whether another one may follow.
+
+Overlapping entries saves a command the wait for its predecessor's round trip. But each entry also costs CPU time on
+every node, which one larger entry would save. The number of entries in flight therefore follows the time that an entry
+spends *waiting* for the network and the disks:
+
+- The fastest recent entry shows that time. One entry may be in flight for each ``ENTRY_INTERVAL_S`` of it, so a cluster
+  on a fast network with fast disks has only one.
+- Whatever the average entry takes longer is time spent in queues, and is subtracted. A cluster whose CPUs or disks are
+  saturated therefore returns to fewer, larger entries.
+
+The entries in flight can be committed together, and are then applied in one turn of the event loop. Together, they
+therefore change no more tasks than a single entry may.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from tq import limits
+from tq.broker.leader.submit_batching import Done
+
+ENTRIES_MAX: Final = 16
+BYTES_MAX: Final = limits.PEER_INFLIGHT_BYTES_MAX
+ENTRY_INTERVAL_S: Final = 0.001
+FASTEST_PERIOD_S: Final = 30.0  # The fastest entry is forgotten after one to two of these periods.
+AVERAGE_ENTRIES: Final = 8  # A new entry's weight in the moving average is the inverse of this.
+
+
+class ProposedEntry(NamedTuple):
+    term: int
+    log_index: int
+    callbacks: list[Done]
+    operations: int
+    size: int
+    proposed_s: float
+
+
+class Pipeline:
+    """The leader's entries in flight, oldest first.
+
+    Attributes:
+        entries_max: How many entries may be in flight at the current latency.
+        operations, size: The totals of the entries in flight.
+    """
+
+    def __init__(self, monotonic_s: Callable[[], float]) -> None:
+        self._monotonic_s = monotonic_s
+        self.entries: deque[ProposedEntry] = deque()
+        self.entries_max = 1
+        self.operations = self.size = 0
+        self._fastest_s = self._fastest_in_period_s = math.inf
+        self._period_end_s = 0.0
+        self._average_s = 0.0
+
+    def has_room(self, operations: int, size: int) -> bool:
+        """Return whether an entry of this size may be proposed now."""
+        return not self.entries or (
+            len(self.entries) < self.entries_max
+            and self.operations + operations <= limits.ENTRY_OPERATIONS_MAX
+            and self.size + size <= BYTES_MAX
+        )
+
+    def add(self, term: int, index: int, callbacks: list[Done], operations: int, size: int) -> None:
+        self.entries.append(ProposedEntry(term, index, callbacks, operations, size, self._monotonic_s()))
+        self.operations += operations
+        self.size += size
+
+    def finish_oldest(self) -> ProposedEntry:
+        """Remove and return the oldest entry, and adapt ``entries_max`` to its latency."""
+        entry = self.entries.popleft()
+        self.operations -= entry.operations
+        self.size -= entry.size
+        now_s = self._monotonic_s()
+        latency_s = now_s - entry.proposed_s
+        if now_s >= self._period_end_s:
+            self._period_end_s = now_s + FASTEST_PERIOD_S
+            self._fastest_s, self._fastest_in_period_s = self._fastest_in_period_s, math.inf
+        if latency_s < self._fastest_in_period_s:
+            self._fastest_in_period_s = latency_s
+            self._fastest_s = min(self._fastest_s, latency_s)
+        self._average_s += (latency_s - self._average_s) / AVERAGE_ENTRIES
+        queued_s = max(0.0, self._average_s - self._fastest_s)
+        self.entries_max = max(1, min(ENTRIES_MAX, int((self._fastest_s - queued_s) / ENTRY_INTERVAL_S)))
+        return entry
+
+    def clear(self) -> list[ProposedEntry]:
+        """Remove and return all entries."""
+        entries = list(self.entries)
+        self.entries.clear()
+        self.operations = self.size = 0
+        return entries
