@@ -150,10 +150,10 @@ class Member:
         if self._was_only_voter and not self.node.membership.is_only_voter:
             # The cluster has grown beyond one voter. If this node were restored from an earlier VM snapshot, it would
             # still be the only voter and would elect itself. A new token lets the peers detect such an outdated copy.
-            self.broker.deadlines.call_later(0, self.rotate_rollback_token)
+            self.broker.deadlines.call_later(0, self._rotate_rollback_token)
         self._was_only_voter = self.node.membership.is_only_voter
 
-    def rotate_rollback_token(self) -> None:
+    def _rotate_rollback_token(self) -> None:
         """Create and announce a new rollback token, which lets peers detect an older copy of this data directory."""
         self._identity.generate_token()
         self._table.broadcast_tokens()

@@ -1214,6 +1214,8 @@ class Node:
         if self.journal.compact(index, 0 if self._is_only_member else self._keep_bytes):
             # Peers whose next entries were dropped now need a snapshot.
             self._leader.on_compacted()
+            if self.wake is not None:
+                self.wake()  # The next turn deletes the files.
 
     def close(self) -> None:
         """Wait for any sync in progress, and close the files. Unacknowledged entries may be lost."""

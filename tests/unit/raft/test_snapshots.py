@@ -323,6 +323,7 @@ def test_old_snapshot_does_not_truncate_newer_log(index: int) -> None:
     journal = with_log(disk, 40)
     journal.set_commit(41)
     journal.compact(20)
+    journal.sync()
     assert 5 < journal.base_index < 25
     disk.crash()
     again = open_journal(disk, SeededRandom(2), applied_index=25, snapshot=(index, 2))

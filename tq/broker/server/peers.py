@@ -24,6 +24,7 @@ from tq.model.enums import NOT_TRIED
 from tq.model.status import PeerStates
 from tq.raft.log.damage_messages import describe_rejected_single_voter
 from tq.raft.membership.bootstrap import Identity
+from tq.raft.membership.rollback_detection import RollbackDetector
 from tq.raft.node import Node
 from tq.raft.transport.frames import OUTDATED, REMOVED
 from tq.raft.transport.handshake import split_secrets
@@ -77,6 +78,7 @@ class PeerNetwork:
         self.table.on_rejected = identity.on_rejected_by
         self._join_client = JoinClient(config, identity, self.table, self._connect)
         identity.on_change = self._on_identity_changed
+        self._has_unsaved_tokens = trio.Event()
 
     @property
     def leader_address(self) -> str | None:
@@ -90,11 +92,12 @@ class PeerNetwork:
     async def run(self, *listeners: socket) -> None:
         """Accept and maintain the connections to the other nodes until cancelled.
 
-        Two background tasks run alongside. One renews the token with which peers detect that this node's data directory
-        was reverted to an older copy. The other asks to join a cluster for as long as this node has none.
+        Background tasks renew and store the rollback tokens, and ask to join a cluster while this node has none.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._rotate_rollback_tokens)
+            if self._identity.rollback_detector is not None:
+                nursery.start_soon(self._save_renewed_tokens, self._identity.rollback_detector)
             nursery.start_soon(self._send_join_requests)
             await self._transport.run(*listeners)
 
@@ -116,7 +119,16 @@ class PeerNetwork:
             await trio.sleep(TOKEN_ROTATION_S)
             if self._member is not None and self._member.node.last_index != last_index:
                 last_index = self._member.node.last_index
-                self._member.rotate_rollback_token()
+                await trio.to_thread.run_sync(self._identity.generate_token)
+                self.table.broadcast_tokens()
+
+    async def _save_renewed_tokens(self, detector: RollbackDetector) -> None:
+        """Store the peers' renewed rollback tokens on a thread."""
+        detector.request_save = lambda: self._has_unsaved_tokens.set()
+        while True:
+            await self._has_unsaved_tokens.wait()
+            self._has_unsaved_tokens = trio.Event()
+            await trio.to_thread.run_sync(detector.save)
 
     async def wait_until_formed(self) -> None:
         """Wait until the cluster is formed or this node is added to one. This returns immediately on later starts."""

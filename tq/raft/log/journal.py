@@ -17,7 +17,8 @@ Nothing is reported as durable until it would survive a power loss.
 - A failed write or sync is never retried. Every later operation raises StorageFailed.
 - Records are written only over zeros or beyond the end of the file. Recovery relies on that to tell a torn tail, which
   it truncates, from corruption (DataDamaged). See ``inspection.py``.
-- ``compact`` removes whole segments. The header of the first remaining segment identifies the base entry.
+- ``compact`` removes whole segments. The header of the first remaining segment identifies the base entry. The next job
+  deletes their files, so that the event loop does not wait for the disk.
 
 The journal keeps in memory a 4-byte offset per entry, the last few MiB of payloads, and all unsynced entries. It reads
 other payloads on demand.
@@ -76,6 +77,7 @@ class SyncJob:
     __slots__ = (
         "_disk",
         "_term_store",
+        "compacted",
         "data",
         "last_index",
         "previous_segment",
@@ -91,6 +93,7 @@ class SyncJob:
         self.last_index = last_index  # The log is durable up to this entry once the job has run.
         # The term and vote to write, or None if they are unchanged.
         self.term_vote: tuple[int, str | None] | None = None
+        self.compacted: list[Segment] = []  # The segments to delete, oldest first.
         self.segment: Segment | None = None  # The log file to append to, or None if there are no new entries.
         self.previous_segment: Segment | None = None  # The segment before it, if the job must create that file first.
         self.size_max = 0  # How far the file may be preallocated.
@@ -99,6 +102,8 @@ class SyncJob:
 
     def run(self) -> None:
         """Write and sync the changes. Raises OSError, which must not be retried."""
+        if self.compacted:
+            remove_segments(self._disk, self.compacted)
         if self.term_vote is not None:
             self._term_store.write(*self.term_vote)
         segment = self.segment
@@ -150,6 +155,7 @@ class Journal:
         self._cache_first_index = segments[-1].last_index + 1
         self._cache_bytes = 0
         self._unwritten: list[RawEntry] = []  # The entries that no sync job has taken yet.
+        self._compacted: list[Segment] = []  # The segments whose files the next sync job deletes, oldest first.
         self._has_unsynced_term = False  # The term or vote in memory differs from the stored one.
         self._job: SyncJob | None = None  # The sync in progress.
         self.failure: str | None = None  # Why all further operations are rejected, if they are.
@@ -329,8 +335,8 @@ class Journal:
 
     @property
     def needs_sync(self) -> bool:
-        """Whether there are new entries, or a new term or vote, to write to disk."""
-        return bool(self._unwritten) or self._has_unsynced_term
+        """Whether there are new entries, or a new term or vote, to write to disk, or segments to delete."""
+        return bool(self._unwritten or self._has_unsynced_term or self._compacted)
 
     @property
     def is_syncing(self) -> bool:
@@ -347,6 +353,8 @@ class Journal:
         if self._job is not None:
             raise InternalError("cannot start a sync while another is in progress")
         job = SyncJob(self._disk, self._term_store, self.last_index)
+        if self._compacted:
+            job.compacted, self._compacted = self._compacted, []
         if self._has_unsynced_term:
             job.term_vote = (self.term, self.vote)
         if self._unwritten:
@@ -505,12 +513,9 @@ class Journal:
             try:
                 # The segment may hold the only copy of the cluster's membership list, so save that list first.
                 self.membership.persist_up_to(self._segments[1].header.base_index)
-                segment.file.close()
-                self._disk.remove(segment.path)
-                self._disk.sync_directory(DIRECTORY)  # after each removal, so that a power loss leaves no gap
             except OSError as error:
                 raise self._fail("remove", segment.path, error) from error
-            del self._segments[0]
+            self._compacted.append(self._segments.pop(0))
             removed += 1
         if removed:
             header = self._segments[0].header
@@ -549,7 +554,8 @@ class Journal:
             if self._has_unsynced_term:  # the log must never contain a term above the stored term
                 self._term_store.write(self.term, self.vote)
                 self.durable_term, self.durable_vote, self._has_unsynced_term = self.term, self.vote, False
-            remove_segments(self._disk, self._segments)
+            remove_segments(self._disk, [*self._compacted, *reversed(self._segments)])
+            self._compacted = []
             self._segments = [new_segment(self._disk, self._random, index, term)]
         except OSError as error:
             raise self._fail("reset the log in", DIRECTORY, error) from error
@@ -564,6 +570,6 @@ class Journal:
     def close(self) -> None:
         """Close the files without syncing. Unsynced entries were never acknowledged, so they may be lost."""
         self.failure = "the journal is closed"
-        for segment in self._segments:
+        for segment in (*self._compacted, *self._segments):
             segment.file.close()
         self._term_store.close()

@@ -126,8 +126,8 @@ def new_segment(disk: Disk, random: Random, base_index: int, base_term: int) -> 
 
 
 def remove_segments(disk: Disk, segments: list[Segment]) -> None:
-    """Remove segments from last to first, so that a crash leaves no gap in the log."""
-    for segment in reversed(segments):
+    """Durably remove segments one by one. Each must be at an end of the log, so that a crash leaves no gap."""
+    for segment in segments:
         segment.file.close()
         disk.remove(segment.path)
         disk.sync_directory(DIRECTORY)

@@ -5,7 +5,7 @@ disk, the event loop must keep serving keepalives and reads, so a **thread** syn
 
 **auto** syncs inline until the median or the p99 of the recent syncs exceeds its threshold. It switches back at half of
 those thresholds, to avoid flapping. A single low threshold on the p99 would react to every stall of a busy CPU, which
-the thread makes worse.
+the thread makes worse. A single sync that takes long enough to delay heartbeats also selects the thread.
 
 Only one job runs at a time. The thread touches only the job, and ``take`` returns the result to the event loop.
 """
@@ -27,6 +27,7 @@ from tq.system import Clock
 SyncMode = Literal["inline", "thread", "auto"]
 Job = Callable[[], None]
 _MODE_CHECK_INTERVAL = 32  # the number of syncs between two checks of the percentiles
+_STALL_MS = 100
 
 
 @attrs.frozen
@@ -210,16 +211,18 @@ class AutoSync:
     def _choose_mode(self) -> None:
         """Choose whether the next disk syncs run on a thread (for a slow disk) or on the event loop (for a fast one).
 
-        The choice is reconsidered after every ``_MODE_CHECK_INTERVAL`` syncs, while no job is in flight. Switching back
-        to the event loop requires durations below half of the thresholds, to avoid flapping.
+        The choice is reconsidered after every ``_MODE_CHECK_INTERVAL`` syncs and after each slow one, while no job is
+        in flight. Switching back to the event loop requires durations below half of the thresholds, to avoid flapping.
         """
-        if self._current.in_flight or self._durations.count < self._last_check_count + _MODE_CHECK_INTERVAL:
+        last_ms = self._durations.last_ms
+        is_due = self._durations.count >= self._last_check_count + _MODE_CHECK_INTERVAL
+        if not (is_due or last_ms > limits.SYNC_P99_SLOW_MS) or self._current.in_flight:
             return
         self._last_check_count = self._durations.count
         p50_ms, p99_ms = self._durations.percentile(50), self._durations.percentile(99)
-        if p50_ms > limits.SYNC_MEDIAN_SLOW_MS or p99_ms > limits.SYNC_P99_SLOW_MS:
+        if p50_ms > limits.SYNC_MEDIAN_SLOW_MS or p99_ms > limits.SYNC_P99_SLOW_MS or last_ms > _STALL_MS:
             self._current = self._thread
-        elif p50_ms < limits.SYNC_MEDIAN_SLOW_MS / 2 and p99_ms < limits.SYNC_P99_SLOW_MS / 2:
+        elif is_due and p50_ms < limits.SYNC_MEDIAN_SLOW_MS / 2 and p99_ms < limits.SYNC_P99_SLOW_MS / 2:
             self._current = self._inline
 
     def take(self) -> SyncResult | None:

@@ -230,7 +230,7 @@ class Identity:
         self.was_added = False  # This node was added to a cluster since the process started.
         self._record = record
         # Detects a peer that runs on an older copy of its data directory. A single node needs none.
-        self._rollback_detector = (
+        self.rollback_detector = (
             RollbackDetector(disk, random) if len({*self._configured_ids, *(record.members or ())}) > 1 else None
         )
         self._directory_ids[node_id] = record.incarnation
@@ -435,7 +435,7 @@ class Identity:
         A node that is waiting to be added has stored the cluster's id, but does not present it until it is a member.
         """
         record = self._record
-        tokens = None if self._rollback_detector is None else self._rollback_detector.own_tokens
+        tokens = None if self.rollback_detector is None else self.rollback_detector.own_tokens
         return Ident(
             cluster_id=None if record.is_waiting else record.cluster_id,
             node_id=record.node_id,
@@ -450,8 +450,8 @@ class Identity:
 
         The caller sends the token to the peers.
         """
-        if self._rollback_detector is not None:
-            self._rollback_detector.generate_token()
+        if self.rollback_detector is not None:
+            self.rollback_detector.generate_token()
 
     def validate_peer(self, ident: Ident) -> Rejection | None:
         """Return why the peer that presented ``ident`` is rejected, or None if it is accepted.
@@ -491,8 +491,10 @@ class Identity:
             self._confirmed_peers.add(ident.node_id)  # The peer has reported the same cluster id.
             self._advance_bootstrap()
         # The peer's rollback tokens reveal whether it runs on an older copy of its data directory.
-        if rejection is None and ident.rollback_tokens is not None and self._rollback_detector is not None:
-            reason = self._rollback_detector.validate_peer(ident.node_id, ident.incarnation, ident.rollback_tokens)
+        if rejection is None and ident.rollback_tokens is not None and self.rollback_detector is not None:
+            reason = self.rollback_detector.validate_peer(
+                ident.node_id, ident.incarnation, ident.rollback_tokens, is_renewal=ident.is_token_renewal
+            )
             return None if reason is None else Rejection(reason, OUTDATED)
         return rejection
 

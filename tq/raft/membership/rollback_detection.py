@@ -6,8 +6,8 @@ tokens and sends them to its peers, which store them too. A directory that conti
 peer saw, at the same sequence number. An older copy has no token at that number, or a different one. The file and the
 wire format call the tokens "marks".
 
-- A token is durable before it is sent. A peer's tokens are durable before any other message from that peer is
-  processed.
+- A token is durable before it is sent. The tokens with which a peer connects are durable before any other message from
+  that peer is processed. Its later *renewals* are stored in the background, so that they do not delay heartbeats.
 - A peer that presents an earlier but genuine token is rejected, and that token is not held against it. It may be a VM
   that was rolled back with its memory, or only a delayed message from an earlier process. The current directory has the
   same token and is still accepted.
@@ -20,6 +20,8 @@ A plain counter was rejected, because a copy that is restarted often enough woul
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from threading import Lock
 from typing import Any, Final
 
 import attrs
@@ -56,7 +58,10 @@ class PeerTokens:
 class RollbackDetector:
     """The random tokens that each node stores over time, which reveal a peer that runs on an older copy of its data.
 
-    Creating the detector generates a new token for this node.
+    Creating the detector generates a new token for this node. ``generate_token`` and ``save`` may run on any thread.
+
+    Attributes:
+        request_save: Called after a peer's renewal. It defaults to ``save``, and a driver may postpone that call.
 
     Raises:
         DataDamaged, StorageFailed: the token file is corrupt or inaccessible.
@@ -65,6 +70,8 @@ class RollbackDetector:
     def __init__(self, disk: Disk, random: Random) -> None:
         self._disk = disk
         self._random = random
+        self._file_lock = Lock()
+        self.request_save: Callable[[], None] = self.save
         self.own_tokens, self._peers = load_tokens(disk) or (RollbackTokens(0, ()), {})
         self.generate_token()
 
@@ -75,10 +82,19 @@ class RollbackDetector:
         is how the peers recognize such a copy.
         """
         token = self._random.bytes(TOKEN_BYTES)
-        self.own_tokens = RollbackTokens(self.own_tokens.number + 1, (token, *self.own_tokens.recent)[:TOKENS_MAX])
-        self._write()
+        with self._file_lock:
+            tokens = RollbackTokens(self.own_tokens.number + 1, (token, *self.own_tokens.recent)[:TOKENS_MAX])
+            self._write(tokens)
+            self.own_tokens = tokens
 
-    def validate_peer(self, node_id: str, incarnation: bytes, tokens: RollbackTokens) -> str | None:
+    def save(self) -> None:
+        """Durably store the current tokens. Raises StorageFailed."""
+        with self._file_lock:
+            self._write(self.own_tokens)
+
+    def validate_peer(
+        self, node_id: str, incarnation: bytes, tokens: RollbackTokens, *, is_renewal: bool = False
+    ) -> str | None:
         """Return a reason to reject the peer if it runs on an older copy of its data directory, or else None.
 
         Each node stores a numbered series of random tokens in its data directory, and sends the latest ones to its
@@ -106,23 +122,27 @@ class RollbackDetector:
             elif not peer.rejected_number:
                 self._record(node_id, attrs.evolve(peer, rejected_number=tokens.number))
             return describe_outdated_copy(node_id)
-        self._record(node_id, PeerTokens(incarnation, tokens))
+        if is_renewal:
+            self._peers[node_id] = PeerTokens(incarnation, tokens)
+            self.request_save()
+        else:
+            self._record(node_id, PeerTokens(incarnation, tokens))
         return None
 
     def _record(self, node_id: str, peer: PeerTokens) -> None:
         """Store a peer's tokens, writing the file only if they have changed."""
         if self._peers.get(node_id) != peer:
             self._peers[node_id] = peer
-            self._write()
+            self.save()
 
-    def _write(self) -> None:
+    def _write(self, own_tokens: RollbackTokens) -> None:
         """Durably store this node's random tokens, and the latest ones seen from each peer. Raises StorageFailed.
 
         A peer that later lacks its recorded token is running on an older copy of its data directory.
         """
-        peers = {node_id: list(attrs.astuple(peer)) for node_id, peer in self._peers.items()}
+        peers = {node_id: list(attrs.astuple(peer)) for node_id, peer in self._peers.copy().items()}
         # The tokens are numbered. `number` is that of the newest, and `recent` lists the latest tokens, newest first.
-        body = cbor.dumps([FORMAT, self.own_tokens.number, list(self.own_tokens.recent), peers])
+        body = cbor.dumps([FORMAT, own_tokens.number, list(own_tokens.recent), peers])
         try:
             checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.add_checksum(MAGIC, body))
         except OSError as error:

@@ -40,6 +40,7 @@ class Ident:
         to_id: the node that the sender expects to reach.
         admitted_index: the log entry that admitted the directory, or 0 for an initial member.
         rollback_tokens: the directory's recent tokens. The initiator sends them in a separate message.
+        is_token_renewal: the peer has already sent tokens on this connection.
     """
 
     cluster_id: bytes | None
@@ -48,6 +49,7 @@ class Ident:
     to_id: str
     admitted_index: int = 0
     rollback_tokens: RollbackTokens | None = attrs.field(default=None, eq=False)
+    is_token_renewal: bool = attrs.field(default=False, eq=False)
 
     def encode(self) -> bytes:
         """Return the body of an IDENT frame.
@@ -141,6 +143,7 @@ class PeerConnection:
         # The reason and the code in the BYE frame with which the peer closed the connection, if it sent one.
         self.bye_reason: str | None = None
         self.bye_code = b""
+        self._has_peer_tokens = False
         self._rejection_code = b""  # Why this node rejected the peer. It is sent in this node's BYE frame.
         # Whether this node opened or accepted the connection.
         self._side = side
@@ -316,7 +319,8 @@ class PeerConnection:
         A node regularly writes a random token to its data directory, and its peers remember the tokens. An older copy
         lacks the newest one, so the peer's identity is validated again with the ``tokens`` that it has sent.
         """
-        self._validate(attrs.evolve(peer, rollback_tokens=tokens))
+        self._validate(attrs.evolve(peer, rollback_tokens=tokens, is_token_renewal=self._has_peer_tokens))
+        self._has_peer_tokens = True
 
     def _validate(self, ident: Ident) -> None:
         """Raise ProtocolError if the validator rejects the peer, and keep the rejection's code for the BYE frame."""

@@ -299,6 +299,7 @@ def test_compaction_drops_whole_segments_and_keeps_a_base():
     fill(journal, 30, term=2)
     before = journal.statistics()
     removed = journal.compact(30)
+    journal.sync()
     assert removed > 2
     assert journal.statistics().segments == before.segments - removed
     base = journal.base_index
@@ -321,6 +322,7 @@ def test_compaction_keeps_last_segment_and_later_entries():
     fill(journal, 40)
     assert journal.compact(1) == 0
     journal.compact(41)
+    journal.sync()
     assert journal.statistics().segments == 1
     assert journal.base_index < 41
     with pytest.raises(InternalError, match="not durable"):
@@ -339,6 +341,7 @@ def test_compaction_is_safe_at_every_step(seed):
         disk.stop_at(disk.steps + steps)
         try:
             journal.compact(35)
+            journal.sync()
             break
         except PowerLoss:
             disk.power_loss(SeededRandom(seed))
@@ -484,6 +487,7 @@ def test_log_starting_after_applied_index_is_corruption():
     journal = open_test_journal(disk)
     fill(journal, 40)
     journal.compact(41)
+    journal.sync()
     with pytest.raises(DataDamaged, match="the store has applied only entry 3"):
         reopened(disk, floor=3)
 

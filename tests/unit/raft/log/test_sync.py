@@ -108,6 +108,8 @@ def test_auto_mode_uses_thread_while_disk_is_slow():
         ([0] * 98 + [15] * 2, "auto: inline"),  # an occasional stall does not make a disk slow
         ([0] * 96 + [30] * 4, "auto: thread"),  # but heartbeats must not be delayed that long
         ([2] * 100, "auto: thread"),
+        ([0] * 299 + [700], "auto: thread"),  # the disk has stalled, and must not block the event loop again
+        ([50], "auto: thread"),  # the disk is slow from the start
     ],
 )
 def test_auto_mode_considers_typical_and_outlier_latency(took_ms: list[int], mode: str) -> None:

@@ -58,6 +58,7 @@ def test_compacted_list_is_saved_to_file():
         journal.sync()
     journal.set_commit(39)
     journal.compact(20)
+    journal.sync()
     assert journal.base_index > 3
     disk.power_loss(SeededRandom(1))
     again = open_test_journal(disk, floor=20, segment_bytes=300)
@@ -92,6 +93,7 @@ def test_list_file_is_durable_before_compaction():
         disk.stop_at(disk.steps + step)
         try:
             journal.compact(25)
+            journal.sync()
             done = True
         except PowerLoss:
             done = False

@@ -90,6 +90,22 @@ def test_copy_of_running_broker_is_detected(group: Group) -> None:
     assert group.n3_says() == OLDER_COPY
 
 
+def test_renewed_tokens_are_checked_immediately_and_stored_on_request():
+    disk, random = SimDisk(), SeededRandom(2)
+    detector, peer = RollbackDetector(disk, random), RollbackDetector(SimDisk(), random)
+    first = peer.own_tokens
+    assert detector.validate_peer("n2", b"i", first) is None
+    requests = []
+    detector.request_save = lambda: requests.append(1)
+    peer.generate_token()
+    assert detector.validate_peer("n2", b"i", peer.own_tokens, is_renewal=True) is None
+    assert requests == [1]
+    assert RollbackDetector(copy.deepcopy(disk), random).validate_peer("n2", b"i", first) is None
+    detector.save()
+    assert RollbackDetector(copy.deepcopy(disk), random).validate_peer("n2", b"i", first) is not None
+    assert detector.validate_peer("n2", b"i", first) is not None
+
+
 def test_late_tokens_from_earlier_run_are_ignored(group: Group) -> None:
     """The message was delayed in the network while its sender was killed and restarted.
 
