@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from tq import limits
+from tq.broker.leader import pipeline
+from tq.broker.leader.pipeline import Pipeline
 from tq.broker.leader.proposer import Proposer
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.model import cbor
+from tq.sim.clock import VirtualClock
 from tq.statemachine.commands import FORMAT, Checkpoint, Op, SessionClose, SessionOpen, SubmitGroups
 
 
@@ -19,6 +23,7 @@ class Log:
     def __init__(self) -> None:
         self.is_leader = True
         self.transfer_target: str | None = None
+        self.membership = SimpleNamespace(is_only_voter=False)
         self.term = 3
         self.entries: list[bytes] = []
 
@@ -52,7 +57,8 @@ class Rig:
         self.log = Log()
         self.wakes = 0
         self.gate = Gate()
-        self.proposer = Proposer(self.log, Time(), self.gate, self._wake)
+        self.clock = VirtualClock()
+        self.proposer = Proposer(self.log, Time(), self.gate, Pipeline(self.clock.monotonic_s), self._wake)
         self.answers: list[tuple[int, object, int]] = []
 
     def _wake(self) -> None:
@@ -63,6 +69,22 @@ class Rig:
             SessionClose(bytes([number % 256]) * 16), operations, size,
             lambda answer, index: self.answers.append((number, answer, index)),
         )  # fmt: skip
+
+    def observe_latency(self, latency_ms, entries=1):
+        for _ in range(entries):
+            self.give(0)
+            self.proposer.before_turn()
+            self.clock.advance_ms(latency_ms)
+            self.proposer.on_applied(3, 10 + len(self.log.entries), [None])
+        self.answers.clear()
+
+    def fill_pipeline(self, **command):
+        """Queue one command per turn without applying anything, and return how many entries were proposed."""
+        before = len(self.log.entries)
+        for number in range(40):
+            self.give(number, **command)
+            self.proposer.before_turn()
+        return len(self.log.entries) - before
 
 
 @pytest.fixture
@@ -85,7 +107,52 @@ def test_nothing_is_proposed_without_commands(rig):
     assert rig.log.entries == []
 
 
-def test_one_entry_is_in_flight_at_a_time(rig):
+@pytest.mark.parametrize(
+    ("latencies_ms", "entries"),
+    [
+        ([1], 1),  # a fast network and fast disks
+        ([200], pipeline.ENTRIES_MAX),
+        ([10, 25], 1),  # most of the time is spent in queues
+        ([10, 25, 10], 9),
+        ([1, 2_000, 2_000], pipeline.ENTRIES_MAX),  # the old fastest entry is forgotten
+    ],
+)
+def test_entries_overlap_only_while_they_wait_for_the_network_or_disk(rig, latencies_ms, entries):
+    for latency_ms in latencies_ms:
+        rig.observe_latency(latency_ms, entries=30)
+    assert rig.fill_pipeline() == entries
+
+
+@pytest.mark.parametrize(("command", "entries"), [({"operations": 300}, 3), ({"operations": 5_000}, 1)])
+def test_entries_in_flight_share_the_task_limit(rig, command, entries):
+    rig.observe_latency(200)
+    assert rig.fill_pipeline(**command) == entries
+
+
+def test_single_voter_does_not_overlap_entries(rig):
+    rig.log.membership.is_only_voter = True
+    rig.observe_latency(200)
+    assert rig.fill_pipeline() == 1
+
+
+def test_overlapping_entries_get_their_own_outcomes(rig):
+    rig.observe_latency(200)
+    for number in range(4):
+        rig.give(number)
+        rig.proposer.before_turn()
+    rig.proposer.on_applied(3, 12, ["zero"])
+    rig.proposer.on_applied(4, 14, [])
+    assert rig.answers[0] == (0, "zero", 12)
+    assert [(number, type(answer)) for number, answer, _ in rig.answers[1:]] == [
+        (1, BrokerUnavailable),
+        (2, BrokerUnavailable),
+    ]
+    rig.proposer.on_leadership_lost("n2")
+    assert [number for number, _, _ in rig.answers] == [0, 1, 2, 3]
+    assert rig.proposer.is_idle
+
+
+def test_one_entry_is_in_flight_until_the_latency_is_known(rig):
     rig.give(0)
     rig.proposer.before_turn()
     rig.give(1)
