@@ -270,6 +270,8 @@ class Relay:
 
     def _fail_in_flight(self, outgoing: OutgoingRelay, reason: str) -> None:
         """Close a relayed connection, and tell the client that the outcome of its requests in flight is unknown."""
+        if outgoing.id not in self._outgoing:
+            return  # Closing an earlier connection revealed that the leader is unreachable, which closed this one too.
         self._remove(outgoing)
         self._send_close(outgoing.leader, CLOSED_BY_FOLLOWER, outgoing.id)
         error = BrokerUnavailable(

@@ -265,6 +265,24 @@ def test_requests_in_flight_fail_without_a_leader() -> None:
         client.reply(rid)
 
 
+def test_link_that_breaks_while_requests_are_failed_fails_each_once() -> None:
+    two = Two()
+
+    def send(peer: str, _message: bytes) -> bool:
+        if not two.reaches:
+            two.near_relay.on_peer_lost(peer)
+        return two.reaches
+
+    two.near_relay = Relay(SeededRandom(1), send, lambda *_: pytest.fail("the follower opens no connection"))
+    requests = [(client, client.ask(m.SubmitTask, [task(1)])) for client in (two.near.connect(), two.near.connect())]
+    two.near.settle()
+    two.reaches = False
+    two.near_relay.on_leader_changed("third")
+    two.near.broker.flush()
+    assert [type(client.error(rid)) for client, rid in requests] == [BrokerUnavailable] * 2
+    assert two.near_relay.is_idle
+
+
 def test_undeliverable_response_causes_a_later_close() -> None:
     """The link fails only in the return direction, and the client must not wait forever."""
     two = Two()
