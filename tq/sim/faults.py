@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from tq.errors import Backpressure, DataDamaged, InvalidRequest, NotLeader
+from tq.raft.log.recovery import has_journal
 from tq.raft.snapshots import find_pending_id
 from tq.sim.bit_rot import choose_bit
 from tq.sim.checkers.violation import InvariantViolation
@@ -225,6 +226,8 @@ class FaultInjector:
         before = host.node.journal
         host.lose_power()
         host.disk.clear_faults()
+        if not has_journal(host.disk):  # A disk that skips syncs has lost the whole log.
+            return True
         path, offset, bit = choose_bit(host.disk, self.random)
         host.disk.flip_bit(path, offset, bit)
         try:

@@ -346,7 +346,7 @@ def test_waiting_claim_at_old_leader_is_redirected():
     parked = worker.ask_claim(session, 1, wait_ms=30_000)
     cluster.run(100)
     cluster.network.isolate(leader, cluster.hosts)
-    with pytest.raises(NotLeader):
+    with pytest.raises(BrokerUnavailable):
         worker.answer(parked)
     cluster.network.heal()
     cluster.run_until(lambda: cluster.broker(leader).node.leader_id not in (None, leader), 5_000, "it follows")

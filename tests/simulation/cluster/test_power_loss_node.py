@@ -111,6 +111,7 @@ def test_store_map_fills_during_checkpoint() -> None:
     host.clock.advance_ms(1_000)
     process.broker.tick()
     assert process.broker.replica.applier.statistics().replays > 0
+    process.broker.tick()
     assert host.store.checkpointed_index == process.broker.applied_index
     host.crash()
     BrokerProcess(host).drain()

@@ -89,6 +89,25 @@ def test_parked_claim_joins_the_entry_of_a_submission(rig):
     assert [id_of(grant) for grant in claimed.grants] == [task_id(1), task_id(2)]  # It arrived after both.
 
 
+def test_claim_follows_a_submission_that_is_in_flight():
+    rig = BrokerRig(has_late_sync=True)
+    client, worker = rig.connect(), rig.connect()
+    registration = worker.ask(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
+    for _ in range(5):
+        rig.settle()
+        rig.finish_sync()
+    worker.reply(registration)
+    client.ask(m.SubmitTask, [task(1)])
+    rig.settle()
+    rid = worker.send_claim(b"s" * 16, 1, 1, 20_000)
+    rig.settle()
+    assert (len(rig.broker.leadership.claims), rig.broker.leadership.proposer.statistics().queued_commands) == (0, 1)
+    for _ in range(2):
+        rig.finish_sync()
+        rig.settle()
+    assert [id_of(grant) for grant in worker.reply(rid).grants] == [task_id(1)]
+
+
 def test_unsuccessful_joined_claims_return_to_the_front(rig):
     client = rig.connect()
     worker = rig.connect()
