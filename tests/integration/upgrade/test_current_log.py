@@ -30,8 +30,11 @@ BASIC_SEEDS = [seed for seed in SEEDS if seed % 2][:SCENARIOS]
 APPLY = """
 import sys
 import cbor2
-from tq.machine.apply import Machine
-from tq.machine.settings import Settings
+try:
+    from tq.statemachine.apply import Settings, StateMachine as Machine
+except ImportError:
+    from tq.machine.apply import Machine
+    from tq.machine.settings import Settings
 try:
     from tq.store.digest import state_digest
 except ImportError:
@@ -40,7 +43,7 @@ from tq.store.memory import MemoryStore
 assert sys.modules["tq"].__file__.startswith(sys.argv[1])
 settings, entries = cbor2.load(sys.stdin.buffer)
 store = MemoryStore()
-machine = Machine(store.txn, Settings(*settings))
+machine = Machine(store.txn, Settings(*settings[:6]))  # The later settings need a newer format.
 for index, data in entries:
     machine.apply(index, data)
     print(state_digest(store.txn).hex())

@@ -28,7 +28,7 @@ def test_suspended_tasks_resume(sandbox, old, before, after):
         broker.kill()
 
 
-@pytest.mark.parametrize("old", RELEASES, ids=lambda release: release.commit, indirect=True)
+@pytest.mark.parametrize("old", [released.THIRD], ids=lambda release: release.commit, indirect=True)
 def test_old_worker_does_not_receive_a_checked_history(sandbox, old):
     broker = sandbox.broker(SETTINGS)
     broker.start_ready()

@@ -19,6 +19,9 @@ TASKS = {
     "440c2742": {
         "waiting": 6, "scheduled": 5, "pending": 6, "completed": 6, "cancelled": 7, "expired": 1, "skipped": 1, "dead": 2,
     },
+    "98f96599": {
+        "waiting": 6, "scheduled": 5, "pending": 6, "completed": 6, "cancelled": 7, "expired": 1, "skipped": 1, "dead": 2,
+    },
 }  # fmt: skip
 
 
