@@ -160,7 +160,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "store": {"lmdb", "mmap", "os", "threading"},
     "raft": {"socket", "ssl", "trio", "threading", "queue", "pysyncobj", "structlog.get_logger"},
     "broker": {
-        "builtins.print", "concurrent.futures", "gc", "h11", "importlib.util.find_spec", "os", "resource", "shutil", "signal", "socket", "ssl", "structlog.get_logger", "subprocess", "sys",
+        "builtins.print", "concurrent.futures", "faulthandler", "gc", "h11", "importlib.util.find_spec", "os", "resource", "shutil", "signal", "socket", "ssl", "structlog.get_logger", "subprocess", "sys",
         "trio",
     },
     "client": {"_thread", "anyio", "asyncio", "contextvars", "datetime", "os", "queue", "select", "socket", "sys", "threading", "warnings", "weakref"},

@@ -7,6 +7,7 @@ stops the broker immediately with a message and exit code 1, and nothing is ackn
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import os
 import signal
@@ -62,12 +63,15 @@ STORE_DIRECTORY = "store"
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 AsyncWait = Callable[[], Awaitable[object]]
 LAST_SIGNALS_S = 0.01
+STDERR_DESCRIPTOR = 2
 OBSTACLE_POLL_S = 0.5  # How often a waiting node checks for a new obstacle to log.
 
 
 def main(config: Config) -> int:
     """Run a broker until it is stopped, and return the exit code. Errors are printed to standard error."""
     log_setup.configure(config.log.level, config.log.format)
+    # LMDB can end the process with SIGBUS or SIGABRT, which would otherwise leave no trace in the log.
+    faulthandler.enable(STDERR_DESCRIPTOR, all_threads=False)
     raise_open_file_limit()
     failures: list[TqError] = []
     try:
