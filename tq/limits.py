@@ -125,6 +125,7 @@ DRY_RUN_SAMPLE_TASKS: Final = 20
 LIST_HEADERS_MAX: Final = 4_000  # Task headers, or equivalent work, examined per page. The cursor continues there.
 LIST_PAYLOAD_BYTES_MAX: Final = 4 * KIB  # The payload prefix that is returned for each task.
 LIST_READ_BYTES_MAX: Final = 4 * MIB  # Specs and history read per page.
+SEARCH_BYTES_MAX: Final = 1 * MIB  # Payload searched in one piece. Each spelling of the text counts separately.
 HISTORY_ROWS_MAX: Final = 64  # Per task. Older attempts are only counted.
 NAMES_MAX: Final = 65_536  # Queue names in use, and separately task types in use.
 QUEUE_LENGTH_MAX: Final = 10**12  # The largest max_length of a queue.

@@ -24,7 +24,7 @@ from typing import Any, Final
 from tq.errors import TqError
 from tq.model import cbor
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import NOTE_UNCHANGED, NoteAction, NotesChange, NotesExpire
+from tq.statemachine.commands import NOTE_UNCHANGED, RETENTION_FORMAT, NoteAction, NotesChange, NotesExpire
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
@@ -93,10 +93,14 @@ def expire(ctx: ApplyContext, command: NotesExpire) -> int:
     """Delete up to ``command.limit`` expired key-value entries, and return how many were deleted."""
     txn = ctx.txn
     expired = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.key_value_expiry(ctx.time_ms + 1, b""), command.limit)
-    for expiry_key, _ in expired:
+    for count, (expiry_key, _) in enumerate(expired):
+        if ctx.state_format >= RETENTION_FORMAT and ctx.is_read_budget_spent:
+            return count
         txn.delete(Table.KEYS, expiry_key)
         # A key in the expiry index is a prefix, the 8-byte expiry time, and the hash under which the value is stored.
-        txn.delete(Table.KEYS, keys.KEY_VALUES + expiry_key[len(keys.KEY_VALUE_EXPIRIES) + keys.U64.size :])
+        key = keys.KEY_VALUES + expiry_key[len(keys.KEY_VALUE_EXPIRIES) + keys.U64.size :]
+        ctx.add_cost(len(txn.get(Table.KEYS, key) or b""))
+        txn.delete(Table.KEYS, key)
     return len(expired)
 
 

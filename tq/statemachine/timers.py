@@ -14,7 +14,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.retries import fail
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Advance, Timer
-from tq.statemachine.durable import pause, step_copy, undo
+from tq.statemachine.durable import pause, references, step_copy, undo
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.tasks import bulk_jobs, cancel, retained_bytes, retention, tombstones, unique_ttl
 from tq.statemachine.tasks.task import Event, Task
@@ -105,6 +105,7 @@ def _on_result_ttl(ctx: ApplyContext, task: Task) -> None:
 _ONE_SHOT_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
     Timer.OPERATION: bulk_jobs.expire_operation,
     Timer.RETIRED_QUEUE: tombstones.expire_retired_queue,
+    Timer.REFERENCES: references.on_timer,
     Timer.UNIQUE: unique_ttl.on_timer,
     Timer.KEYS_SET: key_limits.apply_queue_settings,
 }

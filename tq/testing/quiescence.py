@@ -13,7 +13,7 @@ from tq.testing.runtime import SimRuntime
 QUIESCENCE_MS: Final = 60_000  # How long a wait lasts before it is checked for quiescence.
 BACKGROUND_TIMERS: Final = frozenset(
     {Timer.RETENTION, Timer.TOMBSTONE, Timer.OPERATION, Timer.RESULT_TTL, Timer.KEPT, Timer.GROUP_KEPT, Timer.CRON}
-    | {Timer.RECOUNT, Timer.RETIRED_QUEUE}
+    | {Timer.RECOUNT, Timer.REFERENCES, Timer.RETIRED_QUEUE}
 )
 """Timers for cleanup and schedules, which do not count as something that a wait could be waiting for."""
 

@@ -841,7 +841,7 @@ class Model:
             entries = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.open is not None]
         elif kind is Timer.GROUP_KEPT:
             entries = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.state in FINAL_STATES]
-        elif kind in (Timer.KEY_LIMIT, Timer.KEYS_SET, Timer.STEP_COPY, Timer.RETIRED_QUEUE):
+        elif kind in (Timer.KEY_LIMIT, Timer.KEYS_SET, Timer.STEP_COPY, Timer.RETIRED_QUEUE, Timer.REFERENCES):
             return []
         elif kind is Timer.RECOUNT:
             entries = [(t.recount_at, id) for id, t in tasks]

@@ -88,7 +88,7 @@ class ReadHandlers:
         """Send one page of the tasks that match a filter.
 
         For an API key that is restricted to some queues, the page is built in chunks, because many tasks may have to be
-        skipped.
+        skipped. So is a search, because one payload can be too large for one chunk.
         """
         rid, visible = message.rid, requester.principal.queues
         page = message.filter, message.limit, message.cursor
@@ -102,7 +102,7 @@ class ReadHandlers:
             reply(*(yield from list_visible_tasks(lambda: self._replica.txn, *page, visible, **view_options)))
 
         def respond() -> None:
-            if visible.is_unrestricted:
+            if visible.is_unrestricted and message.filter.get("payload") is None:
                 reply(*queries.list_tasks(self._replica.txn, *page, **view_options))
             else:
                 self._replica.chunked_replies.reply(requester, rid, list_in_chunks())

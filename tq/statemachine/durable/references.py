@@ -19,13 +19,14 @@ Only KEPT_FOR also blocks a manual purge. A record can name any ID, so it must n
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
 from tq import limits
 from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import parse
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import DURABLE_FORMAT
+from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, Timer
 from tq.statemachine.durable import record_ids
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
@@ -38,6 +39,7 @@ from tq.store.txn import ReadTxn
 READERS_SCANNED_MAX: Final = 1_000
 _ID_TIME_BYTES: Final = 6  # A child's ID starts with the timestamp of its parent's ID.
 _ROW_COST_BYTES: Final = limits.KIB  # What one reference costs against an entry's read budget.
+_DELETED_MAX: Final = 2_000  # The references of one purged task that are deleted per entry.
 _CLOSED: Final = b"\1"
 
 
@@ -128,13 +130,28 @@ def delete(ctx: ApplyContext, task: Task) -> None:
     """Stop retaining the items that a task's step records name, because those records are being deleted.
 
     Each item has up to three rows: the reference from the task, its reverse, and the mark of a promise that the task
-    owns. The work counts toward ``read_bytes``, which limits how much one log entry does.
+    owns. A purged task's rows retain nothing, so a timer can delete most of them later. A task that continues as new
+    still exists, and its rows are deleted immediately.
     """
-    ids = [key[-limits.ID_BYTES :] for key, _ in scan(ctx.txn, Table.KEYS, keys.reference(task.id))]
+    is_sliced = ctx.state_format >= RETENTION_FORMAT and task.state in FINAL_STATES
+    _delete_rows(ctx, task.id, _DELETED_MAX if is_sliced else None)
+
+
+def on_timer(ctx: ApplyContext, task_id: bytes) -> None:
+    """Delete the next slice of a purged task's rows. If a new task has its ID, they are deleted with that task."""
+    if ctx.txn.get(Table.TASKS, task_id) is None:
+        _delete_rows(ctx, task_id, _DELETED_MAX)
+
+
+def _delete_rows(ctx: ApplyContext, task_id: bytes, limit: int | None) -> None:
+    rows = islice(scan(ctx.txn, Table.KEYS, keys.reference(task_id)), limit)
+    ids = [key[-limits.ID_BYTES :] for key, _ in rows]
     ctx.read_bytes += len(ids) * _ROW_COST_BYTES
     for id in ids:
-        for key in (keys.reference(task.id, id), keys.dependent(id, task.id), keys.owned_promise(task.id, id)):
+        for key in (keys.reference(task_id, id), keys.dependent(id, task_id), keys.owned_promise(task_id, id)):
             ctx.txn.delete(Table.KEYS, key)
+    if len(ids) == limit:  # A later time keeps the next slice out of this entry.
+        ctx.txn.put(Table.TIMERS, keys.timer(Timer.REFERENCES, ctx.time_ms + 1, task_id), b"")
 
 
 def is_open_promise(txn: ReadTxn, id: bytes) -> bool:

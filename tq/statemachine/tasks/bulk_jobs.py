@@ -25,7 +25,7 @@ from tq.errors import Backpressure, InvalidRequest, InvalidState, NotFound, TqEr
 from tq.model import cbor
 from tq.model.enums import FINAL_STATES, JOB_CANCEL, JOB_OPERATIONS, JOB_RETRY, NO_FAILURE, State
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import JobBegin, JobStart, JobStep, JobStop, Op
+from tq.statemachine.commands import RETENTION_FORMAT, JobBegin, JobStart, JobStep, JobStop, Op
 from tq.statemachine.durable import undo
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
@@ -35,7 +35,7 @@ from tq.statemachine.tasks.retention import purge_task
 from tq.statemachine.tasks.retry_purge import RETRYABLE, find_response, retry_task, save_response
 from tq.statemachine.tasks.task import Task, unpack
 from tq.statemachine.tasks.transitions import load
-from tq.statemachine.views.filters import Filter, Matcher
+from tq.statemachine.views.filters import Filter, Matcher, SearchPosition
 from tq.statemachine.workflows import dependency_edges, inputs
 from tq.store import keys
 from tq.store.tables import Table
@@ -48,6 +48,7 @@ STOPPED: Final = "stopped"
 UNFINISHED_STATES: Final = tuple(state for state in State if state not in FINAL_STATES)
 CANCEL_SCAN_FACTOR: Final = 8
 """How many headers a cancel job may scan for the cost of cancelling one task."""
+_SEARCH_COST: Final = limits.SLICE_BYTES_MAX // limits.SEARCH_BYTES_MAX  # Searching a byte costs more than reading it.
 LEGACY_FIELD_COUNT: Final = 10  # The number of fields stored for a JOB_START job.
 
 Status = list[Any] | dict[str, Any]
@@ -72,10 +73,13 @@ class BulkJob:
     as_of_ms: int = 0
     scanned: int = 0
     cancels_requested: int = 0
+    interrupted: list[Any] | None = None  # A ``SearchPosition``. It is stored only if it is set.
 
     def encode(self) -> bytes:
         """Encode the job as CBOR. A job from the legacy JOB_START command (``by`` is None) keeps its shorter layout."""
         fields = list(attrs.astuple(self, recurse=False))
+        if self.interrupted is None:
+            fields.pop()
         return cbor.dumps(fields[:LEGACY_FIELD_COUNT] if self.by is None else fields)
 
     @staticmethod
@@ -101,6 +105,11 @@ class BulkJob:
         """
         state = bytes((self.states_left[0],))
         return self.last_key + b"\x00" if self.last_key else state, state + (self.until_ms + 1).to_bytes(8, "big")
+
+    def interrupt(self, previous_key: bytes, position: SearchPosition) -> None:
+        """Make the next slice continue inside the payload of the task that was scanned last."""
+        self.last_key, self.interrupted = previous_key, list(position)
+        self.scanned -= 1
 
     def status(self, operation: bytes, end: str | None = None, ended_ms: int = 0, stopped_by: str = "") -> Status:
         """Return the job's status as clients receive it.
@@ -177,7 +186,12 @@ def step_job(ctx: ApplyContext, command: JobStep) -> object:
     job = _load(ctx, job_id)
     if not isinstance(job, BulkJob):  # This is the final status of a finished job, or an error.
         return job
-    matcher = Matcher(ctx.txn, Filter.from_command(job.filter))
+    matcher = Matcher(
+        ctx.txn,
+        Filter.from_command(job.filter),
+        can_interrupt=ctx.state_format >= RETENTION_FORMAT and job.by is not None,  # A legacy job has no room for it.
+        resume=None if job.interrupted is None else SearchPosition(*job.interrupted),
+    )
     # No task can match the filter.
     if matcher.is_empty:
         end_reason: str | None = FINISHED
@@ -339,7 +353,7 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
             # One log entry may read only a limited number of bytes.
             if ctx.is_read_budget_spent:
                 return None
-            job.last_key = key
+            previous_key, job.last_key = job.last_key, key
             job.scanned += 1
             id = key[9:]  # The ID follows the state (1 byte) and the end time (8 bytes).
             raw = ctx.txn.get(Table.TASKS, id)
@@ -352,7 +366,12 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
                 ctx.read_bytes += task.spec_bytes
             # Skip tasks that ran after the job began, which was at the log index `job.index`. Dividing a fencing token
             # gives the log index at which its attempt started.
-            if task.fence // limits.FENCE_ORDINALS > job.index or not _matches(ctx, matcher, id, raw):
+            if task.fence // limits.FENCE_ORDINALS > job.index:
+                continue
+            if not _matches(ctx, matcher, id, raw):
+                if matcher.interrupted is not None:
+                    job.interrupt(previous_key, matcher.interrupted)
+                    return None
                 continue
             job.matched += 1
             # Some tasks must be left alone, for example because another task still needs their result.
@@ -388,7 +407,7 @@ def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int
         # Stop when enough tasks were cancelled, or when this log entry has read as many bytes as it may.
         if not budget or ctx.is_read_budget_spent:
             return None
-        job.last_key = id
+        previous_key, job.last_key = job.last_key, id
         job.scanned += 1
         if not is_cancel_candidate(raw, job.states_left, job.until_ms):
             continue
@@ -396,6 +415,9 @@ def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int
         before = matcher.spec_bytes
         is_match = _matches(ctx, matcher, id, raw)
         ctx.read_bytes += matcher.spec_bytes - before
+        if matcher.interrupted is not None:
+            job.interrupt(previous_key, matcher.interrupted)
+            return None
         if not is_match:
             continue
         task = load(ctx, id)
@@ -417,7 +439,8 @@ def _matches(ctx: ApplyContext, matcher: Matcher, id: bytes, raw: bytes) -> bool
     The filter may read the task's attempt history. One log entry may read only a limited amount of data, so those bytes
     are added to ``ctx.read_bytes``.
     """
-    before = matcher.history_bytes
+    history_bytes, searched_bytes = matcher.history_bytes, matcher.searched_bytes
     is_match = matcher.matches(id, raw)
-    ctx.read_bytes += matcher.history_bytes - before
+    ctx.read_bytes += matcher.history_bytes - history_bytes
+    ctx.add_cost(_SEARCH_COST * (matcher.searched_bytes - searched_bytes))
     return is_match

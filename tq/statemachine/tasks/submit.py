@@ -42,7 +42,7 @@ from tq.model.task_spec import (
 )  # fmt: skip
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import Submit, SubmitGroups
+from tq.statemachine.commands import RETENTION_FORMAT, Submit, SubmitGroups
 from tq.statemachine.limits import fairness, key_limits
 from tq.statemachine.queues.interning import name_limit_error
 from tq.statemachine.queues.queue_settings import QueueSettings
@@ -88,6 +88,8 @@ _RETRY_DEFAULT: Final = Retry()
 _HEADER_PARTS: Final = struct.Struct(f">{FRONT_BYTES - 4}sI{HEADER_BYTES - FRONT_BYTES - 4}sI")
 _POSITION: Final = struct.Struct(">QI")
 CYCLE_IDS_SHOWN: Final = 10  # The number of IDs shown in the error for a cycle.
+_SPEC_MARGIN_BYTES: Final = limits.MIB  # More than any encoding of a spec needs in addition to its payload.
+_SMALL_SPEC_BYTES_MAX: Final = 16 * limits.KIB
 _CREATED: Final = int(EventKind.CREATED)
 _REJECTIONS: Final = frozenset(
     {SubmitOutcome.CONFLICT, SubmitOutcome.QUEUE_FULL, SubmitOutcome.TOO_LARGE, SubmitOutcome.INVALID}
@@ -635,6 +637,11 @@ def _has_same_content(txn: ReadTxn, batch: _AcceptedBatch, id: bytes, spec: Spec
     # The task has continued as new, which changed its spec. Compare with its original submission.
     if original is not None:
         return original == content_hash(spec)
+    header = txn.get(Table.TASKS, id)
+    # Without this shortcut, a small request could make the broker read a thousand large payloads.
+    is_larger = header is not None and t.unpack(id, header).spec_bytes > len(spec.payload) + _SPEC_MARGIN_BYTES
+    if is_larger and not spec.promise:
+        return False
     stored = txn.get(Table.SPECS, id)
     if stored is not None and spec.promise:
         return content_hash(parse(stored)) == content_hash(spec)
@@ -709,7 +716,13 @@ def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None
     if settings is not None:
         spec = _with_queue_defaults(spec, raw, settings)
     task = _new_task(ctx, spec, len(stored))
-    if settings is not None:
+    # One report can end a thousand attempts. It must not read a large spec for each to find its retry policy or TTL.
+    is_costly_to_read = (
+        len(stored) > _SMALL_SPEC_BYTES_MAX
+        and ctx.state_format >= RETENTION_FORMAT
+        and (spec.retry, spec.result_ttl_ms) != (_RETRY_DEFAULT, _TTL_DEFAULT)
+    )
+    if settings is not None or is_costly_to_read:
         task.flags |= t.HAS_QUEUE_DEFAULTS
         task.effective_options = EffectiveOptions(spec.expires_in_ms or 0, spec.result_ttl_ms, spec.retry)
     txn = ctx.txn

@@ -326,7 +326,7 @@ class Task:
             self.ready_index, self.ready_ordinal,
         )  # fmt: skip
         options = member = limit_ids = b""
-        # These are stored only if some of the task's options came from its queue's settings.
+        # These are stored only if some of the task's options came from its queue's settings, or its spec is large.
         if self.effective_options is not None:
             expires_in_ms, result_ttl_ms, retry = self.effective_options
             options = EFFECTIVE_OPTIONS.pack(expires_in_ms, result_ttl_ms, *retry)

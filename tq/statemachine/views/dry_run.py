@@ -34,7 +34,7 @@ def dry_run(txn: ReadTxn, verb: int, task_filter: Filter, until_ms: int) -> Iter
     states = target_states(verb, task_filter.states)
     if isinstance(states, TqError):
         raise states
-    matcher = Matcher(txn, task_filter)
+    matcher = Matcher(txn, task_filter, can_interrupt=True)
     if matcher.is_empty:
         return
     if verb == JOB_CANCEL:
@@ -51,8 +51,8 @@ def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_
     while rows := txn.scan_back(Table.TASKS, b"", last, UNFINISHED_PAGE):
         candidates = [(id, raw) for id, raw in rows if is_cancel_candidate(raw, states, until_ms)]
         page, checked_count = _match(matcher, candidates)
-        # If matching stopped early because it read too much, the next page continues after the last task checked.
-        last = rows[-1][0] if checked_count == len(candidates) else candidates[checked_count - 1][0]
+        # If matching stopped early because it read too much, the next page starts with the first unchecked task.
+        last = rows[-1][0] if checked_count == len(candidates) else candidates[checked_count][0] + b"\x00"
         yield page
 
 
@@ -64,8 +64,8 @@ def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> 
         ids = [key[9:] for key, _ in rows]  # The ID follows the state (1 byte) and the end time (8 bytes).
         headers = txn.get_many(Table.TASKS, ids)
         page, checked_count = _match(matcher, [(id, headers[id]) for id in ids])
-        # `_match` may stop early. Continue just after the last task that it checked.
-        start = rows[checked_count - 1][0] + b"\x00"
+        # `_match` may stop early. Continue with the first task that it has not checked.
+        start = rows[-1][0] + b"\x00" if checked_count == len(rows) else rows[checked_count][0]
         yield page
 
 
@@ -81,6 +81,8 @@ def _match(matcher: Matcher, headers: list[Pair]) -> tuple[list[Task], int]:
     for checked, (id, raw) in enumerate(headers, 1):
         if matcher.matches(id, raw):
             tasks.append(unpack(id, raw))
+        if matcher.interrupted is not None:
+            return tasks, checked - 1
         if matcher.spec_bytes + matcher.history_bytes >= stop_bytes:
             return tasks, checked
     return tasks, len(headers)

@@ -14,10 +14,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import attrs
 
+from tq import limits
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
 from tq.model.enums import STATE_GROUPS, State
@@ -43,6 +44,7 @@ _STATE_CONSTRAINT: Final = (
 )
 _ID_PREFIX: Final = re.compile(r"[0-9a-f]{1,32}")
 _ID_TEXT: Final = re.compile(r"[0-9a-f]{32}")
+_SEARCHED_TWICE_BYTES_MAX: Final = 64 * limits.KIB  # Above this, parsing a spec costs less than searching it.
 _NO_HISTORY: Final = bytes(4)
 _STATES_WITH_WORKER: Final = bytes((State.RUNNING, State.COMPLETED))
 
@@ -166,20 +168,46 @@ class Filter:
         return original_fields if added_fields == [None] * len(added_fields) else original_fields + added_fields
 
 
+class SearchPosition(NamedTuple):
+    """The offset in a task's payload at which an interrupted search continues."""
+
+    id: bytes
+    offset: int
+
+
 class Matcher:
     """Tests stored tasks against a filter and against the queues that the caller may see.
 
     A task is stored in three parts. The *header* has its state, queue, type and times. The *history* has its past
     attempts. The *spec* is the task as it was submitted, with its tags and payload.
+
+    Attributes:
+        interrupted: Set if the last call of ``matches`` searched only a part of a large payload. Its result was then
+            False, and the caller must test the same task again, in a later turn of the event loop.
     """
 
-    def __init__(self, txn: ReadTxn, task_filter: Filter, scope: QueueScope = ALL_QUEUES) -> None:
-        """Convert the filter's values to their stored byte form, so that most tasks need no unpacking."""
+    def __init__(
+        self,
+        txn: ReadTxn,
+        task_filter: Filter,
+        scope: QueueScope = ALL_QUEUES,
+        *,
+        can_interrupt: bool = False,
+        resume: SearchPosition | None = None,
+    ) -> None:
+        """Convert the filter's values to their stored byte form, so that most tasks need no unpacking.
+
+        ``resume`` is the value of ``interrupted`` in an earlier matcher with the same filter.
+        """
+        self.interrupted: SearchPosition | None = None
+        self._can_interrupt = can_interrupt
+        self._resume = resume
         # Some filters must read a task's attempt history, or its spec (the task as submitted, with tags and payload).
         # These counters track such reads, so that callers can limit their work.
         self.row_reads = 0
         self.spec_bytes = 0
         self.history_bytes = 0
+        self.searched_bytes = 0
         self._txn = txn
         # Stored tasks refer to their queue and type by number.
         self.queue = None if task_filter.queue is None else find_number(txn, keys.KIND_QUEUE, task_filter.queue)
@@ -225,6 +253,7 @@ class Matcher:
         Unpacking is slow, so the header's fields are compared as bytes. They are big-endian, and therefore sort like
         the numbers. ``_ended`` and ``_created`` are ``(since, before)`` ranges.
         """
+        self.interrupted = None
         if self._states is not None and raw[t.STATE_OFFSET] not in self._states:
             return False
         if self._queue is not None and raw[t.QUEUE_OFFSET : t.QUEUE_OFFSET + 4] != self._queue:
@@ -354,9 +383,23 @@ class Matcher:
         self.spec_bytes += len(raw)
         if self._tag is not None and (self._tag_bytes not in raw or self._tag not in parse(raw).tags):
             return False
-        return self._payload_needles is None or (
-            _contains_any(raw, self._payload_needles) and _contains_any(parse(raw).payload, self._payload_needles)
-        )
+        needles = self._payload_needles
+        if needles is None:
+            return True
+        if self._can_interrupt and len(raw) * len(needles) > _SEARCHED_TWICE_BYTES_MAX:
+            return self._search_part(task.id, parse(raw).payload, needles)
+        self.searched_bytes += len(raw) * len(needles)
+        return _contains_any(raw, needles) and _contains_any(parse(raw).payload, needles)
+
+    def _search_part(self, id: bytes, payload: bytes, needles: set[bytes]) -> bool:
+        """Search the next part of a payload. Set ``interrupted`` if it has no match and is not the last part."""
+        start = self._resume.offset if self._resume is not None and self._resume.id == id else 0
+        end = start + limits.SEARCH_BYTES_MAX // len(needles)
+        part = payload[start : end + max(map(len, needles)) - 1]  # A match may begin at the last byte of the part.
+        self.searched_bytes += len(part) * len(needles)
+        is_match = _contains_any(part, needles)
+        self.interrupted = self._resume = None if is_match or end >= len(payload) else SearchPosition(id, end)
+        return is_match
 
 
 def _encoded_variants(text: str) -> set[bytes]:

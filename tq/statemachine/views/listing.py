@@ -27,7 +27,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import attrs
 
@@ -43,7 +43,7 @@ from tq.statemachine.commands import Timer
 from tq.statemachine.limits import key_limits
 from tq.statemachine.table_scan import scan, scan_range
 from tq.statemachine.tasks import task as t
-from tq.statemachine.views.filters import Filter, Matcher
+from tq.statemachine.views.filters import Filter, Matcher, SearchPosition
 from tq.statemachine.views.task_view import task_view, view_bytes
 from tq.store import keys
 from tq.store.tables import Table
@@ -59,6 +59,21 @@ _INDEXED_STATES: Final = frozenset({State.SCHEDULED, State.PENDING, State.RUNNIN
 
 _Row = tuple[bytes, bytes, bytes]
 """``(position, id, header)``"""
+
+
+class _Page(NamedTuple):
+    """The result of one bounded scan.
+
+    Attributes:
+        cursor: Where the next scan starts. None means the end, or with ``interrupted`` the start.
+        is_hidden: Whether the cursor points at a task outside the caller's queues.
+        interrupted: Where the search continues in the payload of the task after the cursor.
+    """
+
+    tasks: list[TaskView]
+    cursor: bytes | None = None
+    is_hidden: bool = False
+    interrupted: SearchPosition | None = None
 
 
 @attrs.frozen
@@ -109,9 +124,8 @@ def list_tasks(
     Raises:
         InvalidRequest: The filter or the cursor is invalid.
     """
-    # The third result tells whether the cursor points into a forbidden queue, which cannot happen with ``ALL_QUEUES``.
-    tasks, cursor, _is_hidden = _read_page(txn, fields, limit, cursor, ALL_QUEUES, oldest_first, payload_bytes)
-    return tasks, cursor
+    page = _read_page(txn, fields, limit, cursor, ALL_QUEUES, oldest_first, payload_bytes)
+    return page.tasks, page.cursor
 
 
 def list_visible_tasks(
@@ -127,17 +141,19 @@ def list_visible_tasks(
     """Return up to ``limit`` matching tasks from the queues that the caller may see (``scope``), and a cursor.
 
     A bounded scan can stop at a task that the caller may not see. Its cursor would reveal that task, so scanning
-    continues in that case. This generator yields between scans, so that it does not block the broker.
+    continues in that case. It can also stop inside a large payload, whose search is then completed. This generator
+    yields between scans, so that it does not block the broker.
     """
     tasks: list[TaskView] = []
     page_bytes = 0
+    interrupted = None
     while True:
         remaining = limit - len(tasks)
-        more, cursor, is_hidden = _read_page(
-            txn(), fields, remaining, cursor, scope, oldest_first, payload_bytes, page_bytes
-        )
+        more, cursor, is_hidden, interrupted = _read_page(
+            txn(), fields, remaining, cursor, scope, oldest_first, payload_bytes, page_bytes, can_interrupt=True, resume=interrupted
+        )  # fmt: skip
         tasks += more
-        if cursor is None or not is_hidden:
+        if not is_hidden and interrupted is None:
             return tasks, cursor
         page_bytes += sum(map(view_bytes, more))
         yield
@@ -152,22 +168,25 @@ def _read_page(
     oldest_first: bool,
     payload_bytes: int,
     read_bytes: int = 0,
-) -> tuple[list[TaskView], bytes | None, bool]:
+    *,
+    can_interrupt: bool = False,
+    resume: SearchPosition | None = None,
+) -> _Page:
     """Scan for up to ``limit`` tasks that match the filter ``fields``, stopping early at a limit on work or bytes.
 
-    Returns the task views, the next cursor (None at the end), and whether that cursor points at a task outside the
-    caller's queues (``scope``). ``read_bytes`` is the part of the byte limit that earlier scans for the same response
-    have used.
+    ``read_bytes`` is the part of the byte limit that earlier scans for the same response have used. A scan that resumes
+    a search stops after that task, because a page searches at most one large payload.
     """
     if not 1 <= limit <= limits.LIST_TASKS_MAX:
         raise InvalidRequest.of("limit", limit, f"must be between 1 and {limits.LIST_TASKS_MAX}")
     # If the filter has a condition on the end time, only finished tasks can match.
     task_filter = _restrict_to_final_states(Filter.from_map(fields))
-    matcher = Matcher(txn, task_filter, scope)
+    matcher = Matcher(txn, task_filter, scope, can_interrupt=can_interrupt, resume=resume)
     scan_cursor = _parse_cursor(task_filter, cursor, oldest_first)
     if matcher.is_empty:
-        return [], None, False
+        return _Page([])
     tasks: list[TaskView] = []
+    order = bytes((scan_cursor.order,))
     header_cost = 2 if scan_cursor.is_by_end_time else 1  # In end-time order, each header needs its own lookup.
     for scanned_count, (position, id, raw) in enumerate(_choose_scan(txn, task_filter, matcher, scan_cursor), 1):
         if matcher.matches(id, raw):
@@ -175,15 +194,20 @@ def _read_page(
             # ``parts=0`` leaves out the large optional parts, such as the result and the attempt history.
             tasks.append(task_view(txn, task, parts=0, payload_bytes=payload_bytes))
             read_bytes += task.spec_bytes + view_bytes(tasks[-1])
+        if matcher.interrupted is not None:
+            return _Page(tasks, cursor, interrupted=matcher.interrupted)
+        cursor = order + position
         # The work so far, measured in scanned task headers.
         cost = scanned_count * header_cost + ROW_READ_COST * matcher.row_reads + VIEW_COST * len(tasks)
         if (
             len(tasks) >= limit
             or cost >= limits.LIST_HEADERS_MAX
             or read_bytes + matcher.spec_bytes + matcher.history_bytes >= limits.LIST_READ_BYTES_MAX
+            or matcher.searched_bytes >= limits.SEARCH_BYTES_MAX
+            or resume is not None
         ):
-            return tasks, bytes((scan_cursor.order,)) + position, not matcher.is_visible(raw)
-    return tasks, None, False
+            return _Page(tasks, cursor, is_hidden=not matcher.is_visible(raw))
+    return _Page(tasks)
 
 
 def _restrict_to_final_states(task_filter: Filter) -> Filter:
