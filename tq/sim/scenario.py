@@ -28,6 +28,7 @@ from tq.sim.cluster import SimCluster
 from tq.sim.faults import FaultInjector
 from tq.sim.host import Host
 from tq.sim.random import SeededRandom
+from tq.sim.retention import purge_under_faults
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.api_keys import READ_ONLY_CLIENT, REVOKED_CLIENT, KeyAdmin, RestrictedClient
 from tq.sim.workload.event_listener import EventListener
@@ -62,7 +63,8 @@ class Scenario:
     def __init__(self, seed: int, story_ms: int = SCENARIO_MS, size: int = 3) -> None:
         """Create the cluster, the fault injector, the checkers and the simulated clients. Faults last for ``story_ms``.
 
-        The seed also selects the features to exercise. One seed in five changes the cluster's membership.
+        The seed also selects the features to exercise. One seed in five changes the cluster's membership, and one in
+        three ends with retention.
         """
         self.seed = seed
         self.duration_ms = story_ms
@@ -71,6 +73,7 @@ class Scenario:
         self.cluster = SimCluster(seed, size, expected=(StorageFailed,))
         self.faults = FaultInjector(self.cluster, self.random.fork())
         self.workload = Workload(AnyNode(self.cluster), self.random.fork(), has_timeouts=self.random.below(2) == 0)
+        self.purged_count = 0
         self.queues = QueueChecker()
         self.limits = KeyLimitChecker()
         self.schedules = ScheduleChecker(PERIOD_MS, self._record_scheduled_task)
@@ -135,6 +138,9 @@ class Scenario:
             if random.below(ROUNDS_PER_DISRUPTION) == 0:
                 self.actors[random.below(len(self.actors))].disrupt_connection()
         self._drain()
+        if self.seed % 3 == 1:
+            self.purged_count = purge_under_faults(cluster, self.faults, random, self.workload.ids)
+            self._compare_nodes()
 
     def _drain(self) -> None:
         """Finish the simulation: clear all faults, run until all tasks have finished, and record their final states.

@@ -1,0 +1,74 @@
+"""Tombstones across the upgrade from 0.4.0: the downgrade window, both stored forms, and backups."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.integration.cluster.processes import Sandbox, tq
+from tests.integration.upgrade import released
+from tests.integration.upgrade.conftest import Old
+from tests.integration.upgrade.test_upgrade import SETTINGS, WAIT_S, use_version
+from tq import Client
+from tq.broker.offline import read_tasks, restore
+from tq.statemachine import format_version
+from tq.statemachine.commands import RETENTION_FORMAT
+from tq.statemachine.tasks import tombstones
+from tq.system import RealClock, RealDisk, RealRandom
+
+
+@pytest.mark.parametrize("old", [released.FOURTH], ids=lambda release: release.commit, indirect=True)
+def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old: Old) -> None:
+    broker = sandbox.broker(SETTINGS)
+    purged: dict[str, str] = {}
+
+    def run_version(version: Old | None, key: str) -> None:
+        """Check that all purged tasks are still duplicates, and purge another one."""
+        use_version(broker, version)
+        broker.start_ready()
+        with Client(broker.address) as client:
+            assert {key: client.submit("work", b"x", idempotency_key=key).id for key in purged} == purged
+            purged[key] = client.submit("work", b"x", idempotency_key=key).id
+            client.cancel(purged[key])
+            client.purge(purged[key])
+
+    for version, key in ((old, "before"), (None, "in the window"), (old, "downgraded")):
+        run_version(version, key)
+        assert broker.stop() == 0
+    broker.environ["TQ_CLUSTER__DOWNGRADE_WINDOW_MS"] = "0"
+    run_version(None, "after the window")
+    backup = sandbox.folder / "backup"
+    assert tq("backup", str(backup), "--brokers", broker.address).returncode == 0
+    assert broker.stop() == 0
+
+    restored = sandbox.folder / "restored"
+    restored.mkdir()
+    disk = RealDisk(str(restored))
+    disk.lock()
+    with backup.open("rb") as stream:
+        restore.restore(disk, RealClock(), RealRandom(), "n1", stream)
+    disk.unlock()
+    with read_tasks.open_state(str(restored)) as txn:
+        assert format_version.load(txn) == RETENTION_FORMAT
+        ids = [bytes.fromhex(id.replace("-", "")) for id in purged.values()]
+        assert all(tombstones.find(txn, id) for id in ids)
+        assert [tombstones.queues_of(txn, id) for id in ids] == [None, None, None, ["default"]]
+
+    rejected, config = sandbox.folder / "rejected", sandbox.folder / "rejected.toml"
+    config.write_text(f'[node]\ndata_dir = "{rejected}"\n')
+    old_restore = subprocess.run(
+        [sys.executable, "-P", "-m", "tq", "restore", str(backup), "--config", str(config)],
+        env={"PYTHONPATH": str(old.code)}, capture_output=True, text=True, timeout=WAIT_S, check=False,
+    )  # fmt: skip
+    assert old_restore.returncode != 0
+    assert f"format {RETENTION_FORMAT}" in old_restore.stderr
+    print(old_restore.stderr, list(rejected.rglob("*")))
+
+    del broker.environ["TQ_CLUSTER__DOWNGRADE_WINDOW_MS"]
+    use_version(broker, old)
+    broker.start()
+    assert broker.wait(WAIT_S) != 0
+    assert f"format {RETENTION_FORMAT}" in broker.tail()
+    run_version(None, "upgraded again")
