@@ -121,7 +121,7 @@ def open_stopped_node(root: str, clock: Clock) -> Iterator[StoppedNode]:
             last_entry = state_position
         elif not log.is_intact or log.last_index < store.checkpointed_index:
             data_loss = (
-                f"the Raft log in {root} is corrupt after entry {log.last_index}, so all later changes are missing"
+                f"the Raft log in {root} is corrupt, and the data ends at entry {index}. Any later changes are missing"
             )
         record = bootstrap.read_identity(disk)
         yield StoppedNode(

@@ -501,7 +501,7 @@ def test_restore_warns_about_a_corrupt_log(tmp_path: Path) -> None:
     done = run(FakeClient(), "restore", str(old), "--config", str(config))
     assert done.exit_code == 0, done.stderr
     assert "1 pending" in done.stderr
-    assert "all later changes are missing" in " ".join(done.stderr.split())
+    assert "later changes are missing" in " ".join(done.stderr.split())
 
 
 def test_restore_warns_about_a_gap_between_store_and_log(tmp_path: Path) -> None:
