@@ -18,7 +18,7 @@ from tq.broker.authz.queue_filter import is_task_visible
 from tq.broker.cluster.forwarding_notices import ForwardingNotices
 from tq.broker.core.deferred_replies import ResultCallback, make_responder
 from tq.broker.core.requester import Requester
-from tq.broker.core.routing import Router
+from tq.broker.core.routing import LeaderState, Router
 from tq.broker.leader.leadership import Leadership
 from tq.broker.leader.leases import WorkerSession
 from tq.broker.replica.replica import Replica
@@ -74,7 +74,9 @@ class AdminHandlers:
             removed = [REMOVED] if self._router.is_removed else []
             # A restored log starts at a huge index (the Unix time in microseconds), which no other log reaches.
             restored = [RESTORED] if self._replica.applied_index >= RESTORED_INDEX_MIN else []
-            leader = [LEADER] if self._router.is_serving and ALONE not in reply.features else []
+            # Followers send their clients here as soon as this node is elected, which is before it is serving.
+            is_leader = self._router.leader_state in (LeaderState.SERVING, LeaderState.STARTING)
+            leader = [LEADER] if is_leader and ALONE not in reply.features else []
             requester.accept_hello(attrs.evolve(reply, features=[*reply.features, *removed, *restored, *leader]))
             if MOVES in message.features:
                 self._forwarding_notices.add_client(requester)

@@ -23,6 +23,7 @@ from tq.broker.server.tls import ClientTls
 from tq.errors import Backpressure, BrokerUnavailable, ProtocolError, Unauthenticated, from_wire
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, ClientConnection, ConnectionClosed
+from tq.protocol.peer import LEADER
 from tq.raft import driver
 from tq.sim.random import SeededRandom
 
@@ -389,3 +390,11 @@ async def test_listener_recovers_from_descriptor_exhaustion(monkeypatch):
             run.nursery.start_soon(listen.accept_clients, run.rig.broker, [poor], run.nursery)
             await run.connect(port=port)
         assert refusals == [3]
+
+
+async def test_nearly_full_leader_does_not_attract_more_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running(CONFIG, None, ConnectionLimits(4)) as run:
+        # Make the single node look like the leader of a cluster.
+        monkeypatch.setattr(run.rig.broker.node.membership, "is_only_voter", False)
+        replies = [await (await run.connect(hello=False)).call(m.Hello, 1, 1, "test") for _ in range(4)]
+    assert [LEADER in reply.features for reply in replies] == [True, True, True, False]
