@@ -101,4 +101,5 @@ spec:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
+        # With the default retention, this fits 1,000 small tasks per second without idempotency keys (docs/sizing.md).
         resources: {requests: {storage: 20Gi}}

@@ -35,6 +35,7 @@ WAIT_SECONDS_MAX = 300.0
 POLL_SECONDS = 0.1
 WARM_UP_SECONDS = 35.0
 MEASURED_SECONDS = 15.0
+RATE_SHARE_MIN = 0.9
 SHORT_RETENTION = Retention(finished_keep_ms=10_000, tombstone_keep_ms=20_000)
 VOLUME_FACTOR = 2.5
 VOLUME_EXTRA_BYTES = 1 << 30
@@ -155,7 +156,8 @@ def measure_load(load: Load, sizes: Sizes) -> list[str]:
     with BenchCluster(3, settings={"retention": attrs.asdict(SHORT_RETENTION)}) as cluster:
         cluster.start_workers(1, 100)
         submit_steadily(cluster.client, load, WARM_UP_SECONDS)
-        brokers = sorted(cluster.brokers, key=lambda broker: broker is not cluster.broker)
+        leader = cluster.wait_for_leader()
+        brokers = sorted(cluster.brokers, key=lambda broker: broker is not leader)
         before = [host_info.read_cpu_seconds(broker.pid) for broker in brokers]
         count = submit_steadily(cluster.client, load, MEASURED_SECONDS)
         leader_us, *followers_us = [
@@ -163,10 +165,12 @@ def measure_load(load: Load, sizes: Sizes) -> list[str]:
             for broker, seconds in zip(brokers, before, strict=True)
         ]
         store = cluster.client.stats()["store"]
-        anonymous_mb, _resident_mb = host_info.read_memory_mb(cluster.broker.pid)
-        if not cluster.broker.is_leader():
-            raise ProcessFailed("the leader changed during the measurement")
+        anonymous_mb, _resident_mb = host_info.read_memory_mb(leader.pid)
+        if not leader.is_leader():
+            raise ProcessFailed(f"the leader changed during the measurement\n{leader.tail()}")
     rate = count / MEASURED_SECONDS
+    if rate < RATE_SHARE_MIN * load.rate:
+        raise ProcessFailed(f"the load reached only {rate:.0f} of {load.rate} tasks per second. Use an idle machine")
     expected = estimate_store_size([Traffic(rate)], SHORT_RETENTION, sizes.task[load.payload_bytes], sizes.tombstone)
     return [
         f"{rate:,.0f}",

@@ -102,9 +102,7 @@ def _estimate_item_bytes(store: Mapping[str, Any]) -> tuple[float, float]:
     rows, table_bytes = store["rows"], store.get("table_bytes")
     if table_bytes is None:  # Before 0.5.0, only the total size is reported, and each tombstone is one row.
         tombstones = rows["tombstones"]
-        tombstone_bytes = (
-            sizing.OLD_TOMBSTONE_BYTES + _find_key_share(rows, tombstones) * sizing.OLD_IDEMPOTENCY_KEY_BYTES
-        )
+        tombstone_bytes = sizing.OLD_TOMBSTONE_BYTES + _find_key_share(rows, tombstones) * sizing.IDEMPOTENCY_KEY_BYTES
         all_tasks_bytes = store["used_bytes"] - tombstones * tombstone_bytes
     else:
         tombstones = table_bytes["tombstones"] / sizing.TOMBSTONE_BYTES

@@ -8,13 +8,12 @@ import attrs
 
 from tq import limits
 
-# These sizes were measured with `python -m tests.tools.sizing`.
-TOMBSTONE_BYTES: Final = 41
-IDEMPOTENCY_KEY_BYTES: Final = 80
+# `python -m tests.tools.sizing` measures these two sizes.
+TOMBSTONE_BYTES: Final = 42
+IDEMPOTENCY_KEY_BYTES: Final = 91
 """What an idempotency key adds to a tombstone."""
 OLD_TOMBSTONE_BYTES: Final = 110
-OLD_IDEMPOTENCY_KEY_BYTES: Final = 90
-"""The same two sizes before 0.5.0."""
+"""The size of a tombstone before 0.5.0."""
 
 
 @attrs.frozen

@@ -37,3 +37,13 @@ def test_doctor_warns_if_the_disk_is_too_small(release):
         (finding,) = find_retention_findings(broker)
     assert finding["state"] == "wrong"
     assert "retention.finished_keep_tasks" in finding["text"]
+
+
+def test_status_reports_the_settings_that_the_forecast_needs():
+    retention = {"finished_keep_ms": 1, "finished_keep_tasks": 2, "finished_keep_bytes": 3_000_000, "dead_keep_ms": 4}
+    with Sandbox() as sandbox:
+        broker = sandbox.broker({"retention": retention, "limits": {"disk_free_min_bytes": 5}})
+        broker.start_ready()
+        with Client(broker.address) as client:
+            eventually("the settings apply", lambda: client.cluster_status()["retention"] == retention, broker)
+            assert client.cluster_status()["nodes"][0]["disk_free_min_bytes"] == 5

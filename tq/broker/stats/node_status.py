@@ -242,6 +242,7 @@ class StatusReporter:
         status["retention"] = {
             "finished_keep_ms": settings.finished_keep_ms,
             "finished_keep_tasks": settings.finished_keep_tasks,
+            "finished_keep_bytes": settings.finished_keep_bytes,
             "dead_keep_ms": settings.dead_keep_ms,
         }
         return status
