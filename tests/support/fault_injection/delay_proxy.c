@@ -150,9 +150,13 @@ int main(int argc, char **argv) {
     counters = mmap(NULL, sizeof *counters, PROT_READ | PROT_WRITE, MAP_SHARED, open(argv[1], O_RDWR), 0);
     require(counters != MAP_FAILED, argv[1]);
     delay_ns = atoll(argv[2]) * 1000;
-    /* A network does not wait for a free core. All threads inherit these two settings. */
+    /* A network does not wait for a free core, so the proxy outranks the servers even if the benchmark runs under chrt.
+       All threads inherit the timer slack and the priority. */
     prctl(PR_SET_TIMERSLACK, 1);
-    if (sched_setscheduler(0, SCHED_FIFO, &(struct sched_param){.sched_priority = 1})) perror("no real-time priority");
+    struct sched_param scheduling;
+    require(!sched_getparam(0, &scheduling), "sched_getparam");
+    scheduling.sched_priority++;
+    if (sched_setscheduler(0, SCHED_FIFO, &scheduling)) perror("no real-time priority");
     for (int index = 3; index < argc; index++) {
         struct route *route = malloc(sizeof *route);
         int port;
