@@ -58,6 +58,12 @@ class BackupManager:
         """Whether any backup is being created or downloaded."""
         return bool(self._backups) or self._streams.is_busy
 
+    @property
+    def awaits_commit(self) -> bool:
+        """Whether a backup can start as soon as the store commits the entries that are applied."""
+        committed_index, applied_index = self._store.committed_index, self._applied_index()
+        return any(committed_index < backup.min_index <= applied_index for backup in self._backups.values())
+
     def handle_request(self, requester: Requester, message: m.Backup) -> None:
         """Start a backup, or send the requested chunk of an existing one.
 
@@ -104,6 +110,10 @@ class BackupManager:
 
         ``includes_members`` means that the client also wants the list of the cluster's members.
         """
+        # The backups of interrupted commands must not block the next attempt.
+        orphan = next((backup for backup in self._backups.values() if backup.reader is None), None)
+        if len(self._backups) >= limits.BACKUPS_MAX and orphan is not None:
+            self._discard(orphan)
         if len(self._backups) >= limits.BACKUPS_MAX:
             raise Backpressure(
                 f"cannot start a backup: this node is already sending {limits.BACKUPS_MAX} backups, which is its "

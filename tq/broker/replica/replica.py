@@ -28,6 +28,8 @@ from tq.store.txn import ReadTxn
 # A checkpoint costs two syncs however small it is. At this interval, they use a tenth of the disk's time.
 CHECKPOINT_INTERVAL_SYNCS: Final = 20
 CHECKPOINT_SLOW_DISK_MS_MAX: Final = 10 * limits.SECOND_MS
+# During a copy, every checkpoint adds the pages that it writes to the file. Many of them are the same each time.
+CHECKPOINT_COPYING_MS: Final = 2 * limits.SECOND_MS
 
 
 class Replica:
@@ -87,9 +89,12 @@ class Replica:
         self.backups.tick()
 
     def _checkpoint_interval_ms(self) -> float:
-        """Return the configured interval between checkpoints, or a longer one if the disk is slow."""
+        """Return the interval between checkpoints: the configured one, or a longer one for a slow disk or a copy."""
+        if self.backups.awaits_commit:
+            return 0
         slow_disk_ms = min(CHECKPOINT_INTERVAL_SYNCS * self._context.store.sync_latency_ms, CHECKPOINT_SLOW_DISK_MS_MAX)
-        return max(self._context.config.storage.checkpoint_ms, slow_disk_ms)
+        copying_ms = CHECKPOINT_COPYING_MS if self.snapshots.is_copying or self.backups.is_busy else 0
+        return max(self._context.config.storage.checkpoint_ms, slow_disk_ms, copying_ms)
 
     def checkpoint(self) -> None:
         """Make the store durable, waiting for the disk, and compact the Raft log."""

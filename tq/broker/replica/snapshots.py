@@ -51,6 +51,11 @@ class SnapshotManager:
             or self._logged_rejection is not None
         )
 
+    @property
+    def is_copying(self) -> bool:
+        """Whether a copy of this node's store is open for a snapshot."""
+        return self._creator.is_busy
+
     def compactable_index(self, index: int) -> int:
         """Return the highest index, at most ``index``, up to which the Raft log may be compacted.
 

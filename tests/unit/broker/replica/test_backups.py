@@ -95,6 +95,20 @@ def test_number_of_backups_is_limited():
         peer.call(m.Backup)
     with pytest.raises(Backpressure, match="use another node"):
         peer.call(m.Backup)
+    peer.connection.close()
+    assert read(rig, rig.connect())[0], "interrupted backups do not count"
+
+
+def test_checkpoints_are_rare_during_a_backup():
+    """Each one enlarges the store's file."""
+    rig = BrokerRig()
+    peer = rig.connect()
+    read(rig, peer)
+    before = rig.store.statistics().checkpoints
+    for number in range(50):
+        peer.submit(task(number + 1))
+        rig.advance_ms(100)
+    assert rig.store.statistics().checkpoints - before == 2
 
 
 def test_nearly_full_disk_does_not_prevent_a_backup():
