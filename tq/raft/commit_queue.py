@@ -99,12 +99,12 @@ class CommitQueue:
 
     @property
     def pending_snapshot(self) -> PendingSnapshot | None:
-        """The snapshot after which the log now starts, if the store has not installed it yet.
+        """The snapshot after which the log now durably starts, if the store has not installed it yet.
 
         No entries are delivered until the store has durably installed it and ``on_snapshot_installed`` is called.
         """
         snapshot_id = self._incoming.complete_id
-        if snapshot_id is None or self._journal.base_index < snapshot_id.index:
+        if snapshot_id is None or self._journal.base_index < snapshot_id.index or self._journal.is_resetting:
             return None
         return PendingSnapshot(snapshot_id.index, snapshot_id.term, self._incoming.path)
 

@@ -289,6 +289,7 @@ def test_log_reset_is_safe_at_every_step(count):
         disk.stop_at(disk.steps + 1 + step)
         try:
             journal.reset(50, 3)
+            journal.sync()
             done = True
         except PowerLoss:
             done = False
@@ -353,6 +354,8 @@ def test_snapshot_is_acknowledged_when_durable():
     assert harness.only_sent(SnapshotAck).offset == 0
     harness.receive("n2", part(0, DATA[:2000], snapshot))
     assert (harness.only_sent(SnapshotAck).offset, harness.node.commit_queue.commit_index) == (2000, 1)
+    harness.sync()
+    harness.sent()
     harness.receive("n2", part(2000, DATA[2000:], snapshot))
     answer = harness.only_sent(SnapshotAck)
     assert (answer.done, incoming.complete_id) == (True, snapshot)
@@ -373,6 +376,8 @@ def test_wrong_digest_restarts_transfer():
     harness.receive("n2", part(0, b"x" * len(DATA), snapshot))
     answer = harness.only_sent(SnapshotAck)
     assert (answer.done, answer.offset, incoming.complete_id, harness.journal.base_index) == (False, 0, None, 1)
+    harness.sync()
+    harness.sent()
     harness.receive("n2", part(0, DATA, snapshot))
     assert harness.only_sent(SnapshotAck).done
 
@@ -437,6 +442,7 @@ def test_install_waits_for_running_sync():
     harness.journal.end_sync(job, None)
     harness.node.on_synced()
     assert (harness.journal.base_index, harness.journal.last_index) == (50, 50)
+    harness.sync()
     harness.receive("n2", part(0, b"", id_of()))
     assert harness.sent_of_type(SnapshotAck)[-1][1].done
 
@@ -469,6 +475,7 @@ def test_snapshot_membership_survives_restart():
     )
     assert harness.node.membership.voters == ("n1", "n2", "n7")
     assert harness.journal.membership.current == MembershipList(30, ("n1", "n2", "n7"))
+    harness.sync()
     incoming.on_installed()
     harness.disk.power_loss(SeededRandom(1))
     assert ScriptedPeers(disk=harness.disk, floor=50).node.membership.voters == ("n1", "n2", "n7")
@@ -730,6 +737,12 @@ def test_second_snapshot_can_complete_during_sync():
     sync.run()
     node.turn()
     deliver(part(0, DATA, id_of()))
+    assert node.journal.base_index == 50
+    assert node.commit_queue.pending_snapshot is None, "the file must be kept until the log's files are replaced"
+    assert node.commit_queue.take(1 << 20) == []
+    node.turn()
+    sync.run()
+    node.turn()
     first = node.commit_queue.pending_snapshot
     assert first is not None
     deliver(append(5, 50, 3, ((5, b"\x01a"),), commit=51))
@@ -738,8 +751,9 @@ def test_second_snapshot_can_complete_during_sync():
     deliver(part(0, DATA[:99], id_of(DATA[:99], 80, 5)))
     assert (node.commit_queue.pending_snapshot, node.journal.base_index) == (None, 50)
     assert node.commit_queue.take(1 << 20) == []
-    sync.run()
-    node.turn()
+    for _ in range(2):
+        sync.run()
+        node.turn()
     second = node.commit_queue.pending_snapshot
     assert second is not None
     assert (second.index, node.journal.base_index) == (80, 80)

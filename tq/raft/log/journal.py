@@ -57,7 +57,6 @@ from tq.raft.log.segments import (
     DIRECTORY,
     Segment,
     create_segment,
-    new_segment,
     remove_segments,
     segment_path,
 )
@@ -79,6 +78,7 @@ class SyncJob:
         "_term_store",
         "compacted",
         "data",
+        "first_segment",
         "last_index",
         "previous_segment",
         "record_lengths",
@@ -93,7 +93,8 @@ class SyncJob:
         self.last_index = last_index  # The log is durable up to this entry once the job has run.
         # The term and vote to write, or None if they are unchanged.
         self.term_vote: tuple[int, str | None] | None = None
-        self.compacted: list[Segment] = []  # The segments to delete, oldest first.
+        self.compacted: list[Segment] = []  # The segments to delete, in order.
+        self.first_segment: Segment | None = None  # After a reset, the empty segment whose file the job creates.
         self.segment: Segment | None = None  # The log file to append to, or None if there are no new entries.
         self.previous_segment: Segment | None = None  # The segment before it, if the job must create that file first.
         self.size_max = 0  # How far the file may be preallocated.
@@ -106,6 +107,8 @@ class SyncJob:
             remove_segments(self._disk, self.compacted)
         if self.term_vote is not None:
             self._term_store.write(*self.term_vote)
+        if (first := self.first_segment) is not None:
+            first.file = create_segment(self._disk, first.path, first.header.encode())
         segment = self.segment
         if segment is None:
             return
@@ -136,6 +139,7 @@ class Journal:
         durable_term, durable_vote: the synced term and vote.
         membership: the membership lists in the log.
         is_disk_low: use small segments, so that compaction frees space sooner. The disk monitor sets this.
+        is_resetting: the files do not reflect the last ``reset`` yet.
         failure: why the journal rejects all operations, or None.
         repairs: a description of everything that recovery discarded or restored, for the broker to log.
     """
@@ -155,7 +159,8 @@ class Journal:
         self._cache_first_index = segments[-1].last_index + 1
         self._cache_bytes = 0
         self._unwritten: list[RawEntry] = []  # The entries that no sync job has taken yet.
-        self._compacted: list[Segment] = []  # The segments whose files the next sync job deletes, oldest first.
+        self._compacted: list[Segment] = []  # The segments whose files the next sync job deletes, in order.
+        self.is_resetting = False
         self._has_unsynced_term = False  # The term or vote in memory differs from the stored one.
         self._job: SyncJob | None = None  # The sync in progress.
         self.failure: str | None = None  # Why all further operations are rejected, if they are.
@@ -355,6 +360,8 @@ class Journal:
         job = SyncJob(self._disk, self._term_store, self.last_index)
         if self._compacted:
             job.compacted, self._compacted = self._compacted, []
+        if self.is_resetting:
+            job.first_segment = self._segments[0]
         if self._has_unsynced_term:
             job.term_vote = (self.term, self.vote)
         if self._unwritten:
@@ -407,6 +414,7 @@ class Journal:
                 offset += length
             segment.end = offset
         self.durable_index = job.last_index
+        self.is_resetting = False
         if job.term_vote is not None:
             self.durable_term, self.durable_vote = job.term_vote
         # The term or vote may have changed again while the job was running.
@@ -536,10 +544,11 @@ class Journal:
             self._cache_first_index += 1
 
     def reset(self, index: int, term: int) -> None:
-        """Durably replace the log with an empty one that starts after entry ``index``, which a durable snapshot covers.
+        """Replace the log with an empty one that starts after entry ``index``, which a durable snapshot covers.
 
-        A crash during the reset leaves part of the old log, or no log. ``recovery.py`` then finds the snapshot and
-        finishes the reset.
+        The next sync job replaces the files, and the snapshot must be kept until then (``is_resetting``). A crash
+        before that leaves the old log, part of it, or no log. ``recovery.py`` then finds the snapshot and finishes the
+        reset.
         """
         if self.failure is not None:
             raise StorageFailed(self.failure)
@@ -550,15 +559,12 @@ class Journal:
                 f"cannot reset the log to start after entry {index} of term {term} (committed {self.commit_index}, "
                 f"current term {self.term})"
             )
-        try:
-            if self._has_unsynced_term:  # the log must never contain a term above the stored term
-                self._term_store.write(self.term, self.vote)
-                self.durable_term, self.durable_vote, self._has_unsynced_term = self.term, self.vote, False
-            remove_segments(self._disk, [*self._compacted, *reversed(self._segments)])
-            self._compacted = []
-            self._segments = [new_segment(self._disk, self._random, index, term)]
-        except OSError as error:
-            raise self._fail("reset the log in", DIRECTORY, error) from error
+        if not self.is_resetting:  # Otherwise, the only segment has no file yet.
+            self._compacted += reversed(self._segments)
+        header = SegmentHeader(index, term, self._random.bytes(SALT_BYTES))
+        placeholder = self._segments[-1].file
+        self._segments = [Segment(segment_path(index), placeholder, header, array("I"), HEADER_BYTES)]
+        self.is_resetting = True
         self.membership.reset()
         self._term_runs = [(index, term)]
         self._cache.clear()

@@ -163,6 +163,7 @@ def test_corrupt_log_after_a_pending_snapshot_is_not_replaced():
     journal = open_large(disk)
     journal.set_term(1, None)
     journal.reset(50, 1)
+    journal.sync()
     fill(journal, 3)
     disk.crash()
     disk.flip_bit(segment_paths(disk)[0], 9)
