@@ -6,7 +6,7 @@ cluster checkers are active.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -18,6 +18,7 @@ from tq import limits
 from tq.errors import BrokerUnavailable, NotLeader, from_wire
 from tq.model.enums import SubmitOutcome
 from tq.protocol import messages as m
+from tq.protocol.peer import LEADER, MOVES, UNUSED_CLAIM_SEQ
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import LEASES, SimCluster
 from tq.sim.disk import SimDisk
@@ -40,11 +41,11 @@ def _quiet() -> Iterator[None]:
 class ScriptClient:
     """A client of one node. Each call runs the cluster until the response arrives."""
 
-    def __init__(self, cluster: SimCluster, node: str) -> None:
+    def __init__(self, cluster: SimCluster, node: str, features: Sequence[str] = ()) -> None:
         self.cluster = cluster
         self.last_index = 0  # The highest index in any response, for read-your-writes consistency
         self.client = cluster.hosts[node].connect()
-        self.call(m.Hello, 1, 1, "script")
+        self.hello = self.call(m.Hello, 1, 1, "script", list(features))
 
     def ask(self, kind: type[m.Message], *fields: Any, **more: Any) -> int:
         return self.client.ask(kind, *fields, **more)
@@ -346,7 +347,7 @@ def test_waiting_claim_at_old_leader_is_redirected():
     parked = worker.ask_claim(session, 1, wait_ms=30_000)
     cluster.run(100)
     cluster.network.isolate(leader, cluster.hosts)
-    with pytest.raises(BrokerUnavailable):
+    with pytest.raises(NotLeader):
         worker.answer(parked)
     cluster.network.heal()
     cluster.run_until(lambda: cluster.broker(leader).node.leader_id not in (None, leader), 5_000, "it follows")
@@ -1092,3 +1093,36 @@ def test_client_of_a_follower_is_not_slowed_by_batched_replication(monkeypatch):
             client.submit(number)
             read = client.ask(m.GetTask, task_id(number), min_index=client.last_index)
             assert client.answer(read, within_ms=HEARTBEAT_MS // 3).task["state"] == "pending"
+
+
+def test_transfer_sends_waiting_workers_a_notice_instead_of_a_redirect():
+    """NOT_LEADER would make all of them reconnect together."""
+    cluster = started()
+    old, _near, _other = leader_and_followers(cluster)
+    worker = ScriptClient(cluster, old, features=[MOVES])
+    session = worker.register()
+    parked = worker.ask_claim(session, 1, wait_ms=30_000)
+    cluster.run(100)
+    assert cluster.broker(old).leadership.transfer.try_start("a test")
+    with pytest.raises(BrokerUnavailable):
+        worker.answer(parked)
+    parked = worker.ask_claim(session, 1, wait_ms=30_000)
+    cluster.run(1_000)
+    new = cluster.leader()
+    assert [notice.leader for notice in worker.client.pushes] == [cluster.broker(new).config.client_address]
+    assert [name for name in cluster.hosts if LEADER in ScriptClient(cluster, name).hello.features] == [new]
+    worker.answer(worker.ask(m.GiveUp, parked, [session, UNUSED_CLAIM_SEQ]))
+    assert worker.answer(parked).grants == []
+
+
+def test_recalled_claim_keeps_the_tasks_that_it_was_granted():
+    cluster = started()
+    _leader, near, _other = leader_and_followers(cluster)
+    worker = ScriptClient(cluster, near)
+    session = worker.register()
+    worker.submit(1)
+    claim = worker.ask_claim(session, 1)
+    assert len(worker.answer(claim).grants) == 1
+    worker.answer(worker.ask(m.GiveUp, claim, [session, UNUSED_CLAIM_SEQ]))
+    cluster.run(500)
+    assert worker.state(1) == "running"

@@ -242,9 +242,8 @@ MUTANTS = (
         "a former leader keeps its waiting claims",
         (
             "broker/leader/leadership.py",
-            '        self.claims.clear(NotLeader("this node is no longer the leader", retry_after=0.1, '
-            "leader=leader))\n",
-            "",
+            'self.claims.clear(NotLeader("this node is no longer the leader", retry_after=0.1, leader=leader))',
+            "pass",
         ),
     ),
     _broker(

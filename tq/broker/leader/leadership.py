@@ -37,7 +37,7 @@ from tq.broker.leader.services.tick_crons import CronService
 from tq.broker.leader.transfer import LeadershipTransfer
 from tq.broker.replica.leader_check import LeaderCheck
 from tq.broker.replica.replica import Replica
-from tq.errors import BrokerUnavailable
+from tq.errors import BrokerUnavailable, NotLeader
 from tq.model.enums import EventKind
 from tq.statemachine import commands
 from tq.statemachine.commands import MEMBERSHIP_FORMAT
@@ -57,6 +57,7 @@ class Leadership:
         router, log, log_time, format_gate = context.router, context.log, replica.log_time, remote_nodes.format_gate
         self._context = context
         self._replica = replica
+        self._elected_term = 0  # The latest term in which this node was elected.
 
         # The path of commands into the log.
         self.fast_path = FastPath(node, context.wake)
@@ -137,6 +138,7 @@ class Leadership:
         leader also replicates its own. Finally, it upgrades the log's format version if an upgrade is due.
         """
         context, propose = self._context, self.proposer.propose
+        self._elected_term = context.node.term
         context.log.info("became leader", term=context.node.term)
         propose(
             commands.ClusterForm(context.cluster_id, context.config.cluster.name),
@@ -155,8 +157,12 @@ class Leadership:
         router.is_serving = False
         leader = router.remote_leader_address
         self.proposer.on_leadership_lost(leader)
-        # NOT_LEADER would make all waiting workers reconnect together. This node can forward their next claims instead.
-        self.claims.clear(BrokerUnavailable("this node is no longer the leader", retry_after=0.1))
+        # NOT_LEADER makes all waiting workers reconnect together, which helps only if this node is partitioned. If it
+        # has seen a newer term, as in a transfer, it can forward their next claims instead.
+        if node.term > self._elected_term:
+            self.claims.clear(BrokerUnavailable("the leader changed during the request", retry_after=0.1))
+        else:
+            self.claims.clear(NotLeader("this node is no longer the leader", retry_after=0.1, leader=leader))
         self.leases.clear()
         self.replication_progress.clear()
         self.node_replacement.on_leadership_lost()

@@ -8,7 +8,7 @@ from tests.unit.broker.cost import count_bytecodes
 from tests.unit.broker.rig import BrokerRig, complete, id_of, release, task, task_id
 from tq import limits
 from tq.broker.leader.services import incremental
-from tq.errors import Backpressure, BrokerUnavailable, InvalidRequest, SessionLost
+from tq.errors import Backpressure, InvalidRequest, NotLeader, SessionLost
 from tq.model.enums import UNSTARTED, Feature
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.protocol import messages as m
@@ -440,12 +440,11 @@ def test_released_tasks_wake_claims(rig):
 
 
 def test_lost_leadership_fails_all_parked_claims(rig):
-    """The error is not NOT_LEADER, after which all workers would reconnect together."""
     members = parked_workers(rig, 3)
     rig.broker.on_role(False)
     rig.settle()
     for peer, _session, rid in members:
-        with pytest.raises(BrokerUnavailable):
+        with pytest.raises(NotLeader):
             peer.reply(rid)
     assert len(rig.broker.leadership.claims) == 0
 
