@@ -51,7 +51,7 @@ from tq.observability.metrics import Encoder
 from tq.raft import driver
 from tq.raft.log.damage_messages import describe_peer_conflict
 from tq.raft.log.recovery import has_journal
-from tq.raft.log.sync import new_sync
+from tq.raft.log.sync import AutoSync, new_sync
 from tq.raft.membership import bootstrap
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
@@ -350,6 +350,8 @@ class BrokerProcess:
                     await self._reject_clients_until(self.peers, resolved, partial(self._describe_conflict, node))
                     return False
             broker = self._new_broker(store, node)
+            if isinstance(sync, AutoSync):
+                sync.is_loop_idle = lambda: not (broker.connections or node.is_leader)
             broker.status.listener_status = self.listener_status
             broker.leadership.disk_watch.set_reserve(DiskReserve(self.disk))
             if self.peers is not None:

@@ -6,6 +6,7 @@ disk, the event loop must keep serving keepalives and reads, so a **thread** syn
 **auto** syncs inline until the median or the p99 of the recent syncs exceeds its threshold. It switches back at half of
 those thresholds, to avoid flapping. A single low threshold on the p99 would react to every stall of a busy CPU, which
 the thread makes worse. A single sync that takes long enough to delay heartbeats also selects the thread.
+While the event loop has nothing else to do, as on a follower without clients, moderately slow syncs stay inline too.
 
 Only one job runs at a time. The thread touches only the job, and ``take`` returns the result to the event loop.
 """
@@ -28,6 +29,7 @@ SyncMode = Literal["inline", "thread", "auto"]
 Job = Callable[[], None]
 _MODE_CHECK_INTERVAL = 32  # the number of syncs between two checks of the percentiles
 _STALL_MS = 100
+_IDLE_LOOP_MEDIAN_MS_MAX = 5
 
 
 @attrs.frozen
@@ -187,13 +189,19 @@ class ThreadSync:
 
 
 class AutoSync:
-    """Switches between inline and threaded syncs according to their recent durations."""
+    """Switches between inline and threaded syncs according to their recent durations.
+
+    Attributes:
+        is_loop_idle: Returns whether the event loop has no clients to serve during a sync.
+    """
 
     def __init__(self, clock: Clock) -> None:
+        self.is_loop_idle: Callable[[], bool] = lambda: False
         self._durations = SyncDurations()
         self._inline = InlineSync(clock, self._durations)
         self._thread = ThreadSync(clock, self._durations)
         self._current: InlineSync | ThreadSync = self._inline  # The strategy in use.
+        self._is_slow = self._is_very_slow = False
         self._last_check_count = 0  # How many syncs had finished when the strategy was last chosen.
 
     @property
@@ -205,25 +213,27 @@ class AutoSync:
         self._thread.wake = wake
 
     def start(self, job: Job) -> None:
-        self._choose_mode()
+        if not self._current.in_flight:
+            self._rate_disk()
+            needs_thread = self._is_very_slow or (self._is_slow and not self.is_loop_idle())
+            self._current = self._thread if needs_thread else self._inline
         self._current.start(job)
 
-    def _choose_mode(self) -> None:
-        """Choose whether the next disk syncs run on a thread (for a slow disk) or on the event loop (for a fast one).
-
-        The choice is reconsidered after every ``_MODE_CHECK_INTERVAL`` syncs and after each slow one, while no job is
-        in flight. Switching back to the event loop requires durations below half of the thresholds, to avoid flapping.
-        """
+    def _rate_disk(self) -> None:
+        """Reassess the disk's speed after every ``_MODE_CHECK_INTERVAL`` syncs, and after each slow one."""
         last_ms = self._durations.last_ms
         is_due = self._durations.count >= self._last_check_count + _MODE_CHECK_INTERVAL
-        if not (is_due or last_ms > limits.SYNC_P99_SLOW_MS) or self._current.in_flight:
+        if not is_due and last_ms <= limits.SYNC_P99_SLOW_MS:
             return
         self._last_check_count = self._durations.count
         p50_ms, p99_ms = self._durations.percentile(50), self._durations.percentile(99)
-        if p50_ms > limits.SYNC_MEDIAN_SLOW_MS or p99_ms > limits.SYNC_P99_SLOW_MS or last_ms > _STALL_MS:
-            self._current = self._thread
-        elif is_due and p50_ms < limits.SYNC_MEDIAN_SLOW_MS / 2 and p99_ms < limits.SYNC_P99_SLOW_MS / 2:
-            self._current = self._inline
+
+        def exceeds(median_ms: float, did_exceed: bool) -> bool:
+            scale = 0.5 if did_exceed else 1
+            return p50_ms > median_ms * scale or p99_ms > limits.SYNC_P99_SLOW_MS * scale or last_ms > _STALL_MS
+
+        self._is_slow = exceeds(limits.SYNC_MEDIAN_SLOW_MS, self._is_slow)
+        self._is_very_slow = exceeds(_IDLE_LOOP_MEDIAN_MS_MAX, self._is_very_slow)
 
     def take(self) -> SyncResult | None:
         return self._current.take()

@@ -125,6 +125,21 @@ def test_auto_mode_considers_typical_and_outlier_latency(took_ms: list[int], mod
     assert actual_mode == mode
 
 
+@pytest.mark.parametrize(("took_ms", "idle_mode"), [(2, "auto: inline"), (10, "auto: thread")])
+def test_auto_mode_blocks_an_idle_loop_only_briefly(took_ms, idle_mode):
+    clock, rung = VirtualClock(), threading.Event()
+    sync = AutoSync(clock)
+    sync.wake = rung.set
+    modes = []
+    for is_idle in [True] * 40 + [False, True]:
+        sync.is_loop_idle = lambda is_idle=is_idle: is_idle
+        sync.start(lambda: clock.advance_ms(took_ms))
+        modes.append(sync.statistics().mode)
+        assert (sync.take() if modes[-1] == "auto: inline" else until_done(sync, rung)) is not None
+    sync.close()
+    assert modes[-3:] == [idle_mode, "auto: thread", idle_mode]
+
+
 def test_sync_modes_are_selected_by_name():
     clock = VirtualClock()
     assert [type(new_sync(mode, clock)) for mode in ("inline", "thread", "auto")] == [InlineSync, ThreadSync, AutoSync]
