@@ -6,8 +6,8 @@ spends *waiting* for the network and the disks:
 
 - The fastest recent entry shows that time. One entry may be in flight for each ``ENTRY_INTERVAL_S`` of it, so a cluster
   on a fast network with fast disks has only one.
-- Whatever the average entry takes longer is time spent in queues, and is subtracted. A cluster whose CPUs or disks are
-  saturated therefore returns to fewer, larger entries.
+- An overlapping entry waits for half of its predecessor's sync, so the average entry may take 1.5 times as long as the
+  fastest. Beyond that, the CPUs or disks are saturated. The limit then shrinks, and reaches one entry at twice as long.
 
 The entries in flight can be committed together, and are then applied in one turn of the event loop. Together, they
 therefore change no more tasks than a single entry may.
@@ -83,8 +83,8 @@ class Pipeline:
             self._fastest_in_period_s = latency_s
             self._fastest_s = min(self._fastest_s, latency_s)
         self._average_s += (latency_s - self._average_s) / AVERAGE_ENTRIES
-        queued_s = max(0.0, self._average_s - self._fastest_s)
-        self.entries_max = max(1, min(ENTRIES_MAX, int((self._fastest_s - queued_s) / ENTRY_INTERVAL_S)))
+        waiting_s = min(self._fastest_s, 2 * (2 * self._fastest_s - self._average_s))
+        self.entries_max = max(1, min(ENTRIES_MAX, int(waiting_s / ENTRY_INTERVAL_S)))
         return entry
 
     def clear(self) -> list[ProposedEntry]:

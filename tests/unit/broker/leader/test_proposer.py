@@ -113,7 +113,7 @@ def test_nothing_is_proposed_without_commands(rig):
         ([1], 1),  # a fast network and fast disks
         ([200], pipeline.ENTRIES_MAX),
         ([10, 25], 1),  # most of the time is spent in queues
-        ([10, 25, 10], 9),
+        ([10.5, 14], 10),
         ([1, 2_000, 2_000], pipeline.ENTRIES_MAX),  # the old fastest entry is forgotten
     ],
 )
