@@ -33,7 +33,7 @@ FLEET = Path(__file__).with_name("fleet.py")
 QUEUE, HOLD = "fleet", "storm.hold"  # The queue and the task type in `fleet.py`.
 OPENSSL_CONF = "openssl_conf = a\n[a]\nssl_conf = b\n[b]\nsystem_default = c\n[c]\nGroups = ffdhe2048:P-256\n"
 """Makes the first key share of a simulated worker cheaper. A broker that accepts only P-256 rejects either one."""
-WORKERS_PER_PROCESS = 1_000
+FLEET_PROCESSES = 3  # Together, they can open connections faster than one broker accepts them.
 RAMP_S = 2 * limits.HEARTBEAT_MS_DEFAULT / 1000  # Starting over whole intervals spreads the heartbeats evenly.
 SETUP_S_MAX = 50.0
 OBSERVE_S_MAX = 60.0
@@ -73,7 +73,7 @@ class Storm:
     def start(self) -> Broker:
         """Start the brokers and the workers, wait until each worker holds a lease, and return the leader."""
         options = self._options
-        start_all(self.brokers)
+        start_all(self.brokers, 2 * SETUP_S_MAX)
         leader = self._find_leader()
         self.brokers.sort(key=lambda broker: broker is not leader)
         addresses = ",".join(broker.address for broker in self.brokers)
@@ -90,9 +90,10 @@ class Storm:
             if ssl.OPENSSL_VERSION_INFO < HYBRIDS_SINCE:
                 (self._sandbox.folder / "openssl.cnf").write_text(OPENSSL_CONF)
                 environ = {**environ, "OPENSSL_CONF": str(self._sandbox.folder / "openssl.cnf")}
-            for first in range(0, options.workers, WORKERS_PER_PROCESS):
+            per_process = -(-options.workers // FLEET_PROCESSES)
+            for first in range(0, options.workers, per_process):
                 argv = [sys.executable, str(FLEET), f"--brokers={addresses}", f"--first={first}", f"--ramp={RAMP_S}"]
-                argv += [f"--count={min(WORKERS_PER_PROCESS, options.workers - first)}", f"--hosts={options.hosts}"]
+                argv += [f"--count={min(per_process, options.workers - first)}", f"--hosts={options.hosts}"]
                 self.fleets.append(self._sandbox.process(f"fleet-{first}", argv, path, environ))
             for first in range(0, options.workers, limits.BATCH_TASKS_MAX):
                 count = min(limits.BATCH_TASKS_MAX, options.workers - first)

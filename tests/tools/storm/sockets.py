@@ -1,7 +1,7 @@
 """A minimal event loop and TLS connections for simulated workers.
 
 A task is a generator that yields ``(socket or None, epoll events, deadline)``. It is resumed with True if the socket is
-ready, and with None at the deadline. Trio and one thread per worker were tried first: for 3,000 workers, they needed
+ready, and with False at the deadline. Trio and one thread per worker were tried first: for 3,000 workers, they needed
 more CPU time than two cores have, which starved the brokers.
 """
 
@@ -13,6 +13,7 @@ import select
 import socket
 import ssl
 import time
+from collections import deque
 from itertools import count
 
 from tq.net.tls import TlsSocket
@@ -20,6 +21,10 @@ from tq.protocol.connection import ClientConnection, State
 from tq.protocol.peer import ConnectionLost, build_hello, expect_hello_reply, receive_messages
 
 READ_BYTES = 16_384
+SLEEPERS_MAX = 4
+"""How many sleeping tasks wake per iteration. A busy process thus starts handshakes late instead of stalling them all,
+which workers with their own CPUs would never do.
+"""
 
 
 class Loop:
@@ -27,6 +32,7 @@ class Loop:
         self._epoll = select.epoll()
         self._by_descriptor = {}
         self._timers = []
+        self._sleepers = deque()  # Tasks whose sleep has ended.
         self._waits = {}  # The number of each task's current wait, and its descriptor.
         self._numbers = count()
 
@@ -35,15 +41,22 @@ class Loop:
 
     def run(self) -> None:
         while True:
-            for descriptor, _events in self._epoll.poll(max(0.0, self._timers[0][0] - time.monotonic())):
+            for descriptor, _events in self._epoll.poll(self._timeout_s()):
                 if descriptor in self._by_descriptor:
                     self._resume(self._by_descriptor[descriptor], True)
             # A timeout counts only if the socket is still not ready, because this process may have been too busy.
             now_s = time.monotonic()
-            while self._timers[0][0] <= now_s:
+            while self._timers and self._timers[0][0] <= now_s:
                 _deadline_s, number, task, sock, events = heapq.heappop(self._timers)
-                if self._waits.get(task, (None,))[0] == number:
-                    self._resume(task, True if sock is not None and _is_ready(sock, events) else None)
+                if sock is None:
+                    self._sleepers.append(task)
+                elif self._waits.get(task, (None,))[0] == number:
+                    self._resume(task, _is_ready(sock, events))
+            for _ in range(min(SLEEPERS_MAX, len(self._sleepers))):
+                self._resume(self._sleepers.popleft(), False)
+
+    def _timeout_s(self) -> float:
+        return 0.0 if self._sleepers else max(0.0, self._timers[0][0] - time.monotonic())
 
     def _resume(self, task, is_ready) -> None:
         self._by_descriptor.pop(self._waits.pop(task)[1], None)
