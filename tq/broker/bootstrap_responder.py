@@ -108,6 +108,9 @@ class BootstrapResponder:
         """
         raise AssertionError("a node without a cluster never grants tasks")
 
+    def on_connection_throttled(self) -> None:
+        """Do nothing, because this node has no leases to protect."""
+
     def on_connection_rejected(self) -> None:
         """Do nothing, because this node has no counters yet."""
 

@@ -333,6 +333,10 @@ class Broker:
         """Count a connection that was rejected before its HELLO succeeded."""
         self.statistics.counters.connections_rejected += 1
 
+    def on_connection_throttled(self) -> None:
+        """Note that the flood protection has turned away a connection, which may have been a worker's."""
+        self.leadership.leases.record_delay()
+
     def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
         """Release tasks that were leased to a worker session but never reached the worker, so that others can claim
         them.

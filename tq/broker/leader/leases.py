@@ -13,10 +13,10 @@ Invariants:
 - Claims and results keep a session alive. Only a heartbeat renews leases, and only those that it lists.
 - Once its expiry is proposed, a lease or session is lost, even if a heartbeat arrives later. The entry will end it
   regardless, so a worker that was told to continue would run the task concurrently with another worker.
-- Many late heartbeats mean that workers have trouble reaching the leader, for example because thousands of them are
-  reconnecting. Silent workers are then probably still waiting for their connections, so expiry is postponed until the
-  late heartbeats stop. It is postponed by at most ``POSTPONED_TIMEOUTS_MAX`` timeouts, because the worker may be dead.
-  Only authenticated workers can cause this, and it works whichever node they are connecting to.
+- A *delay* is a late heartbeat, or a connection that this node's flood protection turned away. Many delays mean that
+  workers have trouble reaching the leader, for example because thousands of them are reconnecting. Silent workers are
+  then probably still waiting for their connections, so expiry is postponed until the delays stop. It is postponed by at
+  most ``POSTPONED_TIMEOUTS_MAX`` timeouts, because the worker may be dead.
 - Every running task has a lease, but few have progress or a cancellation. A lease is therefore a small tuple, and the
   optional data is in separate tables, keyed by fencing token.
 """
@@ -36,8 +36,8 @@ from tq.system import Clock
 CLOCK_STEP_MS_MAX = 1_000  # Lease time advances by at most this much between two readings.
 REPROPOSE_MS = 2_000
 LATE_SHARE: Final = 0.75  # A heartbeat is late after this share of the timeout. It was due after at most half.
-LATE_HEARTBEATS_MIN: Final = 10  # Expiry is postponed while this many have arrived within `LATE_WINDOW_SHARE`.
-LATE_WINDOW_SHARE: Final = 1 / 3  # A share of the timeout.
+DELAYS_MIN: Final = 10  # Expiry is postponed while this many have occurred within `DELAY_WINDOW_SHARE`.
+DELAY_WINDOW_SHARE: Final = 1 / 3  # A share of the timeout.
 POSTPONED_TIMEOUTS_MAX: Final = 2
 
 
@@ -105,7 +105,7 @@ class LeaseTable:
         self._time_ms = 0  # The clock for lease expiry, which advances only while this process is running.
         self._last_monotonic_ms = clock.monotonic_ms()
         self._timeout_ms = min(lease_ms, session_ms)
-        self._late_heartbeats_ms: deque[int] = deque(maxlen=LATE_HEARTBEATS_MIN)  # When the latest ones arrived.
+        self._delays_ms: deque[int] = deque(maxlen=DELAYS_MIN)  # When the latest ones occurred.
         self._leases: dict[int, Lease] = {}  # By fencing token, in order of expiry.
         # For each lease whose expiry is proposed, when to propose it again if the lease still exists.
         self._repropose_expiry_at_ms: dict[int, int] = {}
@@ -132,7 +132,7 @@ class LeaseTable:
             table.clear()
         self._cancel_grace_ms.clear()
         self._lease_counts.clear()
-        self._late_heartbeats_ms.clear()
+        self._delays_ms.clear()
         self.sessions.clear()
 
     def open_session(
@@ -252,12 +252,16 @@ class LeaseTable:
         cancels = sorted(self._cancel_grace_ms.get(session, {}).items())
         return [[leases[fence].id, fence, grace_ms] for fence, grace_ms in cancels], lost
 
+    def record_delay(self) -> None:
+        """Record a sign that workers have trouble reaching this node. Many such signs postpone expiry."""
+        self._delays_ms.append(self._advance_time())
+
     def _record_arrival(self, session: bytes, now_ms: int) -> None:
         """Record when a session's heartbeat arrived, and whether it was late."""
         worker = self.sessions.get(session)
         if worker is not None:
             if now_ms - worker.heartbeat_at_ms > self._timeout_ms * LATE_SHARE:
-                self._late_heartbeats_ms.append(now_ms)
+                self.record_delay()
             worker.heartbeat_at_ms = now_ms
 
     def _correct_session_start_time(self, session: bytes) -> None:
@@ -380,9 +384,11 @@ class LeaseTable:
         return len(self._leases)
 
     def _expiry_cutoff_ms(self, now_ms: int) -> int:
-        """Return the latest expiry time that counts as expired. It is in the past while many heartbeats are late."""
-        late_ms = self._late_heartbeats_ms
-        is_postponed = len(late_ms) == late_ms.maxlen and now_ms - late_ms[0] < self._timeout_ms * LATE_WINDOW_SHARE
+        """Return the latest expiry time that counts as expired. It is in the past while delays are frequent."""
+        delays_ms = self._delays_ms
+        is_postponed = (
+            len(delays_ms) == delays_ms.maxlen and now_ms - delays_ms[0] < self._timeout_ms * DELAY_WINDOW_SHARE
+        )
         return now_ms - self._timeout_ms * POSTPONED_TIMEOUTS_MAX if is_postponed else now_ms
 
     def _decrement_count(self, session: bytes, count: int) -> None:

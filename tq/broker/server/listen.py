@@ -60,6 +60,9 @@ class ConnectionOwner(framing.RequestHandler, Protocol):
     def on_connection_rejected(self) -> None:
         """Count a connection that was rejected before its HELLO succeeded."""
 
+    def on_connection_throttled(self) -> None:
+        """Note that the flood protection has turned away a connection, which may have been a worker's."""
+
 
 async def accept_clients(
     owner: ConnectionOwner,
@@ -176,6 +179,7 @@ class _Listener:
         # such connections are arriving.
         preauth_ticket = self.throttle.admit(peer.rpartition(":")[0], trio.current_time())
         if preauth_ticket is None:
+            self.owner.on_connection_throttled()
             sock.close()
             self._log_warning(peer, "connection rejected", "too many connections are arriving that do not authenticate")
             return False
@@ -330,6 +334,7 @@ async def _read_requests(
         server.log(connection, "client TLS handshake failed", describe_handshake_error(error))
         return
     except Backpressure as error:
+        owner.on_connection_throttled()
         server.log(connection, "connection closed because of overload", error.message)
         connection.send_error(None, error)
     except ProtocolError as error:

@@ -25,6 +25,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Final, TypeVar
 
+import attrs
 import trio
 
 from tq import limits
@@ -36,7 +37,9 @@ IDLE_SHARE: Final = 0.1
 """The additional share of the event loop's idle time. It helps clients that are connecting for the first time."""
 BURST_S: Final = 0.1
 ESTIMATED_COST_S: Final = 0.001
-"""The CPU time that is charged in advance for each connection."""
+"""The least CPU time that is charged in advance for each connection."""
+ESTIMATE_WEIGHT: Final = 0.1
+"""How much each successful handshake moves the advance charge toward its own cost."""
 POLL_S: Final = 0.02
 """How often an exhausted budget is checked again. Refunds can replenish it in the meantime."""
 WAIT_TIMEOUT_S: Final = 5.0
@@ -48,44 +51,53 @@ REJECT_PAUSE_S: Final = 0.02
 T = TypeVar("T")
 
 
+@attrs.define(eq=False)
+class _Waiter:
+    arrived_s: float
+    wakeup: trio.Event = attrs.field(factory=trio.Event)
+    charged_s: float = 0.0  # This stays 0 if the wait times out.
+
+
 class PreauthBudget:
     """A token bucket of CPU seconds that all unauthenticated connections of one port share."""
 
     def __init__(self, cpu_time_s: Callable[[], float] = thread_cpu_s) -> None:
         """Create a full budget. ``cpu_time_s`` returns the CPU time of the event loop's thread."""
         self.cpu_time_s = cpu_time_s
+        # An estimate that is too low would admit hundreds of handshakes on credit. If their clients then gave up, the
+        # debt would lock out all others.
+        self._estimate_s = ESTIMATED_COST_S
         self._balance_s = BURST_S  # The CPU seconds that are still available. The balance can be negative.
         # The clock time at which CPU seconds were last added to the balance.
         self._refilled_s = 0.0
         self._refill_cpu_s = 0.0  # the thread's CPU time at the last refill
-        self._waiting: dict[trio.Event, float] = {}  # each waiter's arrival time, newest last
+        self._waiting: dict[_Waiter, None] = {}  # newest last
         self._is_admitting_waiters = False  # The background task that wakes the waiting connections is running.
         # By address, how many connections may skip the wait. Each authentication earns one.
         self._exemptions: Counter[str] = Counter()
 
-    async def wait_for_budget(self) -> None:
-        """Wait until there is enough CPU budget to handle another unauthenticated connection, and charge its estimated
-        cost.
+    async def wait_for_budget(self) -> float:
+        """Wait until there is CPU budget for another unauthenticated connection. Charge and return its estimated cost.
 
         The budget limits the CPU time that connections may use before they authenticate. Raises Backpressure if the
         wait lasts ``WAIT_TIMEOUT_S``.
         """
         arrived_s = trio.current_time()
         if not self._waiting and self._refill(arrived_s):  # ``_refill`` returns whether any budget is available.
-            self.charge(ESTIMATED_COST_S)
-            return
-        wakeup = trio.Event()
-        self._waiting[wakeup] = arrived_s
+            self.charge(self._estimate_s)
+            return self._estimate_s
+        waiter = _Waiter(arrived_s)
+        self._waiting[waiter] = None
         if not self._is_admitting_waiters:
             self._is_admitting_waiters = True
             trio.lowlevel.spawn_system_task(self._admit_waiters)
         try:
-            await wakeup.wait()
+            await waiter.wakeup.wait()
         finally:
-            self._waiting.pop(wakeup, None)
-        # The background task also wakes a connection that has waited too long, so check which case applies.
-        if trio.current_time() - arrived_s >= WAIT_TIMEOUT_S:
+            self._waiting.pop(waiter, None)
+        if not waiter.charged_s:
             raise Backpressure("too many connections are arriving that do not authenticate", retry_after=1)
+        return waiter.charged_s
 
     async def _admit_waiters(self) -> None:
         """Let the waiting connections proceed, newest first, as the CPU budget allows.
@@ -96,16 +108,22 @@ class PreauthBudget:
         """
         while self._waiting:
             now_s = trio.current_time()
-            oldest, arrived_s = next(iter(self._waiting.items()))
-            if now_s - arrived_s >= WAIT_TIMEOUT_S:
+            oldest = next(iter(self._waiting))
+            if now_s - oldest.arrived_s >= WAIT_TIMEOUT_S:
                 del self._waiting[oldest]
-                oldest.set()
+                oldest.wakeup.set()
             elif not self._refill(now_s):
                 await trio.sleep(POLL_S)
             else:
-                self.charge(ESTIMATED_COST_S)
-                self._waiting.popitem()[0].set()
+                newest, _ = self._waiting.popitem()
+                newest.charged_s = self._estimate_s
+                self.charge(newest.charged_s)
+                newest.wakeup.set()
         self._is_admitting_waiters = False
+
+    def observe_cost(self, seconds: float) -> None:
+        """Update the advance charge with the CPU time of a successful handshake."""
+        self._estimate_s += (min(max(seconds, ESTIMATED_COST_S), BURST_S) - self._estimate_s) * ESTIMATE_WEIGHT
 
     def charge(self, seconds: float) -> None:
         """Charge CPU time to the budget. A negative amount is a refund."""
@@ -168,8 +186,7 @@ class PreauthTicket:
         is exempt, which its address earns by having authenticated earlier. Raises Backpressure if the wait times out.
         """
         if not self._is_exempt and not self._budget.use_exemption(self._address):
-            await self._budget.wait_for_budget()
-            self._charged_s += ESTIMATED_COST_S
+            self._charged_s = await self._budget.wait_for_budget()
             # CPU time that the connection's task used before this point is not charged.
             self._measuring_since_cpu_s = self._budget.cpu_time_s()
             self._is_metered = True
@@ -194,6 +211,7 @@ class PreauthTicket:
         self._budget.add_exemption(self._address)
         if self._is_metered:
             self._is_metered = False
+            self._budget.observe_cost(self._spent_s)
             self._budget.charge(-self._charged_s - self._spent_s)
 
     def close(self) -> None:

@@ -293,3 +293,13 @@ def run_fleet(rig: Rig, per_step: int, until_ms: int) -> int | None:
 )
 def test_late_heartbeats_postpone_expiry_for_a_bounded_time(rig, per_step, until_ms, expired_ms):
     assert run_fleet(rig, per_step, until_ms) == expired_ms
+
+
+def test_throttled_connections_postpone_expiry_without_any_heartbeat(rig):
+    rig.leases.add_leases(A, 1, [T1])
+    rig.advance_ms(LEASE_MS)
+    for _ in range(10):
+        rig.leases.record_delay()
+    assert rig.due() == []
+    rig.advance_ms(LEASE_MS // 3)
+    assert rig.due() == [1]

@@ -398,3 +398,14 @@ async def test_nearly_full_leader_does_not_attract_more_clients(monkeypatch: pyt
         monkeypatch.setattr(run.rig.broker.node.membership, "is_only_voter", False)
         replies = [await (await run.connect(hello=False)).call(m.Hello, 1, 1, "test") for _ in range(4)]
     assert [LEADER in reply.features for reply in replies] == [True, True, True, False]
+
+
+async def test_throttled_connection_counts_toward_postponing_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The connection may have been a worker's attempt to send a heartbeat."""
+    delayed = trio.Event()
+    monkeypatch.setattr(listen.AcceptLimiter, "admit", lambda *_arguments: None)
+    async with running(CONFIG) as run:
+        monkeypatch.setattr(run.rig.broker.leadership.leases, "record_delay", delayed.set)
+        await run.connect(hello=False)
+        with trio.fail_after(30):
+            await delayed.wait()

@@ -225,3 +225,23 @@ async def test_clients_that_give_up_do_not_throttle_the_others(autojump_clock: o
     for number in range(3_000):
         await visit(budget, PreauthTicket.on_authenticated if number % 3 else PreauthTicket.close, f"host {number}")
     assert trio.current_time() - began_s < 1
+
+
+async def test_mass_abandonment_leaves_no_long_debt(autojump_clock: object) -> None:
+    budget = busy()
+
+    async def shake_hands(number: int, finish: Come) -> None:
+        ticket = PreauthTicket(budget, f"host {number}")
+        with suppress(Backpressure):
+            await ticket.wait_for_budget()
+            await trio.sleep(0.1)
+            ticket.spend(HANDSHAKE_S)
+            finish(ticket)
+
+    for number in range(50):
+        await shake_hands(number, PreauthTicket.on_authenticated)
+    async with trio.open_nursery() as nursery:
+        for number in range(1_000, 2_000):
+            nursery.start_soon(shake_hands, number, PreauthTicket.close)
+    with trio.fail_after(1):
+        await visit(budget, PreauthTicket.on_authenticated)
