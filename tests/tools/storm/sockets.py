@@ -53,7 +53,7 @@ class Loop:
                 elif self._waits.get(task, (None,))[0] == number:
                     self._resume(task, _is_ready(sock, events))
             for _ in range(min(SLEEPERS_MAX, len(self._sleepers))):
-                self._resume(self._sleepers.popleft(), False)
+                self._resume(self._sleepers.popleft(), None)
 
     def _timeout_s(self) -> float:
         return 0.0 if self._sleepers else max(0.0, self._timers[0][0] - time.monotonic())
