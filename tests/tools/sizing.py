@@ -63,7 +63,7 @@ class Example(NamedTuple):
     has_keys: bool = False
 
 
-LOADS = (Load(100, 1, 100), Load(1_000, 10, 100), Load(3_000, 100, 100), Load(50, 1, 100_000))
+LOADS = (Load(50, 1, 100), Load(1_000, 50, 100), Load(3_000, 500, 100), Load(20, 1, 100_000))
 EXAMPLES = (
     Example("10 tasks/s, 1,000-byte payloads", Traffic(10), 1_000),
     Example("1,000 tasks/s", Traffic(1_000)),
