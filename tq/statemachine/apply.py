@@ -239,7 +239,16 @@ class StateMachine:
 def _apply_command(ctx: ApplyContext, array: Any, format_: int) -> object:
     """Decode and run one command. Return its response, which is a ``TqError`` if the command is rejected."""
     command = decode(array, format_)
-    return command if isinstance(command, TqError) else _HANDLERS[command.__class__](ctx, command)
+    if isinstance(command, TqError):
+        return command
+    if not command.is_cleanup or ctx.state_format < c.RETENTION_FORMAT:
+        return _HANDLERS[command.__class__](ctx, command)
+    # Cleanup can spend a whole read budget in every entry. It has its own, so that it cannot starve timers and
+    # workflows, or make a client's small request fail with Backpressure.
+    read_bytes, ctx.read_bytes = ctx.read_bytes, ctx.cleanup_read_bytes
+    response = _HANDLERS[command.__class__](ctx, command)
+    ctx.read_bytes, ctx.cleanup_read_bytes = read_bytes, ctx.read_bytes
+    return response
 
 
 def _form_cluster(ctx: ApplyContext, command: c.ClusterForm) -> bytes:

@@ -38,6 +38,7 @@ class ApplyContext:
         "api_keys_changed",
         "cancels",
         "changed_limit_queues",
+        "cleanup_read_bytes",
         "counts",
         "crons_changed",
         "dirty_groups",
@@ -117,6 +118,7 @@ class ApplyContext:
         # task became claimable since the claim reset it. It is empty if a key limit made a task unclaimable.
         self.first_ready_change = b""
         self.read_bytes = 0  # The data read so far, which is limited to bound the time that one entry takes.
+        self.cleanup_read_bytes = 0  # The same for the commands with ``is_cleanup``.
         self.new_tombstones: list[bytes] | None = None  # Unwritten records, inside ``tombstones.batched``.
         # Results of ``retention_refs.find_referrer``, valid for one command.
         self.referrer_cache: dict[bytes, bytes | None] = {}

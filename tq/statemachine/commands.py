@@ -157,6 +157,11 @@ class Command:
     SINCE: ClassVar[int] = 1
 
     @property
+    def is_cleanup(self) -> bool:
+        """Whether this is a slice of retention, expiry or a bulk operation, which may be delayed without harm."""
+        return False
+
+    @property
     def format(self) -> int:
         """The lowest entry format that can carry this command with its current field values."""
         return self.SINCE
@@ -382,6 +387,10 @@ class Advance(Command):
     limit: f.SliceSize
     draw: f.RandomBits
 
+    @property
+    def is_cleanup(self) -> bool:
+        return self.kind in (Timer.RETENTION, Timer.KEPT, Timer.RESULT_TTL, Timer.REFERENCES)
+
 
 @attrs.frozen
 class Retry(Command):
@@ -427,6 +436,7 @@ class JobStep(Command):
     """Run one bounded slice of a bulk job. The response is a JobStatus."""
 
     OP = Op.JOB_STEP
+    is_cleanup = True
     operation: f.Id
     limit: f.SliceSize
 
@@ -957,4 +967,5 @@ class NotesExpire(Command):
 
     OP = Op.NOTES_EXPIRE
     SINCE = 3
+    is_cleanup = True
     limit: f.SliceSize

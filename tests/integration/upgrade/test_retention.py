@@ -64,7 +64,7 @@ def test_tombstones_survive_upgrade_downgrade_and_restore(sandbox: Sandbox, old:
     )  # fmt: skip
     assert old_restore.returncode != 0
     assert f"format {RETENTION_FORMAT}" in old_restore.stderr
-    print(old_restore.stderr, list(rejected.rglob("*")))
+    assert [path.name for path in rejected.iterdir()] == ["lock"]
 
     del broker.environ["TQ_CLUSTER__DOWNGRADE_WINDOW_MS"]
     use_version(broker, old)

@@ -42,6 +42,19 @@ def test_large_results_are_deleted_in_slices(d: Driver, kind: Timer) -> None:
     assert d.txn.count(Table.RESULTS) == 0
 
 
+def test_retention_does_not_starve_other_commands_of_its_entry(d: Driver) -> None:
+    d.submit(1, 2, 3, payload=HALF_A_SLICE)
+    d.execute(c.Cancel([id_of(n) for n in (1, 2, 3)], 0))
+    d.make_dead(4)
+    d.submit(5, delay_ms=5)
+    d.now_ms += limits.DAY_MS
+    retention = c.Advance(int(Timer.RETENTION), 500, 0)
+    applied = d.apply(
+        retention, c.Retry(d.new_operation_id(), [id_of(4)]), c.Advance(int(Timer.DUE), 500, 0), retention
+    )
+    assert applied.responses == [2, [[State.PENDING, None]], 1, 0]
+
+
 def test_large_notes_expire_in_slices(d: Driver) -> None:
     d.execute(c.NotesChange([[int(c.NoteAction.SET), key, HALF_A_SLICE, 5] for key in "abc"]))
     d.now_ms += 5
