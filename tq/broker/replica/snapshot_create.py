@@ -107,7 +107,9 @@ class SnapshotCreator:
             if stream.digest is not None:
                 self._offer(stream, stream.digest)
         elif self._node.wants_snapshot:
-            self._release(stream)  # It is outdated, and the next tick starts another.
+            self._release(stream)  # It is outdated, so another one is needed.
+            if self._node.journal.is_disk_low:
+                self._record_failure("this node has too little disk space to keep the log entries after the snapshot")
         elif offered.idle_ms >= limits.SNAPSHOT_KEEP_MS:
             self._release(stream)
             self._retry_delay_ms = limits.SNAPSHOT_RETRY_MS

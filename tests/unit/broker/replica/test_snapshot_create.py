@@ -109,6 +109,15 @@ def test_outdated_snapshot_is_replaced(rig):
     assert (first.id.index, rig.make().id.index) == (9, 20)
 
 
+def test_snapshot_that_a_full_disk_outdates_is_not_repeated_immediately(rig):
+    rig.make()
+    rig.fill(20)
+    rig.node.base_index, rig.node.is_disk_low = 15, True
+    rig.make()
+    assert rig.make() is None
+    assert "too little disk space" in rig.log.lines[-1]
+
+
 def test_no_snapshot_of_a_state_behind_the_log(rig):
     rig.node.base_index = 10
     rig.node.wants_snapshot = True
