@@ -26,6 +26,7 @@ REAL_TIME = [
     "tests/system/deploy/*",
     "tests/tools/sizing.py",
     "tests/tools/soak/*",
+    "tests/tools/storm/*",
     "tests/tools/torture/*",
     "tests/system/powerloss/*",
 ]  # real processes
