@@ -32,6 +32,7 @@ from tq.store.lmdb_file import Header
 from tq.system import Clock, Disk, File
 
 SYNCED_NAME: Final = "synced"
+_COPIES: Final = 2  # The header is stored twice, so that a flipped bit cannot hide an unsynced commit.
 
 
 class CommitSync:
@@ -73,7 +74,7 @@ class CommitSync:
         is_new = not self._disk.exists(path)
         with closing(self._disk.open(path, create=is_new)) as file:
             started_s = self._clock.monotonic_s()
-            file.write(0, self._header.fields)
+            file.write(0, self._header.fields * _COPIES)
             file.sync()
             self.latency_ms = (self._clock.monotonic_s() - started_s) * 1000
         if is_new:
@@ -88,7 +89,7 @@ def revert_unsynced_commit(disk: Disk, directory: str, data_file: File, older: H
     path = f"{directory}/{SYNCED_NAME}"
     if disk.exists(path):
         with closing(disk.open(path)) as file:
-            if file.read(0, lmdb_file.HEADER_BYTES) == older.fields:
+            if older.fields in file.read(0, lmdb_file.HEADER_BYTES * _COPIES):
                 data_file.write(newer.offset, older.renumbered(older.commit_id - 1))
 
 

@@ -74,6 +74,18 @@ def test_unsynced_commit_is_reverted(store, tmp_path, is_only_header_written):
         assert lmdb_file.find_structure_problem(str(data_file(root))) is None
 
 
+@pytest.mark.parametrize("position", [0, -1])
+def test_unsynced_commit_is_reverted_despite_a_flipped_bit(store, tmp_path, position):
+    write(store, 4)
+    store.begin_checkpoint(4)
+    synced = crash(tmp_path) / "store" / "synced"
+    content = bytearray(synced.read_bytes())
+    content[position] ^= 1
+    synced.write_bytes(content)
+    with open_store(tmp_path / "crashed") as recovered:
+        assert versions(recovered) == {3}
+
+
 def test_reverted_store_passes_verification_and_can_be_copied(store, tmp_path):
     write(store, 4)
     store.begin_checkpoint(4)
