@@ -240,6 +240,7 @@ BACKUP_ORPHAN_KEEP_MS: Final = 30 * SECOND_MS  # How long a backup is kept for i
 # How long compaction waits for a silent follower that is receiving a snapshot.
 SNAPSHOT_HOLD_MS: Final = 10 * MINUTE_MS
 RAFT_KEEP_BYTES: Final = 256 * MIB  # Applied entries that a cluster keeps so that unavailable nodes can catch up.
+SYNC_STALL_MS: Final = 5 * SECOND_MS  # A node leaves the cluster's work to its peers while a sync takes longer.
 SYNC_SAMPLES: Final = 256  # Sync durations that are kept for the percentiles.
 # "auto" syncs in a thread above either of these two limits, and inline again below half of both.
 SYNC_MEDIAN_SLOW_MS: Final = 1

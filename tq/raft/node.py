@@ -28,6 +28,8 @@ Invariants:
 - A proposal is passed to PySyncObj just before a tick, which either appends or drops it.
 - **When one voter grows to three**, the new list is synced before it is sent. Otherwise, the old voter could forget the
   list in a crash, and it and a new voter could both become leader in the same term.
+- **A node whose sync hangs drops all messages,** after ``SYNC_STALL_MS`` and until the sync ends. The cluster and its
+  clients then treat it like a partitioned node. Otherwise, a leader that can commit nothing would never be replaced.
 - Any unexpected behaviour of PySyncObj raises InternalError and stops the node.
 
 A single voter needs no election timer. It elects itself in its first tick.
@@ -170,6 +172,7 @@ class Node:
         self._wall_ms = 0
         self._sync = sync
         self._sync_job: SyncJob | None = None
+        self._sync_started_s = now_s
         self._is_processing = False  # An exception during processing leaves this set, which marks the node as failed.
         self._closed = False
         # How much compacted log to retain for lagging peers, now and when disk space is plentiful.
@@ -292,6 +295,7 @@ class Node:
         """
         journal, sync = self.journal.statistics(), self._sync.statistics()
         min_election_ms, _max_election_ms = self._election_ms
+        sync_p99_ms = max(sync.p99_ms, self._stalled_ms())  # The percentiles include only syncs that have ended.
         return NodeStatistics(
             role=self.role,
             term=self.term,
@@ -307,10 +311,15 @@ class Node:
             syncs=sync.syncs,
             sync_last_ms=sync.last_ms,
             sync_p50_ms=sync.p50_ms,
-            sync_p99_ms=sync.p99_ms,
+            sync_p99_ms=sync_p99_ms,
             terms_begun=self.elections.started_count,
-            election_is_short=min_election_ms < 10 * sync.p99_ms,
+            election_is_short=min_election_ms < 10 * sync_p99_ms,
         )
+
+    def _stalled_ms(self) -> float:
+        """Return the age of the sync in progress if it exceeds ``SYNC_STALL_MS``, or else 0."""
+        age_ms = 0.0 if self._sync_job is None else (self._clock.monotonic_s() - self._sync_started_s) * 1000
+        return age_ms if age_ms > limits.SYNC_STALL_MS else 0.0
 
     # ---- leader operations ------------------------------------------------------------------------
 
@@ -495,6 +504,8 @@ class Node:
         self._check_healthy()
         if self._is_only_member:
             self.ignored_messages += 1
+            return
+        if self._sync_job is not None and self._stalled_ms():
             return
         message = m.decode(data)
         if not self._should_process(peer, message, incarnation):
@@ -737,6 +748,7 @@ class Node:
         # stays true and this loop ends. A later call then collects the result.
         while journal.needs_sync and not journal.is_syncing:
             self._sync_job = journal.begin_sync()
+            self._sync_started_s = self._clock.monotonic_s()
             self._sync.start(self._sync_job.run)
             self._finish_sync()
             self._tick_and_send()
@@ -1028,6 +1040,8 @@ class Node:
                 self._outbox.append((leader, ack))
         self._outbox += self._candidate.release_synced_votes(self._syncobj.term)
         outgoing, self._outbox = self._outbox, []
+        if self._sync_job is not None and self._stalled_ms():
+            return []
         return m.encode_all(outgoing)
 
     # ---- state changes ----------------------------------------------------------------------------

@@ -1126,3 +1126,24 @@ def test_recalled_claim_keeps_the_tasks_that_it_was_granted():
     worker.answer(worker.ask(m.GiveUp, claim, [session, UNUSED_CLAIM_SEQ]))
     cluster.run(500)
     assert worker.state(1) == "running"
+
+
+@pytest.mark.parametrize(("sync_ms", "is_replaced"), [(3_000, False), (60_000, True)])
+def test_leader_is_replaced_only_if_its_sync_hangs(sync_ms, is_replaced):
+    cluster = SimCluster(1, 3)
+    for host in cluster.hosts.values():
+        host.sync_ms = (1, 2)
+    cluster.start_all()
+    leader, near, _other = leader_and_followers(cluster)
+    host = cluster.hosts[leader]
+    host.sync_ms = (sync_ms, sync_ms)
+    ScriptClient(cluster, leader).ask(m.SubmitTask, [task(1)])
+    cluster.run(100)
+    host.sync_ms = (1, 2)
+    cluster.run(limits.SYNC_STALL_MS + 3_000)
+    assert (cluster.leader() != leader, host.broker.is_ready) == (is_replaced, not is_replaced)
+    assert host.node.statistics().election_is_short == is_replaced
+    ScriptClient(cluster, near).submit(2)
+    cluster.run(sync_ms)
+    assert host.broker.is_ready
+    assert_replicas_equal(cluster)
