@@ -179,6 +179,29 @@ def parse_each(encoded_tasks: Sequence[bytes]) -> list[Spec | TqError]:
     return [_new_tuple(Spec, (*row, *options)) for row, options in zip(rows, all_options, strict=True)]
 
 
+def split_payload(raw: bytes) -> tuple[bytes, bytes] | None:
+    """Split a valid encoded task without decoding it, and return its template and its payload.
+
+    Tasks with the same template differ only in their ID and payload. The result is None for an unusual encoding, or a
+    payload of 64 KiB or more.
+    """
+    type_header = raw[_ID_AND_ARRAY_HEADER_BYTES]
+    if raw[1] != 0x40 + limits.ID_BYTES or type_header > 0x78:
+        return None
+    # CBOR stores a length below 24 in the header's first byte. The values 24 and 25 announce one or two more bytes.
+    at = _ID_AND_ARRAY_HEADER_BYTES + 1
+    at += type_header - 0x60 if type_header < 0x78 else 1 + raw[at]
+    size, start = raw[at] - 0x40, at + 1
+    if size == 24:
+        size, start = raw[start], start + 1
+    elif size == 25:
+        size, start = raw[start] << 8 | raw[start + 1], start + 2
+    elif size > 25:
+        return None
+    end = start + size
+    return raw[:1] + raw[_ID_AND_ARRAY_HEADER_BYTES:at] + raw[end:], raw[start:end]
+
+
 def _parse_or_error(raw: bytes) -> Spec | TqError:
     try:
         return parse(raw)

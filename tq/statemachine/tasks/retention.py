@@ -9,21 +9,20 @@ and the scan of ENDED skips it. The scan position for each state is stored in ME
 only once. This is safe because tasks that end later always sort after that position.
 
 A cluster in its steady state purges one task for each new one. Tasks outside of workflows are therefore purged in bulk
-(``_BulkPurge``), with the same effect as ``purge_task``.
+(``_purge_in_bulk``), with the same effect as ``purge_task``.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Final
 
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import EventKind, Reason, State
-from tq.model.task_spec import PROMISE_ID_PREFIX, Inputs, Spec, later_options, parse_each
+from tq.model.task_spec import PROMISE_ID_PREFIX, Inputs, Spec, later_options, parse, split_payload
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Timer
@@ -51,10 +50,11 @@ _ORIGINAL_FIELDS: Final = slice(3, 17)  # The fields of Spec from queue to resul
 _INDIVIDUAL_FLAGS: Final = (
     t.HAS_RESULT_TIMER | t.HAS_CHECKPOINT_OR_STEPS | t.HAS_EXTENDED_OPTIONS | t.HAS_CHILDREN | t.HAS_PARENTS | t.IN_GROUP
 )  # fmt: skip
-"""A task with one of these flags may be needed by others, or has rows that ``_BulkPurge`` does not delete."""
+"""A task with one of these flags may be needed by others, or has rows that ``_purge_in_bulk`` does not delete."""
 _EDGE_COST_BYTES: Final = 4 * limits.KIB  # What releasing one parent costs against an entry's read budget.
 _PURGED: Final = int(EventKind.PURGED)
 _DEAD: Final = int(State.DEAD)
+_TASKS, _SPECS, _RESULTS = Table.TASKS, Table.SPECS, Table.RESULTS  # Looking up an enum member is slow.
 
 
 def content_hash(spec: Spec) -> bytes:
@@ -66,20 +66,41 @@ def content_hash(spec: Spec) -> bytes:
     """
     if spec.promise:
         spec = Spec(spec.id, spec.type, b"", spec.queue, promise=True)
-    digest = blake2b(_hash_prefix(spec.type, spec[3:]), digest_size=keys.HASH_BYTES)
+    digest = _start_hash(spec)
     digest.update(spec.payload)
     return digest.digest()
 
 
-@lru_cache(maxsize=256)  # All tasks of one function usually share their options.
-def _hash_prefix(type_: str, options: tuple[Any, ...]) -> bytes:
-    """Return the hashed bytes that precede the payload. ``options`` are the fields of ``Spec`` from the queue on."""
-    spec = Spec._make((b"", type_, b"", *options))
+def hash_stored_specs(specs: Iterable[bytes]) -> list[tuple[bytes, str | None]]:
+    """Return the content hash and the idempotency key of each valid encoded task.
+
+    The tasks of one function usually differ only in their ID and payload, so only the first of them is parsed.
+    """
+    results = []
+    templates: dict[bytes, tuple[blake2b, str | None]] = {}
+    for raw in specs:
+        template, payload = split_payload(raw) or (b"", b"")
+        known = templates.get(template)
+        if known is None:
+            spec = parse(raw)
+            if spec.promise or not template:
+                results.append((content_hash(spec), spec.idempotency_key))
+                continue
+            known = templates[template] = (_start_hash(spec), spec.idempotency_key)
+        started, key = known
+        digest = started.copy()
+        digest.update(payload)
+        results.append((digest.digest(), key))
+    return results
+
+
+def _start_hash(spec: Spec) -> blake2b:
+    """Return the state of the content hash before the payload."""
     newer_options = later_options(spec)
     parts = [bytes((HASH_VERSION_EXTENDED if newer_options else HASH_VERSION,)), cbor.dumps(spec[_ORIGINAL_FIELDS])]
     if newer_options:
         parts.append(cbor.dumps(sorted(newer_options.items())))
-    return b"".join([*parts, cbor.dumps(type_)])
+    return blake2b(b"".join([*parts, cbor.dumps(spec.type)]), digest_size=keys.HASH_BYTES)
 
 
 def original_content_hash(txn: ReadTxn, id: bytes) -> bytes | None:
@@ -120,7 +141,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     key = spec.idempotency_key
     if not (is_explicit and spec.promise and key is None and task.id.startswith(PROMISE_ID_PREFIX)):
         content = original_content_hash(txn, task.id) or content_hash(spec)
-        tombstones.add_task(ctx, task.id, content, key, task.queue, task.state, task.reason, task.ended_ms)
+        tombstones.add_tasks(ctx, [(task.id, content, key, task.queue, task.state, task.reason, task.ended_ms)])
     delete_state_rows(ctx, task)
     # A task that debouncing replaced is linked to its replacement, so unlink it.
     if task.reason == Reason.REPLACED:
@@ -139,70 +160,70 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     emit(ctx, EventKind.PURGED, task)
 
 
-class _BulkPurge:
-    """Purges tasks that nothing can refer to, with one call per table. ``flush`` must precede any other change."""
+def _purge_in_bulk(ctx: ApplyContext, ids: Iterator[bytes], excluded_flags: int) -> tuple[int, Task | None]:
+    """Purge tasks that nothing can refer to, with one call per table, until the entry's read budget is spent.
 
-    def __init__(self, ctx: ApplyContext) -> None:
-        self._ctx = ctx
-        self._has_mailboxes = ctx.state_format >= DURABLE_FORMAT and mailbox.exists_any(ctx.txn)
-        self._ids: list[bytes] = []
-        self._specs: list[bytes] = []
-        self._fields: list[tuple[int, ...]] = []
-
-    def add(self, id: bytes, header: bytes, excluded_flags: int) -> bool:
-        """Add a finished task. Return False if it has one of ``excluded_flags`` or must be purged individually."""
-        fields = t.PURGE_FIELDS.unpack_from(header)
+    Return their number. If a task has one of ``excluded_flags`` or must be purged individually, stop and return it too.
+    """
+    get, unpack_fields = ctx.txn.get, t.PURGE_FIELDS.unpack_from
+    has_mailboxes = ctx.state_format >= DURABLE_FORMAT and mailbox.exists_any(ctx.txn)
+    counts_results = ctx.state_format >= RETENTION_FORMAT
+    excluded_flags |= _INDIVIDUAL_FLAGS
+    tasks, specs, skipped = [], [], None
+    for id in ids:
+        if ctx.is_read_budget_spent:
+            break
+        header = get(_TASKS, id)
+        assert header is not None, f"finished task {id.hex()} is missing from the store"
+        fields = unpack_fields(header)
         version, _state, flags, _reason, _priority, _queue, _type, history_count, _fence, _ended_ms = fields
-        if flags & (_INDIVIDUAL_FLAGS | excluded_flags) or version != t.RECORD_VERSION:
-            return False
-        ctx, txn = self._ctx, self._ctx.txn
-        spec = txn.get(Table.SPECS, id)
+        if flags & excluded_flags or version != t.RECORD_VERSION:
+            skipped = t.unpack(id, header)
+            break
+        spec = get(_SPECS, id)
         assert spec is not None, f"task {id.hex()} has no spec"
-        ctx.read_bytes += len(spec)
-        ctx.add_cost(len(txn.get(Table.RESULTS, id) or b""))
+        ctx.read_bytes += len(spec) + (len(get(_RESULTS, id) or b"") if counts_results else 0)
         if history_count:
             history.delete(ctx, t.unpack(id, header))
-        if self._has_mailboxes:
+        if has_mailboxes:
             mailbox.delete(ctx, id)
         if flags & t.OWN_RETENTION:
-            txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, t.state_value_of(header), id))
-        self._ids.append(id)
-        self._specs.append(spec)
-        self._fields.append(fields)
-        return True
+            ctx.txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, t.state_value_of(header), id))
+        tasks.append((id, fields))
+        specs.append(spec)
+    if tasks:
+        _delete_in_bulk(ctx, tasks, specs)
+    return len(tasks), skipped
 
-    def flush(self) -> None:
-        """Purge the tasks that were added."""
-        ctx, txn, ids = self._ctx, self._ctx.txn, self._ids
-        if not ids:
-            return
-        ended_keys = []
-        counts: Counter[tuple[int, ...]] = Counter()
-        run: tuple[int, int] | None = None  # The queue and type of the events that are being collected.
-        for id, spec, fields in zip(ids, parse_each(self._specs), self._fields, strict=True):
-            _version, state, flags, reason, priority, queue, type_, _history_count, fence, ended_ms = fields
-            assert isinstance(spec, Spec), f"task {id.hex()} has an invalid spec"
-            tombstones.add_task(ctx, id, content_hash(spec), spec.idempotency_key, queue, state, reason, ended_ms)
-            ended_keys.append(keys.pack_ended(state, ended_ms, id))
-            counts[queue, state, priority, flags & t.OWN_RETENTION] += 1
-            if run != (queue, type_):
-                run = (queue, type_)
-                run_ids, run_fences = ctx.events.start_run(_PURGED, queue, type_)
-            run_ids.append(id)
-            run_fences.append(fence)
-        for (queue, state, priority, has_own_retention), count in counts.items():
-            t.check_transition(State(state), Event.PURGE, None)
-            ctx.counts.add(keys.count_state(queue, state, BAND_BY_PRIORITY[priority]), -count)
-            if not has_own_retention and state != _DEAD:
-                ctx.counts.add(keys.COUNT_FINISHED, -count)
-        if ctx.state_format >= RETENTION_FORMAT:
-            retained_bytes.release(ctx, ended_keys)
-        deleted = txn.delete_many(Table.ENDED, ended_keys)
-        assert deleted == len(ids), "a purged task is missing from the index of finished tasks"
-        sorted_ids = sorted(ids)
-        for table in (Table.TASKS, Table.SPECS, Table.RESULTS):
-            txn.delete_many(table, sorted_ids)
-        self._ids, self._specs, self._fields = [], [], []
+
+def _delete_in_bulk(ctx: ApplyContext, tasks: list[tuple[bytes, tuple[int, ...]]], specs: list[bytes]) -> None:
+    """Replace tasks, given as their IDs and ``PURGE_FIELDS``, with tombstones."""
+    txn = ctx.txn
+    purged, ended_keys, counters = [], [], []
+    run_queue = run_type = -1  # The queue and type of the events that are being collected.
+    for (id, fields), (content, key) in zip(tasks, hash_stored_specs(specs), strict=True):
+        _version, state, flags, reason, priority, queue, type_, _history_count, fence, ended_ms = fields
+        purged.append((id, content, key, queue, state, reason, ended_ms))
+        ended_keys.append(keys.pack_ended(state, ended_ms, id))
+        counters.append((queue, state, priority, flags))
+        if queue != run_queue or type_ != run_type:
+            run_queue, run_type = queue, type_
+            run_ids, run_fences = ctx.events.start_run(_PURGED, queue, type_)
+        run_ids.append(id)
+        run_fences.append(fence)
+    tombstones.add_tasks(ctx, purged)
+    for (queue, state, priority, flags), count in Counter(counters).items():
+        t.check_transition(State(state), Event.PURGE, None)
+        ctx.counts.add(keys.count_state(queue, state, BAND_BY_PRIORITY[priority]), -count)
+        if not flags & t.OWN_RETENTION and state != _DEAD:
+            ctx.counts.add(keys.COUNT_FINISHED, -count)
+    if ctx.state_format >= RETENTION_FORMAT:
+        retained_bytes.release(ctx, ended_keys)
+    deleted = txn.delete_many(Table.ENDED, ended_keys)
+    assert deleted == len(tasks), "a purged task is missing from the index of finished tasks"
+    sorted_ids = sorted([id for id, _fields in tasks])
+    for table in (_TASKS, _SPECS, _RESULTS):
+        txn.delete_many(table, sorted_ids)
 
 
 def _purge_each(
@@ -213,20 +234,14 @@ def _purge_each(
     Tasks that cannot be purged in bulk, or that have one of ``excluded_flags``, are passed to ``handle``. It returns
     False to stop before that task.
     """
-    bulk, count = _BulkPurge(ctx), 0
+    remaining, count = iter(ids), 0
     with tombstones.batched(ctx):
-        for id in ids:
-            if ctx.is_read_budget_spent:
-                break
-            header = ctx.txn.get(Table.TASKS, id)
-            assert header is not None, f"finished task {id.hex()} is missing from the store"
-            if not bulk.add(id, header, excluded_flags):
-                bulk.flush()
-                if not handle(t.unpack(id, header)):
-                    break
+        while True:
+            purged_count, task = _purge_in_bulk(ctx, remaining, excluded_flags)
+            count += purged_count
+            if task is None or not handle(task):
+                return count
             count += 1
-        bulk.flush()
-    return count
 
 
 # ---- Deciding what to purge ----

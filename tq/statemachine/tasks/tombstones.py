@@ -17,7 +17,7 @@ A tombstone does not keep its queue's name interned, because names are limited. 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
@@ -101,22 +101,23 @@ def queues_of(txn: ReadTxn, id: bytes) -> Sequence[str] | None:
 # ---- Writing ----
 
 
-def add_task(
-    ctx: ApplyContext, id: bytes, content: bytes, key: str | None, queue: int, state: int, reason: int, ended_ms: int
-) -> None:
-    """Leave the tombstone of a task with this content hash and idempotency key."""
+def add_tasks(ctx: ApplyContext, tasks: Iterable[tuple[bytes, bytes, str | None, int, int, int, int]]) -> None:
+    """Leave a tombstone for each ``(ID, content hash, idempotency key, queue, state, reason, end time)``."""
     until_ms = ctx.time_ms + ctx.settings.tombstone_keep_ms
     if ctx.state_format < RETENTION_FORMAT:
-        row_key = None if key is None else keys.idempotency(key)
-        _put_row(ctx, id, until_ms, [content, int(state), ended_ms, until_ms, row_key, reason])
+        for id, content, key, _queue, state, reason, ended_ms in tasks:
+            row_key = None if key is None else keys.idempotency(key)
+            _put_row(ctx, id, until_ms, [content, int(state), ended_ms, until_ms, row_key, reason])
         return
-    record = _RECORD.pack(id, pack_time(until_ms), content, queue, state, reason)
-    if key is not None:
-        record += keys.hash_key(key)
+    until, pack = pack_time(until_ms), _RECORD.pack
+    records = [
+        pack(id, until, content, queue, state, reason) + (b"" if key is None else keys.hash_key(key))
+        for id, content, key, queue, state, reason, _ended_ms in tasks
+    ]
     if ctx.new_tombstones is None:
-        _insert(ctx, [record])
+        _insert(ctx, records)
     else:
-        ctx.new_tombstones.append(record)
+        ctx.new_tombstones += records
 
 
 def add_group(

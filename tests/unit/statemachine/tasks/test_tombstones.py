@@ -9,10 +9,11 @@ import pytest
 from tests.simulation.statemachine import indexes
 from tests.unit.statemachine.driver import Driver, id_of
 from tq.model.enums import State, SubmitOutcome
+from tq.model.task_spec import Spec, encode, parse
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.settings import Settings
-from tq.statemachine.tasks import record_blocks, retention, tombstones
+from tq.statemachine.tasks import record_blocks, retention, task, tombstones
 from tq.store.tables import Table
 
 WINDOW_MS = 10_000
@@ -94,6 +95,11 @@ def test_queue_of_a_tombstone_is_known_after_its_name_was_reclaimed_and_used_aga
     assert d.txn.count(Table.KEYS) == 0
 
 
+def decline_bulk_purge(ctx, ids, _excluded_flags):
+    id = next(ids, None)
+    return 0, id and task.unpack(id, ctx.txn.get(Table.TASKS, id))
+
+
 @pytest.mark.parametrize("format_", [c.DURABLE_FORMAT, c.RETENTION_FORMAT])
 def test_bulk_purge_has_the_same_effect_as_individual_purges(format_: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def purge_all() -> tuple[bytes, list[object]]:
@@ -114,5 +120,23 @@ def test_bulk_purge_has_the_same_effect_as_individual_purges(format_: int, monke
         return d.digest(), list(applied.events)
 
     in_bulk = purge_all()
-    monkeypatch.setattr(retention._BulkPurge, "add", lambda *_: False)
+    monkeypatch.setattr(retention, "_purge_in_bulk", decline_bulk_purge)
     assert purge_all() == in_bulk
+
+
+def test_hashing_without_parsing_matches_the_content_hash() -> None:
+    generator = random.Random(1)
+    options = [{}, {"queue": "q"}, {"priority": 3}, {"timeout_ms": 5}, {"idempotency_key": "k"}, {"promise": True}]
+    specs = [
+        encode(
+            Spec(generator.randbytes(16), type_, b"" if "promise" in fields else generator.randbytes(size), **fields)
+        )
+        for type_ in ("t", "u" * 23, "u" * 24, "v" * 128)
+        for size in (0, 23, 24, 255, 256, 65_535, 65_536)
+        for fields in options * 2
+    ]
+    specs.append(b"\x83\x50" + bytes(16) + b"\x78\x01t\x58\x01x")  # Both lengths are encoded with a needless byte.
+    parsed = [parse(raw) for raw in specs]
+    assert retention.hash_stored_specs(specs) == [
+        (retention.content_hash(spec), spec.idempotency_key) for spec in parsed
+    ]
