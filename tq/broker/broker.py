@@ -57,6 +57,7 @@ from tq.broker.replica.replica import Replica
 from tq.broker.stats.counters import Statistics
 from tq.broker.stats.node_status import StatusReporter
 from tq.config import Config
+from tq.errors import BrokerUnavailable, TqError
 from tq.model.status import NodeStatus
 from tq.protocol import messages as m
 from tq.protocol.connection import State
@@ -68,8 +69,8 @@ from tq.store.store import Store
 from tq.store.txn import ReadTxn
 from tq.system import Clock, Disk, Random
 
-REMOVED_DRAIN_MS: Final = 1_000
-"""How long a removed node keeps a connection open for the responses to relayed requests."""
+DISMISS_DRAIN_MS: Final = 1_000
+"""How long a node keeps a dismissed client's connection open for the responses to relayed requests."""
 
 
 def send_nowhere(_peer: str, _channel: int, _message: bytes) -> bool:
@@ -251,6 +252,10 @@ class Broker:
         """
         self.deadlines.run_due()
         self._check_removal()
+        if self.node.is_disk_stalled:
+            self._dismiss_clients(
+                BrokerUnavailable("this node's disk is not responding. Use another node", retry_after=1)
+            )
         # The relay forwards clients' requests to the leader. Retry its unsent notices about closed connections.
         self.remote_nodes.relay.resend_closes()
         self.remote_nodes.address_announcer.run_once()
@@ -436,10 +441,14 @@ class Broker:
             "this node was removed from the cluster and no longer serves requests. Stop its broker"
         )
         rejection = self.router.not_leader_error()
+        self._dismiss_clients(rejection, rejection.leader)
+
+    def _dismiss_clients(self, rejection: TqError, leader: str | None = None) -> None:
+        """Send GOAWAY and close the connections shortly after, because this node's state no longer advances."""
         for connection in list(self.connections):
             if not connection.is_relayed and connection.protocol.state is State.OPEN:
-                connection.send(m.GoAway(rejection.message, rejection.leader))
-                self.deadlines.call_later(REMOVED_DRAIN_MS, partial(connection.close_with_error, rejection))
+                connection.send(m.GoAway(rejection.message, leader))
+                self.deadlines.call_later(DISMISS_DRAIN_MS, partial(connection.close_with_error, rejection))
 
     def _own_status(self) -> dict[str, Any]:
         """Build the status report that this node sends to other nodes.

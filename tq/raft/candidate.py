@@ -147,7 +147,7 @@ class Candidate:
         The reply is sent only once the vote is on disk. Otherwise this node could crash, forget the vote, and vote
         again in the same term.
         """
-        self._elections.restart_timer(now_s)
+        self._elections.on_voted(now_s)
         self._unsynced_votes.hold([(peer, Vote(term))])
 
     def release_synced_votes(self, term: int) -> list[VoteMessage]:

@@ -2,6 +2,8 @@
 
 - **Timeout.** A new random timeout is chosen from ``election_ms`` when the timer expires, when the node votes, and when
   a new leader appears. Each message from the leader restarts the timer with the same timeout.
+- **Slow disks.** An election waits for the candidate's sync and then for the voters'. If syncs are slow, a node that
+  votes therefore extends its timeout. Otherwise, every election would time out.
 - **PreVote.** When the timer expires, the node first asks whether a majority would vote for it, without increasing any
   term. It starts an election only if they would. A partitioned node therefore returns with an unchanged term.
 - **Leader stickiness.** The leader, and any node that received a message from it within the minimum timeout, rejects
@@ -28,6 +30,7 @@ Rejected alternatives:
 
 from __future__ import annotations
 
+from tq import limits
 from tq.raft.log.journal import Journal
 from tq.raft.messages import RequestVote, Vote
 from tq.system import Random
@@ -40,6 +43,8 @@ SLOT_PERMILLE = 125
 """The length of one node's slot, in thousandths of the minimum election timeout. It should be enough to win an
 election.
 """
+ELECTION_SYNCS = 3
+"""The syncs that an election waits for: one that is in progress, the candidate's, and a voter's."""
 
 
 class ElectionState:
@@ -49,6 +54,7 @@ class ElectionState:
         deadline_s: when the election timer expires.
         round: the number of the latest PreVote round. It is never reset.
         started_count: the number of elections that this node has started.
+        sync_s: how long this node's last sync took.
     """
 
     def __init__(self, voters: int, random: Random, election_ms: tuple[int, int], now_s: float) -> None:
@@ -67,6 +73,7 @@ class ElectionState:
         self.round = 0  # The number of the latest PreVote round.
         self.started_count = 0  # How many elections this node has started.
         self.deadline_s = 0.0  # When the election timer expires.
+        self.sync_s = 0.0
         self.restart_timer(now_s)
 
     def set_voters(self, count: int, now_s: float) -> None:
@@ -87,6 +94,12 @@ class ElectionState:
         self._fast_failover_end_s = float("-inf")
         self._timeout_s = (min_ms + self._random.below(max_ms - min_ms + 1)) / 1000
         self.deadline_s = now_s + self._timeout_s
+
+    def on_voted(self, now_s: float) -> None:
+        """Restart the timer because this node has voted, with extra time if syncs take much of the timeout."""
+        self.restart_timer(now_s)
+        syncs_s = ELECTION_SYNCS * min(self.sync_s, limits.SYNC_STALL_MS / 1000)
+        self.deadline_s += max(0.0, syncs_s - self._election_ms[0] / 2000)
 
     def on_leader_contact(self, now_s: float) -> None:
         """Restart the election timer, and abandon any election, because the leader has made contact.
@@ -185,7 +198,7 @@ class ElectionState:
         """Start counting votes for a new term, beginning with this node's own vote."""
         self.started_count += 1
         self._prevotes, self._votes = None, {own_id}
-        self.restart_timer(now_s)
+        self.on_voted(now_s)
 
     def count_vote(self, peer: str) -> bool:
         """Count a vote of the current term. Return False if it is a duplicate or the election has ended."""

@@ -316,6 +316,11 @@ class Node:
             election_is_short=min_election_ms < 10 * sync_p99_ms,
         )
 
+    @property
+    def is_disk_stalled(self) -> bool:
+        """Whether this node is dropping its peers' messages, because a sync hangs."""
+        return self._stalled_ms() > 0 and not self._is_only_member
+
     def _stalled_ms(self) -> float:
         """Return the age of the sync in progress if it exceeds ``SYNC_STALL_MS``, or else 0."""
         age_ms = 0.0 if self._sync_job is None else (self._clock.monotonic_s() - self._sync_started_s) * 1000
@@ -505,7 +510,7 @@ class Node:
         if self._is_only_member:
             self.ignored_messages += 1
             return
-        if self._sync_job is not None and self._stalled_ms():
+        if self._sync_job is not None and self.is_disk_stalled:
             return
         message = m.decode(data)
         if not self._should_process(peer, message, incarnation):
@@ -782,6 +787,7 @@ class Node:
         if result is not None:
             job, self._sync_job = self._sync_job, None
             self.journal.end_sync(job, result.error)
+            self.elections.sync_s = self._clock.monotonic_s() - self._sync_started_s
             if self.role is Role.FOLLOWER:
                 self._flush()  # The leader is waiting for the acknowledgement.
             self.on_synced()
@@ -1040,7 +1046,7 @@ class Node:
                 self._outbox.append((leader, ack))
         self._outbox += self._candidate.release_synced_votes(self._syncobj.term)
         outgoing, self._outbox = self._outbox, []
-        if self._sync_job is not None and self._stalled_ms():
+        if self._sync_job is not None and self.is_disk_stalled:
             return []
         return m.encode_all(outgoing)
 

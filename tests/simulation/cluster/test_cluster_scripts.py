@@ -18,6 +18,7 @@ from tq import limits
 from tq.errors import BrokerUnavailable, NotLeader, from_wire
 from tq.model.enums import SubmitOutcome
 from tq.protocol import messages as m
+from tq.protocol.connection import State
 from tq.protocol.peer import LEADER, MOVES, UNUSED_CLAIM_SEQ
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import LEASES, SimCluster
@@ -1128,12 +1129,27 @@ def test_recalled_claim_keeps_the_tasks_that_it_was_granted():
     assert worker.state(1) == "running"
 
 
-@pytest.mark.parametrize(("sync_ms", "is_replaced"), [(3_000, False), (60_000, True)])
-def test_leader_is_replaced_only_if_its_sync_hangs(sync_ms, is_replaced):
+def started_with_syncs(sync_ms):
     cluster = SimCluster(1, 3)
     for host in cluster.hosts.values():
-        host.sync_ms = (1, 2)
+        host.sync_ms = sync_ms
     cluster.start_all()
+    return cluster
+
+
+@pytest.mark.parametrize("sync_ms", [700, 1_500])
+def test_leader_is_elected_when_all_disks_are_slow(sync_ms):
+    cluster = started_with_syncs((1, 2))
+    leader = cluster.elect()
+    for host in cluster.hosts.values():
+        host.sync_ms = (sync_ms, sync_ms)
+    cluster.hosts[leader].kill()
+    cluster.run_until(lambda: cluster.leader() not in (None, leader), 20 * sync_ms, "another node is the leader")
+
+
+@pytest.mark.parametrize(("sync_ms", "is_replaced"), [(3_000, False), (60_000, True)])
+def test_leader_is_replaced_only_if_its_sync_hangs(sync_ms, is_replaced):
+    cluster = started_with_syncs((1, 2))
     leader, near, _other = leader_and_followers(cluster)
     host = cluster.hosts[leader]
     host.sync_ms = (sync_ms, sync_ms)
@@ -1142,6 +1158,7 @@ def test_leader_is_replaced_only_if_its_sync_hangs(sync_ms, is_replaced):
     host.sync_ms = (1, 2)
     cluster.run(limits.SYNC_STALL_MS + 3_000)
     assert (cluster.leader() != leader, host.broker.is_ready) == (is_replaced, not is_replaced)
+    assert any(connection.protocol.state is State.OPEN for connection in host.broker.connections) != is_replaced
     assert host.node.statistics().election_is_short == is_replaced
     ScriptClient(cluster, near).submit(2)
     cluster.run(sync_ms)

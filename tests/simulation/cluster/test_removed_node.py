@@ -6,7 +6,7 @@ import pytest
 
 from tests.simulation.cluster.test_broker_membership import add, change, newcomers
 from tests.simulation.cluster.test_cluster_scripts import ScriptClient
-from tq.broker.broker import REMOVED_DRAIN_MS
+from tq.broker.broker import DISMISS_DRAIN_MS
 from tq.broker.offline import rebuild
 from tq.errors import InvalidRequest, NotLeader
 from tq.protocol import messages as m
@@ -52,7 +52,7 @@ def test_every_request_is_rejected_with_the_address_of_a_member(cluster: SimClus
 def test_existing_connections_are_closed(cluster: SimCluster) -> None:
     ScriptClient(cluster, "n4").call(m.Subscribe)
     remove(cluster, "n4")
-    cluster.run(REMOVED_DRAIN_MS + 1_000)
+    cluster.run(DISMISS_DRAIN_MS + 1_000)
     assert all(connection.is_closed for connection in cluster.broker("n4").connections)
 
 
