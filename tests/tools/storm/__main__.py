@@ -4,13 +4,14 @@ Three real brokers run on free loopback ports. Every worker holds one lease and 
 the brokers in the same order, with the leader first, so they all reconnect to the same node. Two of them are ``tq
 worker`` processes. One of those is killed together with the leader, and it must lose its lease.
 
-The workers share this machine's CPUs with the brokers, so the times are upper bounds.
+The brokers share half of this machine's CPUs, and the workers share the rest, so the times are upper bounds.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
 import ssl
 import subprocess
 import sys
@@ -34,9 +35,9 @@ QUEUE, HOLD = "fleet", "storm.hold"  # The queue and the task type in `fleet.py`
 OPENSSL_CONF = "openssl_conf = a\n[a]\nssl_conf = b\n[b]\nsystem_default = c\n[c]\nGroups = ffdhe2048:P-256\n"
 """Makes the first key share of a simulated worker cheaper. A broker that accepts only P-256 rejects either one."""
 FLEET_PROCESSES = 3  # Together, they can open connections faster than one broker accepts them.
-RAMP_S = 2 * limits.HEARTBEAT_MS_DEFAULT / 1000  # Starting over whole intervals spreads the heartbeats evenly.
-SETUP_S_MAX = 50.0
-OBSERVE_S_MAX = 60.0
+RAMP_S = 4 * limits.HEARTBEAT_MS_DEFAULT / 1000  # Starting over whole intervals spreads the heartbeats evenly.
+SETUP_S_MAX = 100.0
+OBSERVE_S_MAX = 120.0
 POLL_S = 0.5
 REPORT_EVERY_S = 3.0
 PROBE_PAUSE_S = 0.1
@@ -100,10 +101,19 @@ class Storm:
                 client.submit_many([TaskSpec(type=HOLD, payload=b"", queue=QUEUE) for _ in range(count)])
             for process in (*self.real_workers.values(), *self.fleets):
                 process.start()
+            self._separate_cpus()
             self._wait_for(lambda state: state.online > 0, time.monotonic() + SETUP_S_MAX)
             deadline_s = time.monotonic() + SETUP_S_MAX
             self._wait_for(lambda state: state.holding == options.workers and state.oldest_renewal_s > 0, deadline_s)
         return self._find_leader()
+
+    def _separate_cpus(self) -> None:
+        """Give half of the CPUs to the brokers' event loops, and the other half to the simulated workers."""
+        cpus = sorted(os.sched_getaffinity(0))
+        if len(cpus) > 1:
+            for processes, share in ((self.brokers, cpus[::2]), (self.fleets, cpus[1::2])):
+                for process in processes:
+                    os.sched_setaffinity(process.pid, share)
 
     def _find_leader(self) -> Broker:
         with self.connect(*self.brokers) as client:
