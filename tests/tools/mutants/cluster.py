@@ -258,8 +258,8 @@ MUTANTS = (
         "another leader's entry at the same index is treated as ours",
         (
             "broker/leader/proposer.py",
-            "        if (flight_term, flight_index) != (term, index):\n",
-            "        if flight_index != index:\n",
+            "            if entry.term == term and entry.log_index == index:\n",
+            "            if entry.log_index == index:\n",
         ),
     ),
     _broker(
@@ -282,12 +282,12 @@ MUTANTS = (
         "a submission is acknowledged when it is proposed",
         (
             "broker/leader/proposer.py",
-            "        self._in_flight = (term, index, [done for _command, done in merged])\n",
-            "        self._in_flight = (term, index, [done for _command, done in merged])\n"
+            "        self._pipeline.add(term, index, [done for _command, done in merged], operations, len(data))\n",
+            "        self._pipeline.add(term, index, [done for _command, done in merged], operations, len(data))\n"
             "        for at, (command, done) in enumerate(merged):\n"
             '            if type(command).__name__ == "Submit":\n'
             "                done([0] * len(command.specs), index)\n"
-            "                self._in_flight[2][at] = lambda _answer, _index: None\n",
+            "                self._pipeline.entries[-1].callbacks[at] = lambda _answer, _index: None\n",
         ),
     ),
     # ---- time -------------------------------------------------------------------------------------------
@@ -316,10 +316,8 @@ MUTANTS = (
         "the log is compacted past the checkpoint",
         (
             "broker/replica/replica.py",
-            "        if self.applier.checkpoint():\n",
-            "        if self.applier.applied_index % 4:\n            self._context.node.compact(self.applier.applied_index)\n"
-            "            return\n"
-            "        if self.applier.checkpoint():\n",
+            "        index = self._context.store.checkpointed_index\n",
+            "        index = self.applier.applied_index\n",
         ),
     ),
     _broker(
