@@ -19,6 +19,7 @@ from tq.broker.core.histogram import Histogram
 from tq.broker.core.request_limits import check_batch_bytes, check_range, check_value_count, text_bytes
 from tq.broker.core.requester import Requester
 from tq.broker.handlers.bulk_jobs import JobHandlers, job_to_array
+from tq.broker.handlers.sliced_requests import propose_in_slices
 from tq.broker.leader.leadership import Leadership
 from tq.broker.replica.replica import Replica
 from tq.errors import Conflict, DiskFull, InvalidRequest, NotDone, PayloadTooLarge, TqError, to_wire
@@ -245,8 +246,7 @@ class WriteHandlers:
 
         Tasks that were skipped because one of these tasks failed are retried too, unless ``message.alone`` is set.
         """
-        # This ID lets the state machine recognize a resent request. Each queue-restricted API key has its own IDs.
-        operation_id, delay_ms = queue_filter.scope_operation_id(requester, message.operation), message.delay_ms
+        delay_ms = message.delay_ms
         if message.alone and message.ids is None:
             raise InvalidRequest.of("alone", True, "can be used only with task IDs, not with a filter")
         command_class = commands.RetryAlone if message.alone else commands.Retry
@@ -254,18 +254,14 @@ class WriteHandlers:
             requester,
             message,
             m.RetryReply,
-            lambda ids: command_class(operation_id, ids, delay_ms),
+            lambda operation_id, ids: command_class(operation_id, ids, delay_ms),
             JOB_RETRY,
             delay_ms,
         )
 
     def purge(self, requester: Requester, message: m.PurgeTasks) -> None:
         """Delete the tasks with the given IDs, or start a bulk operation that deletes all tasks that match a filter."""
-        # This ID lets the state machine recognize a resent request. Each queue-restricted API key has its own IDs.
-        operation_id = queue_filter.scope_operation_id(requester, message.operation)
-        self._propose_by_ids_or_filter(
-            requester, message, m.PurgeReply, lambda ids: commands.Purge(operation_id, ids), JOB_PURGE
-        )
+        self._propose_by_ids_or_filter(requester, message, m.PurgeReply, commands.Purge, JOB_PURGE)
 
     def set_queue(self, requester: Requester, message: m.SetQueue) -> None:
         """Propose changes to a queue's settings, record them in the audit log, and reply with the resulting settings.
@@ -321,18 +317,18 @@ class WriteHandlers:
         requester: Requester,
         message: m.RetryTasks | m.PurgeTasks,
         reply: Callable[[int, int, Any, Any], m.Message],
-        by_ids: Callable[[list[bytes]], commands.Command],
+        by_ids: Callable[[bytes, list[bytes]], commands.Command],
         verb: int,
         delay_ms: int = 0,
     ) -> None:
         """Propose a retry or purge of the tasks that the request selects, either by ID or with a filter.
 
-        Tasks that are given by ID are changed in one log entry, and the reply has each task's outcome. A filter starts
+        If the tasks are given by ID, the reply has each task's outcome. A filter starts
         a bulk operation (a job), and the reply has its status.
 
         Args:
             reply: Builds the reply from the request ID, the log index, the tasks' outcomes and the job's status.
-            by_ids: Builds the command for a list of task IDs.
+            by_ids: Builds the command for an operation ID and a list of task IDs.
             verb: The job's action, ``JOB_RETRY`` or ``JOB_PURGE``.
             delay_ms: How long the tasks that a job retries wait before they run.
         """
@@ -341,11 +337,13 @@ class WriteHandlers:
             check_range("ids", len(ids), 1, limits.BATCH_TASKS_MAX)
             # ``hidden`` has a "not found" result for each task that the caller's API key may not see.
             ids, hidden = self._split_hidden(requester, ids)
-            self._auditor.propose(
-                requester,
-                by_ids(ids),
-                len(ids),
-                len(ids) * limits.ID_BYTES,
+            propose_in_slices(
+                lambda operation_id, ids, done: self._auditor.propose(
+                    requester, by_ids(operation_id, ids), len(ids), len(ids) * limits.ID_BYTES, done
+                ),
+                # This ID identifies a resent request. Each queue-restricted API key has its own IDs.
+                queue_filter.scope_operation_id(requester, message.operation),
+                ids,
                 make_responder(
                     requester,
                     rid,

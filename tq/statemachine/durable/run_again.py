@@ -22,6 +22,7 @@ from __future__ import annotations
 from typing import Any, Final
 from uuid import UUID
 
+from tq import limits
 from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, TqError, from_wire
 from tq.model.enums import FINAL_STATES, RUN_AGAIN_HEADER, RUN_HEADER, State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME
@@ -54,7 +55,7 @@ def run_again(ctx: ApplyContext, command: RunAgain) -> object:
     if task is None:
         return task_not_found(ctx.txn, command.task)
     # One log entry may read only a limited amount of data, and its earlier commands have used that up.
-    if ctx.is_read_budget_spent:
+    if ctx.read_bytes >= limits.ENTRY_READ_BYTES_MAX:
         return Backpressure("the broker is busy copying data for other requests. Try again", retry_after=0)
     spec = read_spec(ctx, task.id)
     rejection = _validate(ctx, task, spec, command.rows)
