@@ -10,6 +10,7 @@ checks that, and lists the modules that need Unix.
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import select
 import signal
@@ -98,6 +99,17 @@ def allocate(descriptor: int, count: int) -> None:
         os.lseek(descriptor, 0, os.SEEK_SET)
         while count > 0:
             count -= os.write(descriptor, bytes(min(count, ZEROS_CHUNK_BYTES)))
+
+
+def has_address_space(size: int) -> bool:
+    """Return whether this process can map another ``size`` bytes. The test uses no memory, and needs Unix."""
+    if sys.platform == "win32":
+        return False
+    try:
+        with mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=0):
+            return True
+    except (OSError, OverflowError):
+        return False
 
 
 # ---- Files -------------------------------------------------------------------------------------------

@@ -132,7 +132,7 @@ PURE = {
 ALLOWED_IO: dict[str, set[str]] = {
     "system": {"time.monotonic", "time.monotonic_ns", "time.thread_time", "time.time_ns", "random.SystemRandom", "os"},
     "portability": {
-        "builtins.open", "ctypes", "fcntl", "os", "psutil", "resource", "select", "signal", "socket", "stat", "sys", "tempfile",
+        "builtins.open", "ctypes", "fcntl", "mmap", "os", "psutil", "resource", "select", "signal", "socket", "stat", "sys", "tempfile",
         "time.CLOCK_MONOTONIC", "time.clock_gettime_ns", "time.monotonic_ns",
     },
     "revision": {"pathlib", "subprocess", "threading"},

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import mmap
 import sys
 from typing import Final
 
@@ -110,15 +109,6 @@ def open_environment(real_directory: str, map_bytes: int, *, sync: bool = True) 
         writemap=False,
         lib_version=0,
     )
-
-
-def has_address_space(size: int) -> bool:
-    """Return whether this process can map another ``size`` bytes. The test uses no memory."""
-    try:
-        with mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=0):
-            return True
-    except (OSError, OverflowError):
-        return False
 
 
 def open_read_only(real_directory: str) -> lmdb.Environment:

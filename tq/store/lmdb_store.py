@@ -39,7 +39,7 @@ from typing import Any, Final, NoReturn
 
 import lmdb
 
-from tq import limits
+from tq import limits, portability
 from tq.errors import Backpressure, DataDamaged, StorageFailed, Unsupported
 from tq.store import lmdb_copy, lmdb_file, lmdb_sync
 from tq.store.lmdb_copy import LmdbCopy
@@ -588,7 +588,7 @@ class LmdbStore:
         while wanted_bytes > 2 * headroom_bytes + limits.MAP_HEADROOM_BYTES:
             map_bytes = (required_bytes + wanted_bytes) // limits.MIB * limits.MIB
             # Leave address space for the heap, and for the second map that exists while a snapshot is adopted.
-            if lmdb_file.has_address_space(4 * map_bytes):
+            if portability.has_address_space(4 * map_bytes):
                 self._resize(map_bytes)
                 return
             wanted_bytes //= 2

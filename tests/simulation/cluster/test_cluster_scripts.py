@@ -615,7 +615,7 @@ def test_node_is_ready_after_catching_up():
         writer.submit(number, payload=bytes(500))
     cluster.run(6_000)
     assert not cluster.broker(near).is_ready
-    cluster.hosts[near].disk.fill_after(10_000)  # The snapshot does not fit, so the node keeps lagging
+    cluster.hosts[near].disk.fill_after(5_000)  # The snapshot does not fit, so the node keeps lagging
     cluster.network.heal()
     cluster.run_until(lambda: cluster.broker(near).node.leader_id == leader, 5_000, "it knows its leader")
     for _ in range(20):

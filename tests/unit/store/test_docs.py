@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tq import limits
 from tq.limits import MIB
-from tq.store import keys, lmdb_store, store
+from tq.store import keys, store
 from tq.store.tables import Table
 
 PAGE = (Path(__file__).parents[3] / "docs" / "raft.md").read_text("utf-8")
@@ -23,8 +23,7 @@ def test_documented_limits_match_code() -> None:
         f"`CHECKPOINT_DIRTY_BYTES` ({limits.CHECKPOINT_DIRTY_BYTES // MIB} MiB)",
         f"`CHECKPOINT_DIRTY_BYTES_MAX` ({limits.CHECKPOINT_DIRTY_BYTES_MAX // MIB} MiB)",
         f"`MAP_HEADROOM_BYTES` ({limits.MAP_HEADROOM_BYTES // MIB} MiB)",
-        f"begins with {limits.MAP_BYTES_INITIAL // MIB} MiB",
-        f"at most {lmdb_store.MAP_GROWTH_BYTES_MAX >> 30} GiB at a time",
+        f"as little as {limits.MAP_BYTES_INITIAL // MIB} MiB",
         f"`[storage] checkpoint_ms` ({limits.CHECKPOINT_MS_DEFAULT} ms)",
         f"at most {store.KEY_BYTES_MAX} bytes",
         f"hash of {keys.HASH_BYTES} bytes",

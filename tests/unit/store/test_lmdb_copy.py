@@ -74,7 +74,7 @@ def test_copy_is_readable_during_writes(store: LmdbStore, disk: RealDisk) -> Non
 def test_map_covers_the_free_space_that_a_copy_can_use(disk, monkeypatch, address_bytes) -> None:
     """Enlarging the map later would abort the copy."""
     monkeypatch.setattr(disk, "free_bytes", lambda: 50 << 30)
-    monkeypatch.setattr("tq.store.lmdb_file.has_address_space", lambda size: size <= address_bytes)
+    monkeypatch.setattr("tq.portability.has_address_space", lambda size: size <= address_bytes)
     store = LmdbStore.open(disk, "store", VirtualClock(), maps_free_space=True)
     map_bytes = store.statistics().map_bytes
     store.close()

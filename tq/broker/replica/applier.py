@@ -25,7 +25,7 @@ from tq import limits
 from tq.broker.core.background import BackgroundRunner
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.results import ApplyResult
-from tq.store.store import Store, StoreFull
+from tq.store.store import Store, StoreFull, StoreStatistics
 from tq.store.txn import ReadTxn
 
 
@@ -150,8 +150,9 @@ class Applier:
         self.machine = self._new_machine()
         self.applied_index = self.store.checkpointed_index
 
-    def statistics(self) -> ApplierStatistics:
-        store = self.store.statistics()
+    def statistics(self, store: StoreStatistics | None = None) -> ApplierStatistics:
+        """Return the counters. Pass the store's statistics if they are already known."""
+        store = store or self.store.statistics()
         return ApplierStatistics(
             self.applied_index,
             store.checkpointed_index,

@@ -122,6 +122,7 @@ class StatusReporter:
         Counters start at zero when the process starts.
         """
         context, replica, leadership, counters = self._context, self._replica, self._leadership, self._counters
+        store = context.store.statistics()
         return {
             "node": context.id,
             "version": VERSION,
@@ -148,10 +149,10 @@ class StatusReporter:
             "doors": self.listener_status(),
             "keys": self._key_expiry.statistics(),
             "proposer": cast(ProposerStats, attrs.asdict(leadership.proposer.statistics())),
-            "applier": cast(ApplierStats, attrs.asdict(replica.applier.statistics())),
+            "applier": cast(ApplierStats, attrs.asdict(replica.applier.statistics(store))),
             "snapshots": replica.snapshots.statistics(),
             "raft": cast(RaftStats, _to_plain(attrs.asdict(context.node.statistics()))),
-            "store": cast(StoreStats, _to_plain(attrs.asdict(context.store.statistics()))),
+            "store": cast(StoreStats, _to_plain(attrs.asdict(store))),
         }
 
     def node_status(self) -> NodeStatus:

@@ -86,6 +86,7 @@ DESCRIPTIONS = {
     "store.file_bytes": "size of the store file",
     "store.used_bytes": "space used in the store file",
     "store.dirty_bytes": "data changed since the last checkpoint",
+    "store.table_bytes.*": "space used by this table",
     "store.rows.*": "rows in this table",
     "store.checkpointed_index": "last log entry in the on-disk store",
     "store.checkpoints": "store checkpoints written",
