@@ -16,6 +16,7 @@ import pytest
 from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
 from tq.broker.cluster.format_gate import FormatGate
+from tq.config import RetentionSection
 from tq.sim.scenario import play
 from tq.statemachine.apply import StateMachine
 from tq.store.digest import state_digest
@@ -50,6 +51,18 @@ for index, data in entries:
 """
 
 
+def purge_in_the_old_format(cluster, *_arguments):
+    """Replace the scenario's retention phase, whose checks need the newest format."""
+    retention = RetentionSection(finished_keep_tasks=5, dead_keep_ms=0, tombstone_keep_ms=1_000)
+    for name, host in cluster.hosts.items():
+        host.config = attrs.evolve(host.config, retention=retention)
+        cluster.kill(name)
+    cluster.start_all()
+    cluster.elect()
+    cluster.run(3_000)
+    cluster.settle()
+
+
 @pytest.mark.usefixtures("quiet")
 @pytest.mark.parametrize(
     ("old", "seed"),
@@ -65,6 +78,7 @@ def test_release_applies_current_log_identically(seed: int, old: Old, monkeypatc
     monkeypatch.setattr(
         FormatGate, "supported_range", lambda _self: [1, old.release.formats]
     )  # as if the cluster still had an old node
+    monkeypatch.setattr("tq.sim.scenario.purge_under_faults", purge_in_the_old_format)
     cluster = play(seed).cluster
     broker = next(iter(cluster.hosts.values())).broker
     assert broker is not None
