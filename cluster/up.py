@@ -62,8 +62,9 @@ class DetachedProcess:
     @property
     def pid(self) -> int | None:
         """The process id, or None if the process is not running."""
-        if self._child is not None:
-            self._child.poll()  # reap the child so that it does not remain a zombie
+        # Polling also reaps the child. Its command line, which is checked below, is briefly empty after it starts.
+        if self._child is not None and self._child.poll() is None:
+            return self._child.pid
         try:
             pid = int(self._pid_file.read_text())
             process = psutil.Process(pid)
