@@ -323,8 +323,8 @@ class WriteHandlers:
     ) -> None:
         """Propose a retry or purge of the tasks that the request selects, either by ID or with a filter.
 
-        If the tasks are given by ID, the reply has each task's outcome. A filter starts
-        a bulk operation (a job), and the reply has its status.
+        If the tasks are given by ID, the reply has each task's outcome. A filter starts a bulk operation (a job), and
+        the reply has its status.
 
         Args:
             reply: Builds the reply from the request ID, the log index, the tasks' outcomes and the job's status.
