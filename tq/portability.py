@@ -103,13 +103,10 @@ def allocate(descriptor: int, count: int) -> None:
 
 def has_address_space(size: int) -> bool:
     """Return whether this process can map another ``size`` bytes. The test uses no memory, and needs Unix."""
-    if sys.platform == "win32":
-        return False
-    try:
-        with mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=0):
+    if sys.platform != "win32":
+        with suppress(OSError, OverflowError), mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=0):
             return True
-    except (OSError, OverflowError):
-        return False
+    return False
 
 
 # ---- Files -------------------------------------------------------------------------------------------
