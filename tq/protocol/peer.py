@@ -50,9 +50,9 @@ def build_hello(name: str, auth: list[str] | None = None, features: Sequence[str
 def build_claim_recall(rid: int, claim_rid: int, session: bytes) -> m.GiveUp:
     """Return the request that makes the broker respond to a waiting claim now.
 
-    A claim must have its reply before a move. Otherwise it could still be on its way through the follower, reach the
-    leader after its successor, and take tasks that nobody receives. The request names an unused sequence number, so
-    the broker releases nothing if it has already answered the claim with tasks.
+    A claim must have its reply before a move. Otherwise, the follower could forward it after the worker's next claim,
+    and its tasks would be sent to a closed connection. The request uses an unused sequence number, so the broker
+    releases nothing if it has already answered the claim with tasks.
     """
     return m.GiveUp(rid, claim_rid, [session, UNUSED_CLAIM_SEQ])
 

@@ -6,7 +6,7 @@ the new header reaches the disk after its pages. That would block the event loop
 another thread. The store therefore commits without syncing, and maintains these invariants instead:
 
 - ``CommitSync`` syncs the data file, and then stores the newest header in the file ``synced``.
-- The next commit starts only after that. While the store is open, ``synced`` therefore equals one of the two headers,
+- Every commit waits for such a job. From the first commit on, ``synced`` therefore equals one of the two headers,
   and all of that header's pages are intact on the disk.
 - If ``synced`` equals the older header at startup, the newer one may refer to pages that were never written. It is
   replaced with a renumbered copy of the older one. The journal supplies the entries that the lost commit contained.
