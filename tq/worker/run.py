@@ -26,7 +26,7 @@ from tq.worker.executors.trio_order import fifo_scheduling
 from tq.worker.handlers import LoadedApp, load
 from tq.worker.lifecycle import reload
 from tq.worker.lifecycle.import_errors import load_or_explain
-from tq.worker.lifecycle.signals import ExitTimer
+from tq.worker.lifecycle.signals import ExitTimer, run_before_exit
 from tq.worker.log import configure_logging, get_log, pinned_logger
 from tq.worker.process_state.usage import child_pids, versions
 from tq.worker.worker import CLOSE_TIMEOUT_S, RESTART, STOP_TIMEOUT_S, Worker
@@ -95,7 +95,7 @@ def main(options: WorkerOptions) -> int:
             else:
                 code = run_once(options, directory, metrics=metrics)
         if code == RESTART:  # The code has changed, or the worker has reached a recycling limit.
-            reload.restart_process(directory)
+            _exit_or_restart(directory, code)
         _arm_exit_timer(code)  # Threads that handlers left running must not keep the process alive.
     return code
 
@@ -198,6 +198,9 @@ def _exit_or_restart(directory: str, code: int) -> NoReturn:
     still happen in that case.
     """
     if code == RESTART:
+        for stream in (sys.stdout, sys.stderr):
+            if stream is not None and not stream.closed:
+                run_before_exit(stream.flush)
         reload.restart_process(directory)
     os._exit(code)
 

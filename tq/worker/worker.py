@@ -25,12 +25,13 @@ from tq.errors import InternalError, SessionLost, TqError
 from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
 from tq.protocol.addresses import AddressRotation
-from tq.protocol.outcomes import AttemptOutcome
+from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.protocol.peer import ConnectionLost
 from tq.system import RealClock, RealRandom
 from tq.worker import resources
 from tq.worker.attempts.attempt import Executor, FinishCallback, RunningAttempt
 from tq.worker.attempts.completions import CompletionQueue
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.attempts.prefetch import HOLD_MS_MAX
 from tq.worker.context import running_as_worker
 from tq.worker.core import WorkerCore, WorkerSettings, WorkerState
@@ -41,7 +42,8 @@ from tq.worker.executors.recycling import NO_RECYCLING, RecyclingBudget, Recycli
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.handlers import LoadedApp
 from tq.worker.lifecycle.reload import HAS_REGISTERED_VARIABLE, FileWatcher
-from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
+from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals, run_before_exit
+from tq.worker.lifecycle.stacks import format_stacks
 from tq.worker.lifecycle.stuck_slots import StuckSlotDetector
 from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop
 from tq.worker.log import get_log
@@ -114,13 +116,14 @@ class Worker:
         self._client_name = f"tq-worker/{self._settings.name}"
         self._call_soon = _CallSoon()
         self._watchdog = Watchdog(self._clock, self._run_periodic_checks, self._wake_heartbeats, self._force_exit)
-        # The next five attributes are set while the worker starts. ``_core`` is the state machine that decides what the
+        # The next six attributes are set while the worker starts. ``_core`` is the state machine that decides what the
         # worker does, and ``_driver`` performs its I/O.
         self._core: WorkerCore | None = None
         self._driver: WorkerDriver | None = None
         self._done: FinishCallback | None = None  # Receives the outcome of each handler that runs in this process.
         self._completion_queues: list[CompletionQueue] = []
         self._heartbeats: HeartbeatThread | None = None
+        self._processes: ProcessExecutor | None = None
         self._signals = ShutdownSignals(self._on_signal, self._on_second_signal)
         self._process_state = WorkerProcessState()
         self._stuck_slots = StuckSlotDetector(settings.concurrency, self._clock)
@@ -261,18 +264,37 @@ class Worker:
             self._log.warning("restored shutdown signal handlers that a task replaced")
             self._signals.reinstall()
 
-    def _force_exit(self) -> None:
-        """Report finished tasks, release the others and exit the process.
+    def restart_now(self, reason: str, *, culprit_id: str | None = None) -> None:
+        """Restart the worker without its event loop. Call this on any other thread. It ends the process.
 
-        The watchdog calls this if the event loop is still blocked when the time for a graceful shutdown is up.
+        Finished tasks are reported, and the others return to their queues without using an attempt. If the worker is
+        shutting down, it exits instead.
+
+        Args:
+            reason: The cause, for the log and for the culprit's error.
+            culprit_id: The task that caused the restart. Its attempt fails, so that it cannot cause restarts forever.
         """
-        self._log.error("event loop is still blocked after draining, forcing exit", code=self._exit_code)
+        self._plan_restart()
+        stacks = format_stacks(loop.thread_id for loop in self._watchdog.loops)
+        run_before_exit(lambda: self._log.error("worker restarting immediately", reason=reason, exception=stacks))
+        self._exit_without_loop(culprit_id, build_failure("WorkerRestarted", f"the worker restarted: {reason}", stacks))
+
+    def _force_exit(self) -> None:
+        """Exit because the event loop is still blocked when the time for a graceful shutdown is up."""
+        event = "event loop is still blocked after draining, forcing exit"
+        run_before_exit(lambda: self._log.error(event, code=self._exit_code))
+        self._exit_without_loop()
+
+    def _exit_without_loop(self, culprit_id: str | None = None, failure: AttemptOutcome = STOPPED_OUTCOME) -> None:
+        """Report finished tasks, release the others, and end the process. The task ``culprit_id`` gets ``failure``."""
         try:
-            self._send_final_messages()
+            if self._processes is not None:
+                run_before_exit(self._processes.kill_all)
+            run_before_exit(lambda: self._send_final_messages(culprit_id, failure), CLOSE_TIMEOUT_S)
         finally:
             self._stop_timer.exit_now(self._exit_code)
 
-    def _send_final_messages(self) -> None:
+    def _send_final_messages(self, culprit_id: str | None, failure: AttemptOutcome) -> None:
         """Report the remaining task outcomes to the broker and close the session, while the event loop is blocked.
 
         The messages are sent over a new, blocking connection.
@@ -284,6 +306,9 @@ class Worker:
         for completions in self._completion_queues:
             for attempt, outcome in completions.snapshot():
                 core.on_finished(attempt, outcome)
+        for attempt in list(core.attempts.running.values()):
+            if attempt.context.id == culprit_id:
+                core.on_finished(attempt, failure)
         try:
             # The timeout is half of the time that stopping may take.
             send_final_messages(
@@ -300,12 +325,17 @@ class Worker:
     def _restart(self, reason: str) -> None:
         """Drain and then restart, unless the worker is already shutting down."""
         if self._core is not None and self._core.state is WorkerState.RUNNING:
+            self._plan_restart()
+            self._log.info("worker restarting after drain", reason=reason)
+            self._drain()
+
+    def _plan_restart(self) -> None:
+        """Make the worker restart when it stops, unless it is already shutting down."""
+        if self._core is not None and self._core.state is WorkerState.RUNNING and not self._is_signalled:
             self._planned_exit_code = RESTART
             if self._core.has_registered:
                 # Tell the restarted worker that its configuration works, so that it retries if brokers reject it.
                 os.environ[HAS_REGISTERED_VARIABLE] = "1"
-            self._log.info("worker restarting after drain", reason=reason)
-            self._drain()
 
     def _on_heartbeat_reply(self, session: bytes, reply: m.HeartbeatReply | SessionLost) -> None:
         """Pass the broker's reply to a heartbeat to the worker's state machine (``_core``). Runs on the event loop.
@@ -407,7 +437,7 @@ class Worker:
             threads = ThreadExecutor(on_finished, call_soon, core.attempts.take_successor)
             # A forced exit reads these queues to report the outcomes that the event loop has not processed.
             self._completion_queues.append(threads.completions)
-            processes = ProcessExecutor(
+            processes = self._processes = ProcessExecutor(
                 driver.on_finished, nursery, self._module, self._recycling, random, fork_server=self._fork_server
             )
             executors: dict[str, Executor] = {

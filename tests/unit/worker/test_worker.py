@@ -392,6 +392,40 @@ def test_hung_handler_does_not_prevent_a_restart(inside: Broker) -> None:
     assert codes[:1] == [worker.RESTART]
 
 
+def test_restart_behind_a_blocked_loop_uses_only_the_culprits_attempt(inside: Broker) -> None:
+    started, is_blocking, is_over = threading.Event(), threading.Event(), threading.Event()
+    codes: list[int] = []
+
+    def bystander(payload: bytes, ctx: Context) -> None:
+        started.set()
+        is_over.wait(20)
+
+    async def blocks(payload: bytes, ctx: Context) -> None:
+        is_blocking.set()
+        is_over.wait(20)
+        await trio.sleep_forever()
+
+    handlers = Handlers()
+    handlers.register("bystander", bystander)
+    handlers.register("blocks", blocks)
+    with FakeBroker(inside) as broker, Client(broker.address) as client:
+        running = Worker(broker, handlers, hangs=codes.append)
+
+        def beside() -> None:
+            other = submit(client, "bystander")
+            assert started.wait(20)
+            culprit = client.submit("blocks", retry=Retry(max_attempts=1)).id
+            assert is_blocking.wait(20)
+            running.worker.restart_now("the loop is blocked", culprit_id=str(culprit))
+            assert codes == [worker.RESTART]
+            assert client.get(culprit).state == "dead"
+            info = client.get(other)
+            assert (info.state, info.attempt, info.crashes) == ("pending", 0, 0)
+            is_over.set()
+
+        running.run(beside)
+
+
 def test_failing_resource_stops_the_worker_before_connecting(inside: Broker) -> None:
     def failing() -> None:
         raise OSError("refused")

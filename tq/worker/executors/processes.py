@@ -277,6 +277,14 @@ class ProcessExecutor:
         self._children.clear()
         self._idle.clear()
 
+    def kill_all(self) -> None:
+        """Kill all child processes and wait for them, before a forced exit. Safe to call from any thread."""
+        children = list(self._children)
+        for child in children:
+            child.kill()
+        for child in children:
+            child.process.wait()
+
     @property
     def pids(self) -> list[int]:
         return sorted(child.process.pid for child in list(self._children))

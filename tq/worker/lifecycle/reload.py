@@ -207,7 +207,5 @@ def restart_process(directory: str) -> NoReturn:
 
     A signal that arrives meanwhile has its default effect, which is safe because no task has been claimed yet.
     """
-    sys.stdout.flush()
-    sys.stderr.flush()
     os.chdir(directory)
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
