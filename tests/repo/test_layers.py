@@ -41,6 +41,7 @@ LAYERS: dict[str, set[str]] = {
     "revision": set(),
     "_compat": set(),
     "portability": set(),
+    "runtime": set(),
     "system": {"portability"},
     "util": {"limits", "portability"},
     "errors": {"util"},
@@ -55,17 +56,17 @@ LAYERS: dict[str, set[str]] = {
     "statemachine": BASE | {"auth", "store"},
     "broker": BASE | {"portability", "version", "revision", "system", "config", "auth", "observability", "protocol", "store", "raft", "statemachine"},
     "client": BASE | {"portability", "verdicts", "system", "auth", "protocol", "net"},
-    "worker": BASE | {"portability", "verdicts", "version", "revision", "system", "observability", "protocol", "net"},
-    "app": BASE | {"verdicts", "_compat", "system", "net", "client", "worker"},
+    "worker": BASE | {"runtime", "portability", "verdicts", "version", "revision", "system", "observability", "protocol", "net"},
+    "app": BASE | {"runtime", "verdicts", "_compat", "system", "net", "client", "worker"},
     "tq": {"verdicts", "_compat", "errors", "client", "worker", "app"},
     "contrib": BASE | {"portability", "verdicts", "version", "system", "observability", "protocol", "net", "client", "worker", "app"},
     "web": BASE | {"version", "system", "auth", "observability", "protocol", "net", "client"},
     "sim": BASE | {"verdicts", "system", "config", "auth", "protocol", "store", "raft", "statemachine", "broker", "client", "worker"},
-    "testing": BASE | {"verdicts", "system", "config", "observability", "protocol", "store", "statemachine", "broker", "client", "worker", "sim"},
+    "testing": BASE | {"runtime", "verdicts", "system", "config", "observability", "protocol", "store", "statemachine", "broker", "client", "worker", "sim"},
     "bench": BASE | {"portability", "version", "system", "auth", "protocol", "store", "statemachine", "client", "worker", "tq"},
     "devserver": BASE | {"portability"},
     "samples": {"verdicts", "worker"},
-    "cli": BASE | {"portability", "version", "revision", "system", "config", "auth", "observability", "protocol", "broker", "client", "worker", "contrib", "web", "sim", "bench", "devserver"},
+    "cli": BASE | {"runtime", "portability", "version", "revision", "system", "config", "auth", "observability", "protocol", "broker", "client", "worker", "contrib", "web", "sim", "bench", "devserver"},
 }  # fmt: skip
 """The packages from the lowest to the highest, each with the lower packages that it may import.
 
@@ -109,7 +110,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("cli", "broker"): {"tq.broker.run", "tq.broker.doctor", "tq.broker.server.addresses", "tq.broker.offline"},
     ("cli", "worker"): {
         "tq.worker.run", "tq.worker.lifecycle.import_errors",
-        "tq.worker.durable.dry_run", "tq.worker.executors.trio_order", "tq.worker.log",  # for `tq replay`
+        "tq.worker.durable.dry_run", "tq.worker.log",  # for `tq replay`
     },
     ("cli", "contrib"): {"tq.contrib.outbox"},
     ("cli", "web"): {"tq.web.server"},
@@ -135,6 +136,7 @@ ALLOWED_IO: dict[str, set[str]] = {
         "builtins.open", "ctypes", "fcntl", "mmap", "os", "psutil", "resource", "select", "signal", "socket", "stat", "sys", "tempfile",
         "time.CLOCK_MONOTONIC", "time.clock_gettime_ns", "time.monotonic_ns",
     },
+    "runtime": {"asyncio", "concurrent.futures", "contextvars", "ctypes", "dis", "gc", "importlib", "logging.__file__", "opcode", "sys", "threading", "trio", "warnings", "weakref"},
     "revision": {"pathlib", "subprocess", "threading"},
     "version": {"importlib.metadata"},
     "cli.commands.replay": {"builtins.open", "concurrent.futures.ThreadPoolExecutor"},
@@ -237,20 +239,21 @@ CORE_LIBRARIES = {"cbor2": ["tq/model/cbor.py"]}
 """Deterministic libraries, with the core files that may use them."""
 
 MAY_CATCH_EVERYTHING = [
+    "tq/runtime/capability.py",
     "tq/worker/*",
     "tq/app/*",
     "tq/observability/log_bridge/*",
     "tq/observability/log_format.py",
     "tq/contrib/outbox/relay.py",
 ]
-"""Modules that call users' code, which may raise any exception."""
+"""Modules that call users' code or probe a library, either of which may raise any exception."""
 
 MAY_USE_PRIVATE_NAMES = [
     "tq/raft/pysyncobj_adapter.py",  # PySyncObj's internals, which the adapter checks at import
     "tq/sim/disk.py",  # another disk of the same class
     "tq/worker/durable/loops.py",  # asyncio's queue of ready callbacks
     "tq/worker/durable/expiry.py",  # the timeouts around a trio or asyncio task
-    "tq/worker/executors/trio_order.py",  # trio's switch for deterministic scheduling
+    "tq/runtime/*",  # the internals of CPython and the event loops, which are probed at startup
     "tq/contrib/django/async_transactions.py",  # asgiref has no public way to find the thread in async_to_sync
     "tq/contrib/celery_transport/parent_checks.py",  # Celery has no public hook for its check of a result's parents
 ]
@@ -462,7 +465,7 @@ def check_global_state(source: Source) -> Iterator[str]:
 
 def check_private_access(source: Source) -> Iterator[str]:
     """Reject ``other._name``, except for names of library modules, such as ``os._exit``."""
-    if source.path in MAY_USE_PRIVATE_NAMES:
+    if _matches(source.path, MAY_USE_PRIVATE_NAMES):
         return
     modules = {name.split(".")[0] for _, name in source.uses}
     for node in ast.walk(source.tree):

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from tq.model.exported_history import ExportedHistory
+from tq.runtime.trio_order import fifo_scheduling
 from tq.worker.durable.dry_run import PATIENCE_S_DEFAULT, ReplayStatus, read_only, replay_history
-from tq.worker.executors.trio_order import fifo_scheduling
 from tq.worker.handlers import LoadedApp
 
 

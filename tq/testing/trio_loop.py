@@ -8,11 +8,11 @@ from typing import Any
 import trio
 from trio.abc import Instrument
 
+from tq.runtime.trio_order import fifo_scheduling
 from tq.testing.loop_handoff import HandoffLoop
 from tq.testing.runtime import SimRuntime
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.executors.coroutines import TrioExecutor
-from tq.worker.executors.trio_order import fifo_scheduling
 
 
 class TrioLoop(HandoffLoop):

@@ -16,6 +16,7 @@ from tq.model.enums import FAIL
 from tq.model.positions import OUTCOME_BODY, OUTCOME_KIND
 from tq.observability import log_bridge, log_setup
 from tq.protocol.outcomes import AttemptOutcome, attach_log
+from tq.runtime.capability import Capability
 from tq.system import RealClock
 from tq.worker.attempts.log_capture import LogCapture
 from tq.worker.attempts.outcomes import MISMATCHED
@@ -172,6 +173,17 @@ def warn_ambiguous_calls(context: Context, name: str) -> None:
         **_task_fields(context),
         step=name,
         hint="calls with equal arguments returned different results. Give each call its own key with `step(key=...)`.",
+    )
+
+
+def warn_missing_capability(capability: Capability, reason: str) -> None:
+    """Warn that a private interface of Python or of a library has changed, so that tq uses a fallback."""
+    get_log().warning(
+        "runtime capability is missing",
+        cannot=capability.purpose,
+        reason=reason,
+        fallback=capability.fallback,
+        hint="upgrade tq, or use the versions of Python, trio and anyio that were current when it was released.",
     )
 
 

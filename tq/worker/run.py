@@ -19,15 +19,16 @@ from tq import limits, revision
 from tq.errors import ConfigError
 from tq.net.options import ConnectionOptions
 from tq.observability import log_setup
+from tq.runtime.startup import probe_capabilities
+from tq.runtime.trio_order import fifo_scheduling
 from tq.system import RealClock, RealRandom
 from tq.worker.core import WorkerSettings
 from tq.worker.executors.recycling import RecyclingLimits
-from tq.worker.executors.trio_order import fifo_scheduling
 from tq.worker.handlers import LoadedApp, load
 from tq.worker.lifecycle import reload
 from tq.worker.lifecycle.import_errors import load_or_explain
 from tq.worker.lifecycle.signals import ExitTimer, run_before_exit
-from tq.worker.log import configure_logging, get_log, pinned_logger
+from tq.worker.log import configure_logging, get_log, pinned_logger, warn_missing_capability
 from tq.worker.process_state.usage import child_pids, versions
 from tq.worker.worker import CLOSE_TIMEOUT_S, RESTART, STOP_TIMEOUT_S, Worker
 
@@ -150,6 +151,7 @@ def run_once(
     """
     # With `--reload`, the caller handles import errors. Otherwise they become a `ConfigError` with the traceback.
     loaded = load(options.module) if options.should_reload else load_or_explain(options.module)
+    probe_capabilities(warn_missing_capability)  # After loading, because the app may patch a library.
     random = RealRandom()
     app_queues = default_queues(loaded.app)
     settings = WorkerSettings(

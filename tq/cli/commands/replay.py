@@ -149,8 +149,8 @@ def _replay_all(target: str, client: Any, documents: Iterator[dict[str, Any]], p
     from concurrent.futures import ThreadPoolExecutor
 
     from tq.model.exported_history import ExportedHistory
+    from tq.runtime.trio_order import fifo_scheduling
     from tq.worker.durable.dry_run import read_only, replay_history
-    from tq.worker.executors.trio_order import fifo_scheduling
     from tq.worker.lifecycle.import_errors import load_or_explain
     from tq.worker.log import configure_logging
 

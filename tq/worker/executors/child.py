@@ -29,6 +29,8 @@ from tq import limits, portability
 from tq.errors import BrokerUnavailable, TqError, from_wire
 from tq.model.positions import OUTCOME_BODY, OUTCOME_KIND
 from tq.protocol.outcomes import AttemptOutcome, build_error, build_failure, replace_surrogates
+from tq.runtime.startup import probe_capabilities
+from tq.runtime.trio_order import fifo_scheduling
 from tq.system import RealClock
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import list_running_steps
@@ -41,7 +43,7 @@ from tq.worker.executors import pipe_protocol, shared_log_buffer
 from tq.worker.executors.interrupt import cancel_interrupt, interrupt
 from tq.worker.executors.invoke import invoke
 from tq.worker.handlers import Handler, Handlers, load
-from tq.worker.log import configure_logging, mirror_to, pinned_logger
+from tq.worker.log import configure_logging, mirror_to, pinned_logger, warn_missing_capability
 from tq.worker.middleware import prepare_handlers
 from tq.worker.process_state import forks, telemetry
 from tq.worker.process_state.leak_check import has_too_many_leaks
@@ -82,6 +84,8 @@ def main(
                     mirror_to(shared_log_buffer.RingWriter(shared_memory_path).write)
                 stack.enter_context(pinned_logger())  # The app must not be able to reconfigure tq's own logger.
             loaded = load(target)
+            probe_capabilities(warn_missing_capability)
+            stack.enter_context(fifo_scheduling())  # A durable task may call `trio.run`.
             # Resources are the objects that are injected into handlers. Create those that belong in a child process.
             names = plan_resources(loaded.handlers, loaded.resources).child
             resources = create_resources(names, loaded.resources, stack)

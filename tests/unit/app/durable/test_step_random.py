@@ -29,8 +29,8 @@ from tq.app.durable.step import step
 from tq.app.durable.step_keys import digest
 from tq.model.enums import COMPLETE
 from tq.model.step_record import Kind, rows_finished_before
+from tq.runtime.trio_order import fifo_scheduling
 from tq.verdicts import Stopped
-from tq.worker.executors.trio_order import fifo_scheduling
 
 pytestmark = pytest.mark.slow
 

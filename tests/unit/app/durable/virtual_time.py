@@ -13,7 +13,7 @@ import trio.testing
 
 from tests.unit.app.steps_rig import Loop
 from tq.protocol.outcomes import AttemptOutcome
-from tq.worker.executors.trio_order import fifo_scheduling
+from tq.runtime.trio_order import fifo_scheduling
 
 RUN_S_MAX = 3_600
 

@@ -1,0 +1,12 @@
+"""Lets a test see what tq does after a private interface has changed."""
+
+from __future__ import annotations
+
+import pytest
+
+
+def assert_probe_fails(monkeypatch, capability):
+    """Probe the capability again, and check that it is reported as missing. It stays missing until the test ends."""
+    monkeypatch.setattr(capability, "result", None)
+    with pytest.warns(RuntimeWarning, match=capability.purpose):
+        assert not capability.is_available()
