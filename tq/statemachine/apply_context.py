@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import attrs
@@ -149,6 +150,18 @@ class ApplyContext:
         """Change and store some of the cluster-wide settings."""
         self.settings = attrs.evolve(self.settings, **changes)
         save_settings(self.txn, self.settings)
+
+    @contextmanager
+    def use_state_format(self) -> Iterator[None]:
+        """Accept every task option that the state supports, and not only those of this entry's format.
+
+        Use this to submit a task that an earlier entry stored, because the current command cannot declare its options.
+        """
+        entry_format, self.format = self.format, self.state_format
+        try:
+            yield
+        finally:
+            self.format = entry_format
 
     def add_cost(self, size: int) -> None:
         """Add work to ``read_bytes`` that formats before RETENTION_FORMAT did not count, and therefore never can."""

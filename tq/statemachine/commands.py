@@ -670,6 +670,11 @@ class SubmitGroups(Command):
     groups: f.Groups
     by: f.Lease = None
 
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that has this command and all options of its tasks."""
+        return max(self.SINCE, format_of(self.specs))
+
 
 @attrs.frozen
 class SubmitScoped(Submit):
@@ -773,12 +778,12 @@ class Audited(Command):
 
     @property
     def format(self) -> int:
-        """The oldest version of the log format that can hold this wrapper and its command.
-
-        ``SINCE`` is the version that introduced a command. RESOLVE is the only wrapped command that is newer than the
-        wrapper.
-        """
-        return Resolve.SINCE if self.command[:1] == [Op.RESOLVE] else self.SINCE
+        """The oldest version of the log format that can hold this wrapper and its command."""
+        for cls in (Resolve, JobBegin, CronSet):  # The wrapped commands that can need a newer format than the wrapper
+            if self.command[:1] == [cls.OP]:
+                fields: list[Any] = self.command[1:]
+                return cls(*fields).format
+        return self.SINCE
 
 
 @attrs.frozen
@@ -814,6 +819,11 @@ class CronSet(Command):
     name: f.Text
     plan: f.ScheduleFields
     by: f.Text
+
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that has this command and all options of the scheduled task."""
+        return max(self.SINCE, _format_of_plans([self.plan]))
 
 
 @attrs.frozen
@@ -892,6 +902,16 @@ class CronsDeclare(Command):
     SINCE = 3
     session: f.Id
     crons: f.ScheduleDeclarations
+
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that has this command and all options of the scheduled tasks."""
+        return max(self.SINCE, _format_of_plans([plan for _name, plan in self.crons]))
+
+
+def _format_of_plans(plans: list[Any]) -> int:
+    """Return the format that the tasks of these schedules need. An invalid plan is rejected in every format."""
+    return format_of([task for plan in plans if f.is_bytes(task := plan.get("task"))])
 
 
 # ---- The key-value store (key_values.py) ----

@@ -129,3 +129,23 @@ def test_option_format_is_independent_of_number_encoding() -> None:
         for written in (head, bytes((0x18, number)), bytes((0x19, 0, number)), bytes((0x1A, 0, 0, 0, number))):
             assert task_spec.format_of([fields + b"\xa1" + written + b"\x01"]) == format_, (number, written)
     assert task_spec.format_of([fields + b"\xa1\x01\x61a"]) == 1
+
+
+def test_commands_declare_the_format_of_the_tasks_and_commands_that_they_contain() -> None:
+    task = task_spec.encode(task_spec.Spec(bytes(16), "t", b"", undo_after_ms=0))
+    plan = {"expression": "@daily", "task": task}
+    schedule, search = c.CronSet(id_of(1), "n", plan, "ana"), c.JobBegin(id_of(1), 0, Filter(payload="x").to_command())
+    audited = [c.Audited("ana", "here", cbor.loads(encode(command))) for command in (schedule, search)]
+    for command in (c.SubmitGroups([task], []), schedule, c.CronsDeclare(SESSION, [["n", plan]]), *audited):
+        assert command.format == 4, command
+    assert c.CronSet(id_of(1), "n", {"task": 1}, "ana").format == 3
+
+
+@pytest.mark.parametrize(("state_format", "task_count"), [(c.DURABLE_FORMAT, 0), (c.RETENTION_FORMAT, 1)])
+def test_schedule_submits_a_task_whose_options_are_newer_than_the_entry(state_format: int, task_count: int) -> None:
+    d = Driver(format_=None)
+    task = task_spec.encode(task_spec.Spec(bytes(16), "t", b"", undo_after_ms=0))
+    d.execute(c.FormatUpgrade() if state_format == c.RETENTION_FORMAT else c.FormatRaise())
+    d.execute(c.CronSet(id_of(1), "n", {"expression": "@daily", "task": task}, "ana"))
+    d.execute(c.CronRun(id_of(2), "n"))
+    assert d.txn.count(Table.TASKS) == task_count

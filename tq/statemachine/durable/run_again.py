@@ -136,11 +136,8 @@ def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spe
 
 def _submit_successor(ctx: ApplyContext, spec: Spec) -> Task | TqError:
     """Submit the new task that reruns a finished one. Return it, or the error that rejects it."""
-    # `submit` rejects options that are newer than the log format of the current entry. This entry's format can be older
-    # than the old task's options, so use the stored state's format, which already supports them.
-    entry_format, ctx.format = ctx.format, ctx.state_format
-    item: Any = submit(ctx, Submit([encode(spec)]))[0]
-    ctx.format = entry_format
+    with ctx.use_state_format():
+        item: Any = submit(ctx, Submit([encode(spec)]))[0]
     if item[SUBMIT_ITEM_OUTCOME] == SubmitOutcome.CREATED:
         return must_load(ctx, item[SUBMIT_ITEM_ID])
     return (

@@ -29,6 +29,7 @@ become hourly.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import attrs
@@ -49,6 +50,7 @@ from tq.model.enums import FINAL_STATES, STATE_NAMES, SUSPENDED_REASONS, State, 
 from tq.model.task_spec import check_name, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import (
+    RETENTION_FORMAT,
     Cancel,
     CronMove,
     CronPause,
@@ -435,7 +437,9 @@ def _submit_run(
     """
     # The schedule remembers its unfinished tasks and the new one, so that it can detect overlapping runs.
     last_ids = [*_unfinished_runs(ctx.txn, schedule), id][-limits.CRON_RUNS_SEEN_MAX :]
-    item = submit(ctx, Submit([schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs)]))[0]
+    # Older formats reject a task whose options are newer than the entry, and their logs must replay identically.
+    with ctx.use_state_format() if ctx.state_format >= RETENTION_FORMAT else nullcontext():
+        item = submit(ctx, Submit([schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs)]))[0]
     # ``submit`` returns a false value for a task that was created normally. For a duplicate, ``holder`` is the task
     # that has the unique key.
     outcome, _state, holder, error = item or (SubmitOutcome.CREATED, None, id, [])
