@@ -22,7 +22,7 @@ from tq.model import cbor
 from tq.model.enums import FINAL_STATES, SubmitOutcome
 from tq.model.task_spec import UNIQUE_PENDING, Spec, parse
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import DURABLE_FORMAT, Op, Signal, Submit
+from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, Op, Signal, Submit
 from tq.statemachine.durable import mailbox, suspension_record
 from tq.statemachine.durable.mailbox import Message
 from tq.statemachine.tasks import retry_purge, unique_ttl
@@ -64,6 +64,8 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
     task: Task | TqError
     if id is not None:
         task = load(ctx, id) or task_not_found(ctx.txn, id)
+    elif spec is not None and command.queue not in ("", spec.queue) and ctx.state_format >= RETENTION_FORMAT:
+        task = _receiver_changed_error()  # Older formats submit the task before they reject the signal.
     else:
         task = no_holder_error(str(address)) if start_spec is None else _start(ctx, start_spec)
     if isinstance(task, TqError):
@@ -134,8 +136,9 @@ def forward_unread(ctx: ApplyContext, task: Task) -> None:
     """Start a new task for signals that a completed task did not read, if their senders asked for that.
 
     A sender can attach an encoded task (``message.start``) to a signal, to be submitted if no receiver exists. The
-    oldest such task is submitted now, and all signals with an attached task move to its mailbox. If the submission is
-    rejected, the signals stay in the completed task's mailbox.
+    oldest such task is submitted now, and all signals with an attached task move to its mailbox. If another task in the
+    same queue already holds the unique key, they move to that task instead. Signals that no task can accept stay in the
+    completed task's mailbox.
     """
     # Such signals are addressed by unique key, so a task without that key has none. Neither does a cluster whose log
     # format predates signals.
@@ -144,13 +147,24 @@ def forward_unread(ctx: ApplyContext, task: Task) -> None:
     messages = [message for message in mailbox.read_all(ctx, task.id) if message.start is not None]
     if not messages:
         return
-    successor = _start(ctx, messages[0].start or b"")
-    if isinstance(successor, TqError):
+    start_spec = messages[0].start or b""
+    key, _spec = parse_receiver(start_spec)
+    holder_id = find_receiver(ctx.txn, key, ctx.time_ms) if ctx.state_format >= RETENTION_FORMAT else None
+    receiver: Task | TqError | None
+    if holder_id is None:
+        receiver = _start(ctx, start_spec)
+        messages[0] = messages[0]._replace(start=None)  # The attached task must not be submitted again.
+    else:
+        receiver = load(ctx, holder_id)
+        # The senders may have no access to other queues.
+        if receiver is not None and _validate(ctx, receiver, ctx.queues.name_of(task.queue)) is not None:
+            return
+    if not isinstance(receiver, Task):
         return
-    # The first signal's attached task has now been submitted. Remove it, so that it cannot be submitted again.
-    for message in [messages[0]._replace(start=None), *messages[1:]]:
+    for message in messages:
+        if _deliver(ctx, receiver, message) is not None:
+            return
         mailbox.remove(ctx.txn, task.id, message.name, message.number)
-        mailbox.append(ctx.txn, successor.id, message)  # It fits, because the new mailbox is empty.
 
 
 def _digest(fields: list[object]) -> bytes:
@@ -174,11 +188,8 @@ def _repeat_response(content_hash: bytes, first_hash: bytes, id: bytes, has_star
 
 def _start(ctx: ApplyContext, spec: bytes) -> Task | TqError:
     """Submit the encoded task ``spec`` so that it can receive a signal. Return the new task or an error."""
-    # `submit` accepts only the options of the current log entry's format version (`ctx.format`). This task may have
-    # newer options, so use the highest version that the cluster has applied (`ctx.state_format`) instead.
-    entry_format, ctx.format = ctx.format, ctx.state_format
-    item: Any = submit(ctx, Submit([spec]))[0]
-    ctx.format = entry_format
+    with ctx.use_state_format():
+        item: Any = submit(ctx, Submit([spec]))[0]
     # ``item`` is ``[outcome, state, ID, error]``, or the shorthand 0 for a task that was created and is pending.
     outcome, _state, _id, error = item or (SubmitOutcome.CREATED, None, None, [])
     if outcome == SubmitOutcome.CREATED:
@@ -193,13 +204,17 @@ def _validate(ctx: ApplyContext, task: Task, queue: str) -> TqError | None:
     # ``queue`` is the queue in which the sender expects the receiver to be, or empty for any queue. If the queue
     # differs, the unique key that addresses the receiver has passed to another task.
     if queue and ctx.queues.name_of(task.queue) != queue:
-        return Conflict("cannot send the signal: another task took over the unique key meanwhile. Send it again")
+        return _receiver_changed_error()
     if task.state in FINAL_STATES:
         return InvalidState(f"cannot send a signal to task {task.id.hex()}: it is already {task.state.name.lower()}")
     # A task with a fencing token has run, so it cannot be a promise and its spec need not be read.
     if not task.fence and read_spec(ctx, task.id).promise:
         return InvalidState(f"cannot send a signal to {task.id.hex()}: it is a promise. Complete it instead")
     return None
+
+
+def _receiver_changed_error() -> Conflict:
+    return Conflict("cannot send the signal: its unique key has passed to another task meanwhile. Send it again")
 
 
 def _deliver(ctx: ApplyContext, task: Task, message: Message) -> TqError | None:

@@ -134,3 +134,21 @@ def test_mailbox_survives_a_retry_and_is_purged_with_its_task(d: Driver) -> None
     d.complete(*d.claim()[0])
     d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     assert d.txn.count(Table.KEYS) == 0
+
+
+def test_rejected_signal_does_not_start_its_task(d: Driver) -> None:
+    """The leader saw a holder of the key in another queue, which finished before the command was applied."""
+    assert isinstance(send(d, spec(1), queue="other"), Conflict)
+    assert d.txn.count(Table.TASKS) == 0
+
+
+@pytest.mark.parametrize(("queue", "is_forwarded"), [("default", True), ("other", False)])
+def test_unread_signal_with_start_moves_to_the_next_holder_of_the_key(
+    d: Driver, queue: str, is_forwarded: bool
+) -> None:
+    d.execute(c.Submit([spec(1, unique=(KEY[0], UNIQUE_PENDING))]))
+    send(d, spec(2), b"early")
+    ((id, fence),) = d.claim()  # This releases the key.
+    send(d, spec(3, queue=queue), b"late")
+    d.report(id, fence, Outcome.COMPLETE, ["text/plain", b""])
+    assert (unread(d, 1), unread(d, 3)) == (([], [b"late", b"early"]) if is_forwarded else ([b"early"], [b"late"]))
