@@ -76,6 +76,12 @@ def count(ctx: ApplyContext, sizes: Sequence[tuple[bytes, int]]) -> None:
     ctx.counts.add(keys.COUNT_FINISHED_BYTES, sum([size for _key, size in sizes]))
 
 
+def tracks_any(ctx: ApplyContext) -> bool:
+    """Return whether any task is counted or set aside. If none is, ``release`` has nothing to do."""
+    recounts = keys.timers_until(Timer.RECOUNT, ctx.time_ms + limits.RECOUNT_MS_MAX)
+    return bool(ctx.counts.value(keys.COUNT_FINISHED_BYTES) or ctx.txn.first(Table.TIMERS, *recounts))
+
+
 def release(ctx: ApplyContext, ended_keys: Sequence[bytes]) -> None:
     """Stop counting the tasks with these keys in ENDED. The caller deletes or overwrites those rows."""
     txn = ctx.txn

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
+from itertools import groupby
 from typing import Final
 
 from tq import limits
@@ -169,7 +170,7 @@ def _purge_in_bulk(ctx: ApplyContext, ids: Iterator[bytes], excluded_flags: int)
     has_mailboxes = ctx.state_format >= DURABLE_FORMAT and mailbox.exists_any(ctx.txn)
     counts_results = ctx.state_format >= RETENTION_FORMAT
     excluded_flags |= _INDIVIDUAL_FLAGS
-    tasks, specs, skipped = [], [], None
+    purged_ids, headers, specs, skipped = [], [], [], None
     for id in ids:
         if ctx.is_read_budget_spent:
             break
@@ -189,39 +190,39 @@ def _purge_in_bulk(ctx: ApplyContext, ids: Iterator[bytes], excluded_flags: int)
             mailbox.delete(ctx, id)
         if flags & t.OWN_RETENTION:
             ctx.txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, t.state_value_of(header), id))
-        tasks.append((id, fields))
+        purged_ids.append(id)
+        headers.append(fields)
         specs.append(spec)
-    if tasks:
-        _delete_in_bulk(ctx, tasks, specs)
-    return len(tasks), skipped
+    if purged_ids:
+        _delete_in_bulk(ctx, purged_ids, headers, specs)
+    return len(purged_ids), skipped
 
 
-def _delete_in_bulk(ctx: ApplyContext, tasks: list[tuple[bytes, tuple[int, ...]]], specs: list[bytes]) -> None:
-    """Replace tasks, given as their IDs and ``PURGE_FIELDS``, with tombstones."""
+def _delete_in_bulk(ctx: ApplyContext, ids: list[bytes], headers: list[tuple[int, ...]], specs: list[bytes]) -> None:
+    """Replace tasks with tombstones. ``headers`` has their ``PURGE_FIELDS``, which are handled by column for speed."""
     txn = ctx.txn
-    purged, ended_keys, counters = [], [], []
-    run_queue = run_type = -1  # The queue and type of the events that are being collected.
-    for (id, fields), (content, key) in zip(tasks, hash_stored_specs(specs), strict=True):
-        _version, state, flags, reason, priority, queue, type_, _history_count, fence, ended_ms = fields
-        purged.append((id, content, key, queue, state, reason, ended_ms))
-        ended_keys.append(keys.pack_ended(state, ended_ms, id))
-        counters.append((queue, state, priority, flags))
-        if queue != run_queue or type_ != run_type:
-            run_queue, run_type = queue, type_
-            run_ids, run_fences = ctx.events.start_run(_PURGED, queue, type_)
-        run_ids.append(id)
-        run_fences.append(fence)
-    tombstones.add_tasks(ctx, purged)
-    for (queue, state, priority, flags), count in Counter(counters).items():
+    _, states, flag_sets, reasons, priorities, queues, types, _, fences, end_times = zip(*headers, strict=True)
+    contents, idempotency_keys = zip(*hash_stored_specs(specs), strict=True)
+    tombstones.add_tasks(ctx, zip(ids, contents, idempotency_keys, queues, states, reasons, end_times, strict=True))
+    start = 0
+    for (queue, type_), run in groupby(zip(queues, types, strict=True)):
+        end = start + len(list(run))
+        run_ids, run_fences = ctx.events.start_run(_PURGED, queue, type_)
+        run_ids += ids[start:end]
+        run_fences += fences[start:end]
+        start = end
+    counters = Counter(zip(queues, states, priorities, flag_sets, strict=True))
+    for (queue, state, priority, flags), count in counters.items():
         t.check_transition(State(state), Event.PURGE, None)
         ctx.counts.add(keys.count_state(queue, state, BAND_BY_PRIORITY[priority]), -count)
         if not flags & t.OWN_RETENTION and state != _DEAD:
             ctx.counts.add(keys.COUNT_FINISHED, -count)
-    if ctx.state_format >= RETENTION_FORMAT:
+    ended_keys = list(map(keys.pack_ended, states, end_times, ids))
+    if ctx.state_format >= RETENTION_FORMAT and retained_bytes.tracks_any(ctx):
         retained_bytes.release(ctx, ended_keys)
     deleted = txn.delete_many(Table.ENDED, ended_keys)
-    assert deleted == len(tasks), "a purged task is missing from the index of finished tasks"
-    sorted_ids = sorted([id for id, _fields in tasks])
+    assert deleted == len(ids), "a purged task is missing from the index of finished tasks"
+    sorted_ids = sorted(ids)
     for table in (_TASKS, _SPECS, _RESULTS):
         txn.delete_many(table, sorted_ids)
 

@@ -75,11 +75,12 @@ def find(txn: ReadTxn, id: bytes) -> Tombstone | None:
 
 def contains_any(txn: ReadTxn, ids: Sequence[bytes]) -> bool:
     """Return whether any of these IDs has a tombstone."""
-    if not ids or txn.first(Table.TOMBSTONES, min(ids), keys.TOMBSTONES_END) is None:
+    first = txn.first(Table.TOMBSTONES, min(ids), keys.TOMBSTONES_END) if ids else None
+    if first is None:
         return False
     ids = sorted(ids)
     return (
-        bool(txn.get_many(Table.TOMBSTONES, ids))
+        (first[0] <= ids[-1] and bool(txn.get_many(Table.TOMBSTONES, ids)))
         or _WITHOUT_KEY.contains_any(txn, ids)
         or _WITH_KEY.contains_any(txn, ids)
     )
