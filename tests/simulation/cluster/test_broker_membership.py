@@ -207,6 +207,14 @@ def test_invalid_changes_are_rejected_with_reason() -> None:
         change(cluster, "plan", "", remove=["n9"])
 
 
+def test_only_voter_cannot_be_removed() -> None:
+    cluster = SimCluster(1, size=1)
+    cluster.start_all()
+    with pytest.raises(InvalidRequest) as raised:
+        change(cluster, "remove", "n1")
+    assert raised.value.detail["voters"] == ["n1"]
+
+
 def test_opposite_change_is_ordered_after_pending_change() -> None:
     """Otherwise the second change would find nothing to revert and report success before the first took effect."""
     cluster = SimCluster(1)

@@ -190,6 +190,13 @@ class MembershipManager:
     def _check_quorum_without(self, name: str) -> None:
         """Raise InvalidRequest if too few of the other voters are reachable to keep a quorum."""
         remaining = [voter for voter in self._node.membership.voters if voter != name]
+        if not remaining:
+            raise InvalidRequest(
+                f"cannot remove {name}: it is the only voter, and one other node cannot take over its vote. To move a "
+                "single node, stop its broker and copy its data directory to the new machine. To move it without "
+                "downtime, grow the cluster to three voters first",
+                detail={"node": name, "voters": [name]},
+            )
         self._node_replacement.check_quorum(remaining, f"cannot remove {name}")
 
     def _check_format(self) -> None:
