@@ -191,6 +191,10 @@ def test_outbox_accepts_each_connection_type(sandbox: Sandbox, server: Server) -
     engine = sqlalchemy.create_engine(server.url.replace("postgresql:", "postgresql+psycopg:"))
     aengine = create_async_engine(engine.url)
 
+    def submit_blocking(session: Session) -> None:
+        with outbox(session):
+            charge.submit(9)
+
     async def submit_async() -> None:
         async with await psycopg.AsyncConnection.connect(server.url) as connection:
             with outbox(connection):
@@ -200,6 +204,7 @@ def test_outbox_accepts_each_connection_type(sandbox: Sandbox, server: Server) -
         async with AsyncSession(aengine) as session, session.begin():
             with outbox(session):
                 await charge.asubmit_many([(6,), (7,)])
+            await session.run_sync(submit_blocking)
         async with aengine.begin() as connection:
             with outbox(connection):
                 await charge.asubmit(8)
@@ -215,7 +220,7 @@ def test_outbox_accepts_each_connection_type(sandbox: Sandbox, server: Server) -
         engine.dispose()
         asyncio.run(submit_async())
         eventually("the outbox is empty", lambda: count_waiting(server.url) == 0, broker)
-    assert charged_orders(broker) == [1, 2, 3, 4, 6, 7, 8]
+    assert charged_orders(broker) == [1, 2, 3, 4, 6, 7, 8, 9]
 
 
 def test_rows_stay_if_the_key_lacks_permission(sandbox: Sandbox) -> None:

@@ -195,7 +195,8 @@ def _write(outbox: Outbox, entries: list[OutboxEntry]) -> None:
             pending.close()  # This avoids the "never awaited" warning.
         raise InvalidState(
             "cannot submit with a blocking call because the outbox's connection is asynchronous. "
-            "Use `await task.asubmit(...)`."
+            "Use `await task.asubmit(...)`. A Celery task has no such method, so call it in a function that you pass "
+            "to SQLAlchemy's `await session.run_sync(...)`, and open the outbox there on the function's argument."
         )
     pending_writes.append(pending)
 
