@@ -345,6 +345,9 @@ def reports_errors(command: Callable[..., T]) -> Callable[..., T]:
             raise typer.Exit(
                 EXIT_USAGE if _find_rejected_parameter(error, arguments) else get_exit_code(error)
             ) from error
+        except typer.BadParameter as error:
+            error.message = sanitize(error.message)  # Typer prints it unchanged, and it can quote stored names.
+            raise
         except portability.UnsupportedPlatform as error:
             fail(str(error), EXIT_USAGE)
         except KeyboardInterrupt:

@@ -36,3 +36,9 @@ def test_unknown_or_ambiguous_step_is_rejected(step: str, expected: str) -> None
     assert result.exit_code == 2
     assert expected in " ".join(result.stderr.split())
     assert [method for method, *_ in client.requests] == ["steps"]
+
+
+def test_control_characters_in_step_names_are_escaped() -> None:
+    client = FakeClient(steps=StepPage([StepInfo("a" * 32, "step", "search\x1b]0;TITLE\x07", 1.0, 2.0)], None))
+    result = run(client, "run-again", ID, "--from", "none")
+    assert r"search\x1b]0;TITLE\x07" in result.stderr
