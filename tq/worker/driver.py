@@ -37,6 +37,7 @@ from tq.worker.log import get_log
 from tq.worker.session.connection import Connection, connect
 from tq.worker.session.dns import CachingResolver
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT
+from tq.worker.session.schedules import SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT
 
 LOG_EVERY_FAILURES: Final = 20  # The first failure to connect is logged, and then every this many.
 
@@ -47,7 +48,7 @@ WARNING_EVENTS: Final = frozenset({
     "task of an unregistered type released", "task needs a newer version of tq", "session lost",
     "broker is not responding",
     INTERNAL_ERROR_EVENT, UPDATE_RETRY_EVENT, UNREPORTABLE_EVENT, WORKER_REJECTED_EVENT, UNKNOWN_QUEUE_EVENT,
-    STEP_OUTLIVED_EVENT,
+    STEP_OUTLIVED_EVENT, SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT,
 })  # fmt: skip
 DEBUG_EVENTS: Final = frozenset({"broker asked to retry later"})
 
