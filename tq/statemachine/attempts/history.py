@@ -104,10 +104,10 @@ def read_rows(txn: ReadTxn, task: Task) -> list[list[Any]]:
     return [cbor.loads(raw) for _, raw in txn.scan(Table.HISTORY, start, stop, limits.HISTORY_ROWS_MAX)]
 
 
-def read_rows_reversed(txn: ReadTxn, task: Task) -> Iterator[tuple[list[Any], int]]:
-    """Lazily yield ``(row, stored size in bytes)``, newest first."""
+def read_rows_lazily(txn: ReadTxn, task: Task, *, is_reversed: bool = False) -> Iterator[tuple[list[Any], int]]:
+    """Yield ``(row, stored size in bytes)``, oldest first unless ``is_reversed``."""
     start, stop = keys.history(task.id, 0), keys.history(task.id, task.history_count)
-    for _, raw in scan_range(txn, Table.HISTORY, start, stop, _PAGE_ROWS, is_reversed=True):
+    for _, raw in scan_range(txn, Table.HISTORY, start, stop, _PAGE_ROWS, is_reversed=is_reversed):
         yield cbor.loads(raw), len(raw)
 
 

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import attrs
 
+from tq import limits
 from tq.model.enums import State
 from tq.statemachine import format_version, stored_text
 from tq.statemachine.attempts import history
@@ -35,6 +36,8 @@ SCANNED_MAX: Final = 10_000
 TASKS_PER_YIELD: Final = 20
 """The number of tasks read between yields. A cached task counts as CACHED_COST."""
 CACHED_COST: Final = 1 / 25
+TASK_COST_BYTES: Final = 64 * limits.KIB
+"""Searching this much of a task's earlier attempts counts as reading another task."""
 PAGE_TASKS: Final = 500
 GROUPS_MAX: Final = 1_000
 MESSAGE_CHARS_MAX: Final = 200
@@ -92,7 +95,7 @@ class FailureGroup:
             self.retrying += 1
         bucket = failure.at_ms // STEP_MS
         self.steps[bucket] = self.steps.get(bucket, 0) + 1
-        self.first_ms = min(self.first_ms or failure.at_ms, failure.at_ms)
+        self.first_ms = min(self.first_ms or failure.first_ms, failure.first_ms)
         if failure.at_ms >= self.last_ms:
             self.last_ms, self.example, self.message = failure.at_ms, failure.id, failure.message
 
@@ -101,16 +104,19 @@ class FailureGroup:
 class Failure:
     """One task's failure. ``kind`` is ``(queue, type, error class, location)``.
 
-    ``may_change`` means that the record must not be reused, because a dead task with steps can still be compensated.
+    ``first_ms`` and ``at_ms`` are the first and the last time that the task failed in this way. ``may_change`` means
+    that the record must not be reused, because a dead task with steps can still be compensated.
     """
 
     kind: tuple[str, str, str, str]
     is_dead: bool
+    first_ms: int
     at_ms: int
     id: bytes
     message: str
     is_compensated: bool = False
     may_change: bool = False
+    bytes_searched: int = 0
 
 
 @attrs.define
@@ -148,7 +154,7 @@ class FailureSearch:
                     cost += CACHED_COST
                 else:
                     failure = _read_failure(txn, key[9:])  # In both tables, the task ID follows a 9-byte prefix.
-                    cost += 1
+                    cost += 1 + (0 if failure is None else failure.bytes_searched / TASK_COST_BYTES)
                 self.next_cache[key] = failure
                 if failure is not None:
                     self._add(failure)
@@ -187,18 +193,38 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
         return None
     queue, type_ = find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
     error_type, message, traceback = error
-    kind = (queue, type_, error_type, error_location(traceback))  # Failures are grouped by this key.
+    place = error_location(traceback)
+    kind = (queue, type_, error_type, place)  # Failures are grouped by this key.
     is_dead, steps = task.state is State.DEAD, step_log.read_header(txn, task)
     # The steps of a dead task may be compensated (`is_undone`) later. Its failure would then change, so the next search
     # must read it again.
     may_change = is_dead and bool(task.flags & t.HAS_CHECKPOINT_OR_STEPS) and not steps.is_undone
-    return Failure(kind, is_dead, at_ms, id, message[:MESSAGE_CHARS_MAX], steps.is_undone, may_change)
+    first_ms, bytes_searched = _find_first_occurrence(txn, task, error_type, place)
+    message = message[:MESSAGE_CHARS_MAX]
+    return Failure(kind, is_dead, first_ms or at_ms, at_ms, id, message, steps.is_undone, may_change, bytes_searched)
+
+
+def _find_first_occurrence(txn: ReadTxn, task: t.Task, error_type: str, place: str) -> tuple[int | None, int]:
+    """Return the end time of the oldest stored attempt with this error and location, and the bytes that were read."""
+    bytes_searched = 0
+    for row, size in history.read_rows_lazily(txn, task):
+        bytes_searched += size
+        if row[history.ROW_ERROR] is not None:
+            other_type, _message, traceback = stored_text.reword_error(row[history.ROW_ERROR], task.timeout_ms)
+            if other_type == error_type and error_location(traceback) == place:
+                return row[history.ROW_ENDED_MS], bytes_searched
+    return None, bytes_searched
 
 
 def find_last_error(txn: ReadTxn, task: t.Task) -> list[Any] | None:
     """Return the history row of the last attempt that ended with an error."""
     return next(
-        (row for row, _bytes in history.read_rows_reversed(txn, task) if row[history.ROW_ERROR] is not None), None
+        (
+            row
+            for row, _bytes in history.read_rows_lazily(txn, task, is_reversed=True)
+            if row[history.ROW_ERROR] is not None
+        ),
+        None,
     )
 
 

@@ -365,7 +365,7 @@ class Matcher:
 
         Each read is counted, so that the matcher's caller can limit the work of one request.
         """
-        for row, size in history.read_rows_reversed(self._txn, task):
+        for row, size in history.read_rows_lazily(self._txn, task, is_reversed=True):
             self.row_reads += 1
             self.history_bytes += size
             yield row

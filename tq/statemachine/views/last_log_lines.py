@@ -53,7 +53,7 @@ def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes
     if raw is None:
         return {}
     task = t.unpack(id, raw)
-    rows = [row for row, _size in history.read_rows_reversed(txn, task)]
+    rows = [row for row, _size in history.read_rows_lazily(txn, task, is_reversed=True)]
     is_running = task.state is State.RUNNING and task.fence == fence
     # ``_ERRORS_BY_OUTCOME`` has exactly the outcomes for which log lines are kept.
     if not is_running and not any(
@@ -99,7 +99,7 @@ def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[st
     if error is None or error[ERROR_TRACEBACK]:
         return error
     failed_row = None
-    for row, _size in history.read_rows_reversed(txn, task):
+    for row, _size in history.read_rows_lazily(txn, task, is_reversed=True):
         if row[history.ROW_ERROR] is not None:
             failed_row = row
             break

@@ -121,7 +121,7 @@ def task_error(txn: ReadTxn, task: Task) -> list[str] | None:
     last = next(
         (
             _display_error(task, row[history.ROW_ERROR])
-            for row, _size in history.read_rows_reversed(txn, task)
+            for row, _size in history.read_rows_lazily(txn, task, is_reversed=True)
             if row[history.ROW_ERROR] is not None
         ),
         None,

@@ -80,6 +80,20 @@ def test_similar_failures_form_one_group():
     assert reply.is_whole
 
 
+def test_first_time_is_that_of_the_earliest_attempt_with_the_same_error():
+    rig = BrokerRig()
+    peer = rig.connect()
+    peer.submit(task(1, retry=Retry(9, 60_000, 1_000, 60_000, 0)))
+    for seq, kind in enumerate(["Late", "Refused", "Late", "Refused"], 1):
+        rig.advance_ms(61_000)
+        session = peer.register(seq)
+        (grant,) = peer.claim(session, 1)
+        peer.report(session, failed(grant, kind=kind, permanent=False))
+    (group,) = peer.call(m.Failures).failures
+    assert group["error"] == "Refused"
+    assert group["last_ms"] - group["first_ms"] == pytest.approx(122_000, abs=1_000)
+
+
 def test_tasks_are_counted_as_compensated_once_their_compensation_starts():
     rig = BrokerRig()
     peer = rig.connect()
