@@ -23,18 +23,21 @@ class Release:
         formats: The newest log entry format that it supports.
         has_workflows: It has workflows, schedules, groups, limits, API keys, notes and the web UI.
         has_steps: It has durable tasks.
+        has_worker_metrics: Its workers serve metrics.
     """
 
     commit: str
     formats: int
     has_workflows: bool
     has_steps: bool = False
+    has_worker_metrics: bool = False
 
 
 FIRST = Release("be9228d", 2, has_workflows=False)  # 0.1.0: store format 1, protocol 1
 SECOND = Release("25ce1269", 3, has_workflows=True)  # 0.2.0: backup format 1
 THIRD = Release("440c2742", 4, has_workflows=True, has_steps=True)  # 0.3.0: step records, the outbox table
-FOURTH = Release("98f96599", 5, has_workflows=True, has_steps=True)  # 0.4.0: checked histories, signals
+# 0.4.0: checked histories, signals
+FOURTH = Release("98f96599", 5, has_workflows=True, has_steps=True, has_worker_metrics=True)
 RELEASES = [FIRST, SECOND, THIRD, FOURTH]
 
 
