@@ -20,6 +20,11 @@ PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durat
 FAST_TESTS := tests/unit tests/repo/test_layers.py tests/integration/cluster/test_readme.py tests/integration/cluster/test_app.py
 FAILOVER_TEST := tests/integration/cluster/test_three_nodes.py::test_accepted_tasks_complete_after_the_leader_is_killed
 SLOW_TESTS := $(addprefix --ignore=,$(FAST_TESTS)) --deselect=$(FAILOVER_TEST)
+# These depend the most on the version of Python.
+WORKER_TESTS := tests/unit/app tests/unit/runtime tests/unit/testing tests/unit/worker \
+	$(addprefix tests/integration/cluster/,test_app.py test_durable_execution.py test_worker.py test_worker_lifecycle.py)
+# RETRY=1 runs failed tests of real processes once more, but only after a complete run (exit status 1).
+RETRY_FAILED := $(if $(RETRY),--cache-clear || { test $$? = 1 && $(BIN)/python -m tests.tools.retry; })
 # Hypothesis adds its marker to every property test.
 SLOW_MARKERS := slow or hypothesis
 
@@ -27,7 +32,7 @@ SLOW_MARKERS := slow or hypothesis
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-all check format pages docs bench bench-peers torture sim soak mutants powerloss containers celery-guide platforms release clean
+.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-worker test-all check format pages docs bench bench-peers torture sim soak mutants powerloss containers celery-guide platforms release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -55,12 +60,12 @@ cluster-down: $(INSTALLED)  ## stop the three nodes
 test: $(INSTALLED)  ## run the fast unit tests, and smoke tests with real brokers and workers
 	$(PYTEST) --numprocesses=2 -m 'not ($(SLOW_MARKERS))' $(FAST_TESTS) $(FAILOVER_TEST)
 
-# A machine that stalls can fail a test of real processes. RETRY=1 runs the failed tests once more, but only after a
-# complete run (exit status 1). Both runs are printed. Unit tests are never retried.
 test-slow: $(INSTALLED)  ## run all other tests: slow unit tests, simulations, models, upgrades and real processes [RETRY=1]
 	$(PYTEST) --numprocesses=2 -m '$(SLOW_MARKERS)' $(FAST_TESTS) $(FAILOVER_TEST)
-	$(PYTEST) --numprocesses=4 $(SLOW_TESTS) --cache-clear \
-		$(if $(RETRY),|| { test $$? = 1 && $(PYTEST) $(SLOW_TESTS) --last-failed --last-failed-no-failures=none; })
+	$(PYTEST) --numprocesses=4 $(SLOW_TESTS) $(RETRY_FAILED)
+
+test-worker: $(INSTALLED)  ## run the worker and durable execution tests [PYTHON=python3.14 VENV=.venv/3.14] [RETRY=1]
+	$(PYTEST) --numprocesses=3 $(WORKER_TESTS) $(RETRY_FAILED)
 
 test-all: test test-slow  ## run every test
 

@@ -2,7 +2,8 @@
 
 A release needs a clean working tree and a dated changelog entry. Each archive is installed into a new virtual
 environment for every supported Python version, and runs a task that tq-client submits from another environment.
-SHA256SUMS is written last, so its absence means that something failed.
+The worker and durable execution tests also run with each version. SHA256SUMS is written last, so its absence means
+that something failed.
 """
 
 from __future__ import annotations
@@ -108,6 +109,11 @@ def try_out(python: Path, archive: Path, client: Path, version: str) -> None:
                 dev.wait(timeout=60)
 
 
+def run_worker_tests(python: Path) -> None:
+    with tempfile.TemporaryDirectory(prefix="tq-release-") as venv:
+        subprocess.run(["make", "test-worker", f"PYTHON={python}", f"VENV={venv}"], cwd=ROOT, check=True)
+
+
 def main() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
     changelog = (ROOT / "docs" / "changelog.md").read_text("utf-8")
@@ -124,6 +130,7 @@ def main() -> None:
         for archive in archives:
             print(f"{archive.name} with {python.name}", flush=True)
             try_out(python, archive, client, version)
+        run_worker_tests(python)
     sums = [f"{hashlib.sha256(archive.read_bytes()).hexdigest()}  {archive.name}\n" for archive in [*archives, client]]
     (DIST / "SHA256SUMS").write_text("".join(sums))
     print(f"{revision()} is {version}: {DIST}")
