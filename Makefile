@@ -6,6 +6,7 @@ BIN := $(VENV)/bin
 PEERS := $(VENV)/peers
 DOCS := $(VENV)/docs
 INSTALLED := $(VENV)/.installed
+INSTALLED_TQ := $(VENV)/.installed-tq
 MINUTES ?= 10
 NODES ?= 1
 SEED ?=
@@ -39,22 +40,29 @@ help:  ## list the targets
 
 install: $(INSTALLED)  ## create .venv, and install tq and the development tools
 
-$(INSTALLED): pyproject.toml
+$(BIN)/python:
 	@$(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 11) or sys.exit("tq needs Python 3.11 or newer, this is %d.%d: make PYTHON=python3.12 ..." % v[:2])'
-	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
+	@$(PYTHON) -m venv $(VENV)
+
+# The development tools are ten times as large as tq, so the targets that only run tq do not install them.
+$(INSTALLED_TQ): pyproject.toml | $(BIN)/python
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
 	@touch $@
 
-demo: $(INSTALLED)  ## index the standard library on three brokers while a worker and the leader are killed
+$(INSTALLED): pyproject.toml | $(BIN)/python
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
+	@touch $@ $(INSTALLED_TQ)
+
+demo: $(INSTALLED_TQ)  ## index the standard library on three brokers while a worker and the leader are killed
 	$(BIN)/python -m cluster.demo
 
-cluster: $(INSTALLED)  ## run three nodes until Ctrl-C, with their data in data/ [LINKS=1 lets you partition them]
+cluster: $(INSTALLED_TQ)  ## run three nodes until Ctrl-C, with their data in data/ [LINKS=1 lets you partition them]
 	@$(BIN)/python -m cluster.up $(if $(LINKS),--links)
 
-cluster-up: $(INSTALLED)  ## start three nodes in the background, and wait until they elect a leader
+cluster-up: $(INSTALLED_TQ)  ## start three nodes in the background, and wait until they elect a leader
 	@$(BIN)/python -m cluster.up --background $(if $(LINKS),--links)
 
-cluster-down: $(INSTALLED)  ## stop the three nodes
+cluster-down: $(INSTALLED_TQ)  ## stop the three nodes
 	@$(BIN)/python -m cluster.up --down
 
 test: $(INSTALLED)  ## run the fast unit tests, and smoke tests with real brokers and workers
@@ -93,7 +101,7 @@ $(DOCS)/.installed: docs/site/requirements.txt
 	$(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $<
 	@touch $@
 
-bench: $(INSTALLED)  ## run the benchmarks and update docs/performance.md [NODES=3]
+bench: $(INSTALLED_TQ)  ## run the benchmarks and update docs/performance.md [NODES=3]
 	$(BIN)/tq bench --nodes $(NODES) --output docs/performance.md
 
 bench-peers:  ## compare tq with other systems and update docs/performance.md [PART=loopback, zones, tasks, steps or calls] [ROUNDS=5]; needs redis-server, rabbitmq-server, cc, PostgreSQL, npm
