@@ -94,6 +94,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
         "tq.model.admin_options", "tq.model.cbor", "tq.model.cursors", "tq.model.enums", "tq.model.rates",
         "tq.model.signal_record", "tq.model.step_record", "tq.model.task_options", "tq.model.task_spec",
         "tq.model.divergence", "tq.model.explain_facts", "tq.model.positions", "tq.model.views",
+        "tq.model.handover_record",
     },
     ("statemachine", "auth"): {"tq.auth.permissions"},
     ("statemachine", "store"): {"tq.store.txn", "tq.store.tables", "tq.store.keys"},  # no storage engine
@@ -212,7 +213,7 @@ BANNED = {
 CORE = [
     "tq/errors.py", "tq/limits.py", "tq/verdicts.py", "tq/util/redact.py", "tq/auth/api_keys.py", "tq/auth/permissions.py",
     "tq/model/admin_options.py", "tq/model/cbor.py", "tq/model/cursors.py", "tq/model/enums.py", "tq/model/rates.py",
-    "tq/model/step_record.py", "tq/model/task_options.py", "tq/model/task_spec.py",
+    "tq/model/step_record.py", "tq/model/task_options.py", "tq/model/task_spec.py", "tq/model/handover_record.py",
     "tq/model/signal_record.py", "tq/model/divergence.py", "tq/model/explain_facts.py", "tq/model/positions.py",
     "tq/util/quantities.py",
     "tq/protocol/*", "tq/statemachine/*",

@@ -139,7 +139,7 @@ class Timer(enum.IntEnum):
     STEP_COPY = 17  # The next slice of a step log is copied to the task that reruns it.
     RECOUNT = 15  # A finished task that a workflow needed counts toward the size limit again.
     RETIRED_QUEUE = 16  # The name of a reclaimed queue is deleted, because no tombstone refers to it.
-    REFERENCES = 18  # The next slice of a purged task's references to other tasks is deleted.
+    REFERENCES = 18  # The next slice of the references of a purged or continued task is released.
     WAKE = 13  # A suspended task resumes.
     UNIQUE = 33  # A timed unique key is released.
     KEYS_SET = 32  # A change to a queue's key limits is applied to the next slice of keys.

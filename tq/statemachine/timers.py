@@ -13,8 +13,8 @@ from tq.statemachine.access import keyring
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.retries import fail
-from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Advance, Timer
-from tq.statemachine.durable import pause, references, step_copy, undo
+from tq.statemachine.commands import RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Advance, Timer
+from tq.statemachine.durable import earlier_runs, keyed_promises, pause, step_copy, undo
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.tasks import bulk_jobs, cancel, retained_bytes, retention, tombstones, unique_ttl
 from tq.statemachine.tasks.task import Event, Task
@@ -91,6 +91,11 @@ def _on_result_ttl(ctx: ApplyContext, task: Task) -> None:
     older rule therefore applies, which keeps a needed result only for the member of a group.
     """
     stop_result_ttl(ctx, task)
+    if ctx.state_format >= RETENTION_FORMAT and keyed_promises.is_keyed_task(ctx, task):
+        # Without its value, the promise would only make its key unusable.
+        save(ctx, task)
+        retention.expire_kept(ctx, [task.id])
+        return
     if ctx.state_format >= WORKFLOW_RULES_FORMAT:
         # ``is_over_capacity`` selects the stricter rule, under which only an unfinished or dead task or group keeps the
         # result.
@@ -105,7 +110,7 @@ def _on_result_ttl(ctx: ApplyContext, task: Task) -> None:
 _ONE_SHOT_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
     Timer.OPERATION: bulk_jobs.expire_operation,
     Timer.RETIRED_QUEUE: tombstones.expire_retired_queue,
-    Timer.REFERENCES: references.on_timer,
+    Timer.REFERENCES: earlier_runs.on_timer,
     Timer.UNIQUE: unique_ttl.on_timer,
     Timer.KEYS_SET: key_limits.apply_queue_settings,
 }

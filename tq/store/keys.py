@@ -24,6 +24,9 @@ are 16 bytes. User-chosen keys are stored as fixed-length hashes, because LMDB l
 |            | "j", 0, id · "j", 1, id · "j", 1, id, id · "j", 2, id            | task inputs, `tq/statemachine/workflows/inputs.py` |
 |            | "j", 3, id, id                                                   | dependents, `tq/statemachine/workflows/retention_refs.py` |
 |            | "j", 4, id                                                       | suspensions, `tq/statemachine/durable/suspension_record.py` |
+|            | "jr", id, id · "jo", id, id · "jn", id                           | references, `tq/statemachine/durable/references.py` |
+|            | "js", id                                                         | sweeps, `tq/statemachine/durable/earlier_runs.py` |
+|            | "jp", position                                                   | id, `tq/statemachine/durable/keyed_promises.py` |
 |            | "v", 0, id · "v", 1, id, id                                      | step copies, `tq/statemachine/durable/step_copy.py` |
 |            | "z", id                                                          | paused tasks, `tq/statemachine/durable/pause_record.py` |
 |            | "n", 0, id · "n", 1, id, hash, number u64                        | mailboxes, `tq/statemachine/durable/mailbox.py` |
@@ -58,6 +61,7 @@ API_KEY: Final = b"machine.key."  # META, followed by the API key's id: CBOR, se
 AUDIT: Final = b"machine.audit."  # META, followed by a sequence number u64: CBOR, see audit.py
 RETAINED: Final = b"machine.retained."  # META, followed by a state u8: the ENDED key that retention has reached
 MEASURED: Final = b"machine.measured"  # META: end time u64, next ENDED key; only while old tasks are being measured
+PROMISES_LISTED: Final = b"machine.promises_listed"  # META: the first ID that may be unlisted, see keyed_promises.py
 TOMBSTONES_UNTIL: Final = b"machine.tombstones_until_ms"  # META: u64, the latest expiry of any record in a block
 
 KIND_QUEUE: Final = b"q"
@@ -262,6 +266,8 @@ KEPT_FOR: Final = b"\1"
 """The value of a ``dependent`` row that records the task for which its parent is retained."""
 REFERENCED: Final = b"\2"
 """The value of a ``dependent`` row that records a task whose step history refers to the parent."""
+EARLIER_RUN: Final = b"\3"
+"""The value of a ``dependent`` row that records a task that referred to the parent before it continued as new."""
 
 
 def reference(id: bytes, item: bytes = b"") -> bytes:
@@ -270,6 +276,21 @@ def reference(id: bytes, item: bytes = b"") -> bytes:
     Without ``item``, return the prefix of all such keys of the task.
     """
     return b"jr" + id + item
+
+
+def current_run(id: bytes) -> bytes:
+    """Return the key that stores how often task ``id`` has continued as new."""
+    return b"jn" + id
+
+
+def sweep(id: bytes) -> bytes:
+    """Return the key that stores the progress of releasing the references of earlier runs of task ``id``."""
+    return b"js" + id
+
+
+def listed_promise(position: bytes = b"") -> bytes:
+    """Return the key that places a promise with a key at ``position`` in task listings, or the prefix of all."""
+    return b"jp" + position
 
 
 def owned_promise(id: bytes, promise: bytes = b"") -> bytes:

@@ -7,6 +7,7 @@ callbacks that run afterwards.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 from tq.broker.core.requester import Requester
@@ -37,6 +38,26 @@ def make_responder(requester: Requester, rid: int, build_reply: ReplyBuilder) ->
             requester.send(build_reply(result, index))
 
     return respond
+
+
+def join_results(count: int, respond: ResultCallback) -> list[ResultCallback]:
+    """Return a callback for each of the ``count`` commands into which a request was split.
+
+    After the last of them, ``respond`` receives the concatenated lists of results, or the first error. The request must
+    be safe to repeat, because the other commands may have been applied.
+    """
+    if count == 1:
+        return [respond]
+    received: dict[int, tuple[Any, int]] = {}
+
+    def receive(number: int, result: object, index: int = 0) -> None:
+        received[number] = (result, index)
+        if len(received) == count:
+            results, indexes = zip(*[received[position] for position in range(count)], strict=True)
+            error = next((result for result in results if isinstance(result, TqError)), None)
+            respond([item for result in results for item in result] if error is None else error, max(indexes))
+
+    return [partial(receive, number) for number in range(count)]
 
 
 def run_or_send_error(requester: Requester, rid: int, proceed: Callable[[], object]) -> None:

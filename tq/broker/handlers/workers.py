@@ -15,7 +15,7 @@ from tq import limits
 from tq.broker.authz import secret_scan
 from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.queue_filter import find_hidden_leases, find_hidden_specs, merge_hidden, redact_outcomes
-from tq.broker.core.deferred_replies import make_responder, run_or_send_error
+from tq.broker.core.deferred_replies import join_results, make_responder, run_or_send_error
 from tq.broker.core.request_limits import ITEM_BYTES, check_batch_bytes, check_range, text_bytes
 from tq.broker.core.requester import Requester
 from tq.broker.leader.leadership import Leadership
@@ -29,7 +29,9 @@ from tq.model.enums import COMPLETE, CONTINUE, FAIL, PAUSE, WAIT
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
 from tq.statemachine import commands
+from tq.statemachine.durable import continue_as_new
 from tq.statemachine.views import last_log_lines
+from tq.store.txn import ReadTxn
 from tq.system import Random
 from tq.util.redact import mask_secrets
 
@@ -197,6 +199,7 @@ class WorkerHandlers:
             return
         items = redact_outcomes(self._replica.txn, requester, items)
         size = awaited_count = 0
+        continues = False
         for _id, _fence, outcome, body in items:
             # WAIT suspends a durable task until the ``awaited`` tasks finish or one of its signals arrives.
             if outcome == WAIT:
@@ -207,6 +210,7 @@ class WorkerHandlers:
             elif outcome in (COMPLETE, CONTINUE):
                 _content_type, data = body
                 size += len(data)
+                continues |= outcome == CONTINUE
             elif outcome == PAUSE:
                 # The body describes how the task's code diverged from its step history. Its detail is free text.
                 divergence = Divergence(*body)
@@ -219,16 +223,20 @@ class WorkerHandlers:
         # Each awaited item is charged more than its real size, to reflect the work that it causes.
         size += awaited_count * AWAITED_BYTES
         check_batch_bytes("items", size, "results")
-        # The random number seeds the jitter of retry delays. It is part of the command, so all nodes compute the same
-        # delays.
-        self._leadership.propose(
-            commands.Report(message.session, items, self._random.below(JITTER_SEED_MAX)),
-            len(items) + awaited_count,
-            size + len(items) * ITEM_BYTES,
-            make_responder(
-                requester, rid, lambda results, index: m.ResultReply(rid, index, merge_hidden(results, hidden))
-            ),
+        respond = make_responder(
+            requester, rid, lambda results, index: m.ResultReply(rid, index, merge_hidden(results, hidden))
         )
+        parts = _split_report(self._replica.txn, items) if continues else [(items, 0)]
+        for (part, restart_operations), done in zip(parts, join_results(len(parts), respond), strict=True):
+            # The random number seeds the jitter of retry delays. It is part of the command, so all nodes compute the
+            # same delays. The first part is charged for the size and the awaited items of the whole report.
+            self._leadership.propose(
+                commands.Report(message.session, part, self._random.below(JITTER_SEED_MAX)),
+                len(part) + awaited_count + restart_operations,
+                size + len(part) * ITEM_BYTES,
+                done,
+            )
+            size = awaited_count = 0
 
     def progress(self, requester: Requester, message: m.Progress) -> None:
         """Record the progress of a worker's running tasks in the leader's memory, and store their latest output lines.
@@ -341,3 +349,19 @@ class WorkerHandlers:
         if not self._leadership.leases.touch(session):
             raise session_lost_error()
         return self._leadership.leases.sessions[session]
+
+
+def _split_report(txn: ReadTxn, items: list[Any]) -> list[tuple[list[Any], int]]:
+    """Split a report so that each part's restarts fit into one entry. Pair each part with its operations."""
+    parts: list[tuple[list[Any], int]] = []
+    part: list[Any] = []
+    total = 0
+    for item in items:
+        id, _fence, outcome, _body = item
+        operations = continue_as_new.count_operations(txn, id) if outcome == CONTINUE else 0
+        if total and operations and total + operations > limits.ENTRY_OPERATIONS_MAX:
+            parts.append((part, total))
+            part, total = [], 0
+        part.append(item)
+        total += operations
+    return [*parts, (part, total)]

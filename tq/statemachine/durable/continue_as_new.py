@@ -3,7 +3,8 @@
 The task keeps its ID. Its unique key, order key, mailbox, deadline, group, dependents and waiting callers therefore
 need no transfer, and there is no moment at which a signal finds no receiver.
 
-- The finished run counts as completed: its step log and compensations are dropped, and its own promises are closed.
+- The finished run counts as completed: its step log and compensations are dropped.
+- The tasks, groups and promises that a later run may still need are retained (``earlier_runs.py``).
 - The spec gets the new payload, and RUN_HEADER counts the runs. Workers include that number in step IDs, so external
   systems do not mistake an equal call in a later run for a repetition.
 - The content hash of the original submission is kept, so that repeating that submission is still a duplicate.
@@ -16,13 +17,15 @@ from __future__ import annotations
 
 from typing import Any
 
+from tq import limits
 from tq.errors import TqError
 from tq.model.enums import RUN_HEADER, Outcome
 from tq.model.task_spec import encode, parse
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, history
-from tq.statemachine.durable import references, step_copy, step_log, suspend
+from tq.statemachine.commands import RETENTION_FORMAT
+from tq.statemachine.durable import earlier_runs, references, step_copy, step_log, suspend
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.retention import content_hash, original_content_hash
 from tq.statemachine.tasks.task import Event, Task
@@ -31,8 +34,10 @@ from tq.statemachine.workflows import inputs
 from tq.statemachine.workflows.dependency_edges import read_edges
 from tq.store import keys
 from tq.store.tables import Table
+from tq.store.txn import ReadTxn
 
 _RUN_DIGITS_MAX = 18
+_BASE_OPERATIONS = 4
 
 
 def restart(ctx: ApplyContext, task: Task, body: list[Any]) -> list[str] | None:
@@ -64,6 +69,19 @@ def restart(ctx: ApplyContext, task: Task, body: list[Any]) -> list[str] | None:
     return None
 
 
+def count_operations(txn: ReadTxn, id: bytes) -> int:
+    """Estimate the work of ``restart`` as a share of ENTRY_OPERATIONS_MAX, so that the leader can limit it per entry.
+
+    The old spec and step log are deleted in one go, because the next run reuses their keys.
+    """
+    raw = txn.get(Table.TASKS, id)
+    if raw is None:
+        return 1
+    task = t.unpack(id, raw)
+    cost_bytes = task.spec_bytes + step_log.read_header(txn, task).deletion_cost_bytes
+    return _BASE_OPERATIONS + cost_bytes * limits.ENTRY_OPERATIONS_MAX // limits.SLICE_BYTES_MAX
+
+
 def _run_number(header: str) -> int:
     """Return the number of the task's current run, given the value of its ``tq-run`` header.
 
@@ -78,7 +96,11 @@ def _forget_run(ctx: ApplyContext, task: Task) -> None:
     # These rows list the results that the run received, from its parents and from a task that it delegated to.
     ctx.txn.delete_many(Table.KEYS, [keys.inputs(task.id), keys.followed(task.id)])
     suspend.clear(ctx, task)
-    references.close_promises(ctx, task)  # This cancels the unanswered promises that the run created.
+    if ctx.state_format >= RETENTION_FORMAT:
+        earlier_runs.begin_run(ctx, task, step_log.read_last_record(ctx.txn, task))
+    else:
+        references.close_promises(ctx, task)
+        references.delete(ctx, task)
     step_copy.release(ctx, task)  # This ends any copying of step records to or from the task.
     step_log.delete(ctx, task)
     checkpoint.delete(ctx.txn, task)

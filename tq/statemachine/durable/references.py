@@ -7,24 +7,27 @@ A promise is *owned* if its ``kept_for`` option names the task that refers to it
 without a key, which no other task can request. An owned promise that is still open is cancelled when its task
 finishes, and is reopened if that task is retried.
 
-| Key in KEYS             | Value                                                               |
-|-------------------------|---------------------------------------------------------------------|
-| reference(task, item)   | empty; lists the ``dependent`` rows to delete with the task         |
-| dependent(item, task)   | KEPT_FOR for the task's own children, and REFERENCED for all others |
-| owned_promise(task, id) | empty, or _CLOSED after the end of the task has closed the promise  |
+| Key in KEYS             | Value                                                                |
+|-------------------------|----------------------------------------------------------------------|
+| reference(task, item)   | a ``Stamp``, or empty in the first run; lists the ``dependent`` rows |
+| dependent(item, task)   | KEPT_FOR for the task's own children, REFERENCED, or EARLIER_RUN     |
+| owned_promise(task, id) | empty, or _CLOSED after the end of the task has closed the promise   |
+| current_run(task)       | a ``Stamp``, once the task has continued as new                      |
 
 Only KEPT_FOR also blocks a manual purge. A record can name any ID, so it must not block the purge of unrelated tasks.
+``earlier_runs.py`` decides which references outlast continue-as-new.
 """
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from tq import limits
 from tq.model.enums import FINAL_STATES, Reason, State
-from tq.model.task_spec import parse
+from tq.model.task_spec import PROMISE_ID_PREFIX, Spec, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, Timer
 from tq.statemachine.durable import record_ids
@@ -34,13 +37,42 @@ from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import group
 from tq.store import keys
 from tq.store.tables import Table
-from tq.store.txn import ReadTxn
+from tq.store.txn import ReadTxn, Txn
 
 READERS_SCANNED_MAX: Final = 1_000
+OWNER_FLAGS: Final = t.HAS_CHECKPOINT_OR_STEPS | t.HAS_EXTENDED_OPTIONS
+"""A task can own promises only if it has one of these flags. Continue-as-new replaces the first with the second."""
 _ID_TIME_BYTES: Final = 6  # A child's ID starts with the timestamp of its parent's ID.
 _ROW_COST_BYTES: Final = limits.KIB  # What one reference costs against an entry's read budget.
 _DELETED_MAX: Final = 2_000  # The references of one purged task that are deleted per entry.
 _CLOSED: Final = b"\1"
+_STAMP: Final = struct.Struct(">QQQ")
+
+
+class Stamp(NamedTuple):
+    """A point in the life of a task that continues as new.
+
+    Attributes:
+        run: How often the task has continued, counting from RETENTION_FORMAT on.
+        keyed_count: How many references to promises with a key the task has added since it first continued.
+    """
+
+    run: int
+    keyed_count: int
+    time_ms: int
+
+    def pack(self) -> bytes:
+        return _STAMP.pack(*self)
+
+    @classmethod
+    def unpack(cls, raw: bytes) -> Stamp:
+        return cls(*_STAMP.unpack(raw))
+
+
+def read_current_stamp(ctx: ApplyContext, task_id: bytes) -> Stamp | None:
+    """Return the stamp for a reference that the task adds now, or None if it has not continued as new."""
+    raw = ctx.txn.get(Table.KEYS, keys.current_run(task_id))
+    return None if raw is None else Stamp.unpack(raw)._replace(time_ms=ctx.time_ms)
 
 
 def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
@@ -56,18 +88,47 @@ def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
     # Older log formats store no such rows, and their entries must still produce the same state.
     if ctx.state_format < DURABLE_FORMAT:
         return
-    txn = ctx.txn
     for id in record_ids.read_ids(record):
         # Skip the task itself, and items that do not exist.
         if id == task_id or not _mark_referenced(ctx, task_id, id):
             continue
         # This counts toward the limit on how much work one log entry does.
         ctx.read_bytes += _ROW_COST_BYTES
-        txn.put(Table.KEYS, keys.reference(task_id, id), b"")
-        row = keys.dependent(id, task_id)
-        if not txn.get(Table.KEYS, row):
-            is_child = id[:_ID_TIME_BYTES] == task_id[:_ID_TIME_BYTES]
-            txn.put(Table.KEYS, row, keys.KEPT_FOR if is_child else keys.REFERENCED)
+        _put_reference(ctx, task_id, id)
+        retain(ctx.txn, task_id, id)
+
+
+def add_kept_for(ctx: ApplyContext, spec: Spec) -> None:
+    """Add a reference to a new child or promise whose ``kept_for`` option names the running task that submits it.
+
+    Records of batches add no references. Without one, the child would be kept however often that task continues as new.
+    """
+    if spec.kept_for is None or ctx.state_format < RETENTION_FORMAT:
+        return
+    raw = ctx.txn.get(Table.TASKS, spec.kept_for) if spec.promise or _is_child(spec.kept_for, spec.id) else None
+    if raw is not None and t.state_of(raw) is State.RUNNING:
+        # The flag excludes the owner from bulk purges, which would leave the reference behind.
+        _mark_referenced(ctx, spec.kept_for, spec.kept_for)
+        _put_reference(ctx, spec.kept_for, spec.id)
+
+
+def _put_reference(ctx: ApplyContext, task_id: bytes, id: bytes) -> None:
+    txn, key, stamp = ctx.txn, keys.reference(task_id, id), read_current_stamp(ctx, task_id)
+    if stamp is not None and id.startswith(PROMISE_ID_PREFIX) and txn.get(Table.KEYS, key) is None:
+        stamp = stamp._replace(keyed_count=stamp.keyed_count + 1)
+        txn.put(Table.KEYS, keys.current_run(task_id), stamp.pack())
+    txn.put(Table.KEYS, key, b"" if stamp is None else stamp.pack())
+
+
+def retain(txn: Txn, task_id: bytes, id: bytes) -> None:
+    """Write the ``dependent`` row of an item that the task's current run refers to."""
+    row = keys.dependent(id, task_id)
+    if txn.get(Table.KEYS, row) in (None, b"", keys.EARLIER_RUN):
+        txn.put(Table.KEYS, row, keys.KEPT_FOR if _is_child(task_id, id) else keys.REFERENCED)
+
+
+def _is_child(task_id: bytes, id: bytes) -> bool:
+    return id[:_ID_TIME_BYTES] == task_id[:_ID_TIME_BYTES]
 
 
 def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
@@ -105,6 +166,11 @@ def close_promises(ctx: ApplyContext, task: Task) -> None:
         return
     open_ids = [id for id, _value in _owned_promises(ctx, task) if is_open_promise(ctx.txn, id)]
     ctx.txn.put_many(Table.KEYS, [(keys.owned_promise(task.id, id), _CLOSED) for id in open_ids])
+    queue_cancellations(ctx, task, open_ids)
+
+
+def queue_cancellations(ctx: ApplyContext, task: Task, open_ids: list[bytes]) -> None:
+    """Queue the cancellation of open promises that the task owns."""
     for start in range(0, len(open_ids), limits.AWAITED_MAX):
         chunk = b"".join(open_ids[start : start + limits.AWAITED_MAX])
         # The work item is `[action, concatenated IDs, unused, the task's creation time, grace period]`.
@@ -127,20 +193,21 @@ def take_closed_promises(ctx: ApplyContext, task: Task) -> list[Task]:
 
 
 def delete(ctx: ApplyContext, task: Task) -> None:
-    """Stop retaining the items that a task's step records name, because those records are being deleted.
+    """Stop retaining the items that a task refers to, because it is being purged.
 
-    Each item has up to three rows: the reference from the task, its reverse, and the mark of a promise that the task
-    owns. A purged task's rows retain nothing, so a timer can delete most of them later. A task that continues as new
-    still exists, and its rows are deleted immediately.
+    A purged task's rows retain nothing, so a timer can delete most of them later. Before RETENTION_FORMAT, all are
+    deleted immediately, and continue-as-new deletes them too.
     """
-    is_sliced = ctx.state_format >= RETENTION_FORMAT and task.state in FINAL_STATES
-    _delete_rows(ctx, task.id, _DELETED_MAX if is_sliced else None)
+    if ctx.state_format < RETENTION_FORMAT:
+        _delete_rows(ctx, task.id, None)
+    else:
+        ctx.txn.delete_many(Table.KEYS, [keys.current_run(task.id), keys.sweep(task.id)])
+        delete_slice(ctx, task.id)
 
 
-def on_timer(ctx: ApplyContext, task_id: bytes) -> None:
-    """Delete the next slice of a purged task's rows. If a new task has its ID, they are deleted with that task."""
-    if ctx.txn.get(Table.TASKS, task_id) is None:
-        _delete_rows(ctx, task_id, _DELETED_MAX)
+def delete_slice(ctx: ApplyContext, task_id: bytes) -> None:
+    """Delete some of a purged task's references, and set a timer for the rest."""
+    _delete_rows(ctx, task_id, _DELETED_MAX)
 
 
 def _delete_rows(ctx: ApplyContext, task_id: bytes, limit: int | None) -> None:
@@ -148,10 +215,20 @@ def _delete_rows(ctx: ApplyContext, task_id: bytes, limit: int | None) -> None:
     ids = [key[-limits.ID_BYTES :] for key, _ in rows]
     ctx.read_bytes += len(ids) * _ROW_COST_BYTES
     for id in ids:
-        for key in (keys.reference(task_id, id), keys.dependent(id, task_id), keys.owned_promise(task_id, id)):
-            ctx.txn.delete(Table.KEYS, key)
-    if len(ids) == limit:  # A later time keeps the next slice out of this entry.
-        ctx.txn.put(Table.TIMERS, keys.timer(Timer.REFERENCES, ctx.time_ms + 1, task_id), b"")
+        remove(ctx.txn, task_id, id)
+    if len(ids) == limit:
+        set_timer(ctx, task_id)
+
+
+def remove(txn: Txn, task_id: bytes, id: bytes) -> None:
+    """Delete the rows of one reference."""
+    for key in (keys.reference(task_id, id), keys.dependent(id, task_id), keys.owned_promise(task_id, id)):
+        txn.delete(Table.KEYS, key)
+
+
+def set_timer(ctx: ApplyContext, task_id: bytes) -> None:
+    """Continue the work on a task's references in a later entry."""
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.REFERENCES, ctx.time_ms + 1, task_id), b"")
 
 
 def is_open_promise(txn: ReadTxn, id: bytes) -> bool:

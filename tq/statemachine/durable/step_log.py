@@ -72,6 +72,11 @@ class Header(NamedTuple):
         """Whether a rerun of the task has taken over its compensations. If not, ``successor`` is all zeros."""
         return any(self.successor)
 
+    @property
+    def deletion_cost_bytes(self) -> int:
+        """What deleting the step log costs against an entry's read budget."""
+        return self.record_count * RECORD_COST_BYTES + self.size_bytes
+
 
 _HEADER: Final = struct.Struct(">IQHQI?16s")
 _DURABLE_MARK: Final = b"\x01"  # Follows the other fields, so that other headers keep the bytes of format 4.
@@ -315,15 +320,20 @@ def read_rejected_undos(txn: ReadTxn, id: bytes, max_count: int) -> list[Row]:
     return [cbor.loads(raw) for _key, raw in txn.scan_back(Table.HISTORY, start, stop, max_count)]
 
 
+def read_last_record(txn: ReadTxn, task: t.Task) -> bytes:
+    """Return the newest record of a task's step log, or nothing if there is none."""
+    count = count_records(txn, task)
+    row = txn.get(Table.HISTORY, keys.step_log_row(task.id, count - 1)) if count else None
+    return b"" if row is None else row[TIME_BYTES:]
+
+
 def delete(ctx: ApplyContext, task: t.Task) -> None:
-    """Delete the step log of a task that is being purged."""
+    """Delete the step log of a task that is being purged or continues as new."""
     header = read_header(ctx.txn, task)
     if not header.record_count:
         return
-    # The tasks that the records name were retained for replays, and are no longer needed for that.
-    references.delete(ctx, task)
     # Count the deletion toward the limit on the work that one log entry may do.
-    ctx.read_bytes += header.record_count * RECORD_COST_BYTES + header.size_bytes
+    ctx.read_bytes += header.deletion_cost_bytes
     row_keys = [keys.step_log_row(task.id, number) for number in range(header.record_count)]
     if header.undo_count:
         row_keys += [

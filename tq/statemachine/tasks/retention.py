@@ -27,7 +27,7 @@ from tq.model.task_spec import PROMISE_ID_PREFIX, Inputs, Spec, later_options, p
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Timer
-from tq.statemachine.durable import mailbox, step_copy, step_log, suspend, undo
+from tq.statemachine.durable import keyed_promises, mailbox, references, step_copy, step_log, suspend, undo
 from tq.statemachine.settings import Settings
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import debounce, retained_bytes, tombstones
@@ -118,8 +118,8 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
 
     The tombstone is a temporary record of the task's ID and content hash, by which a late resubmission is recognized.
 
-    ``is_explicit`` means that a user purged this task by ID. If the task is a promise whose ID was derived from a key,
-    no tombstone is left. The user can then create the same promise again, for example to replace a wrong result.
+    A promise with a key leaves no tombstone, so that the key can be used again. Before RETENTION_FORMAT, that holds
+    only if a user purged it by ID (``is_explicit``).
     """
     txn = ctx.txn
     task_inputs: Inputs = ()
@@ -140,7 +140,8 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     if spec.kept_for is not None:  # The task was retained for the durable task that submitted it.
         txn.delete(Table.KEYS, keys.dependent(task.id, spec.kept_for))
     key = spec.idempotency_key
-    if not (is_explicit and spec.promise and key is None and task.id.startswith(PROMISE_ID_PREFIX)):
+    keyed_promises.remove(txn, task)
+    if not (keyed_promises.is_keyed(spec) and (is_explicit or ctx.state_format >= RETENTION_FORMAT)):
         content = original_content_hash(txn, task.id) or content_hash(spec)
         tombstones.add_tasks(ctx, [(task.id, content, key, task.queue, task.state, task.reason, task.ended_ms)])
     delete_state_rows(ctx, task)
@@ -154,6 +155,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     step_copy.release(ctx, task)
     step_log.delete(ctx, task)
     if ctx.state_format >= DURABLE_FORMAT:
+        references.delete(ctx, task)
         mailbox.delete(ctx, task.id)
         txn.delete(Table.KEYS, keys.original_content(task.id))
     txn.delete(Table.TASKS, task.id)
@@ -168,7 +170,7 @@ def _purge_in_bulk(ctx: ApplyContext, ids: Iterator[bytes], excluded_flags: int)
     """
     get, unpack_fields = ctx.txn.get, t.PURGE_FIELDS.unpack_from
     has_mailboxes = ctx.state_format >= DURABLE_FORMAT and mailbox.exists_any(ctx.txn)
-    counts_results = ctx.state_format >= RETENTION_FORMAT
+    counts_results = lists_promises = ctx.state_format >= RETENTION_FORMAT
     excluded_flags |= _INDIVIDUAL_FLAGS
     purged_ids, headers, specs, skipped = [], [], [], None
     for id in ids:
@@ -178,7 +180,11 @@ def _purge_in_bulk(ctx: ApplyContext, ids: Iterator[bytes], excluded_flags: int)
         assert header is not None, f"finished task {id.hex()} is missing from the store"
         fields = unpack_fields(header)
         version, _state, flags, _reason, _priority, _queue, _type, history_count, _fence, _ended_ms = fields
-        if flags & excluded_flags or version != t.RECORD_VERSION:
+        if (
+            flags & excluded_flags
+            or version != t.RECORD_VERSION
+            or (lists_promises and id.startswith(PROMISE_ID_PREFIX))
+        ):
             skipped = t.unpack(id, header)
             break
         spec = get(_SPECS, id)

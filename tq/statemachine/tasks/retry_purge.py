@@ -83,7 +83,7 @@ def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool =
             due = ctx.time_ms + delay_ms
             enqueue(ctx, task, expires_in_ms, spec.deadline_ms, Event.RETRY, due, is_promise=spec.promise)
     # Reopen the promises of a durable task that were closed when it ended.
-    if task.flags & t.HAS_CHECKPOINT_OR_STEPS:
+    if task.flags & references.OWNER_FLAGS:
         for promise in references.take_closed_promises(ctx, task):
             retry_task(ctx, promise, 0)
     if not is_alone:

@@ -43,6 +43,7 @@ from tq.model.task_spec import (
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import RETENTION_FORMAT, Submit, SubmitGroups
+from tq.statemachine.durable import keyed_promises, references
 from tq.statemachine.limits import fairness, key_limits
 from tq.statemachine.queues.interning import name_limit_error
 from tq.statemachine.queues.queue_settings import QueueSettings
@@ -119,6 +120,7 @@ def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
     # within the cluster's limits, and no queue setting may affect the tasks.
     if (
         len(set(ids)) < len(ids)
+        or keyed_promises.has_prefix(ids)
         or txn.get_many(Table.TASKS, ids)
         or tombstones.contains_any(txn, ids)
         or (ctx.counts.value(keys.COUNT_GROUPS) and txn.get_many(Table.KEYS, list(map(keys.group, ids))))
@@ -736,6 +738,8 @@ def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None
         # Register that task as a dependent, so that this task and its result are kept until it has finished.
         task.flags |= t.HAS_CHILDREN
         txn.put(Table.KEYS, keys.dependent(spec.id, spec.kept_for), keys.KEPT_FOR)
+        references.add_kept_for(ctx, spec)
+    keyed_promises.add(ctx, task)
     extended = later_options(_without_dependencies(spec))
     if spec.fair_key is not None:
         fairness.enable(ctx, task.queue)

@@ -257,8 +257,7 @@ def to_final(
         ctx.counts.add(keys.COUNT_FINISHED, 1)
     save(ctx, task)
     ctx.events.add(_END_EVENTS[state], task.id, task.queue, task.type, task.fence, t.REASON_NAMES[reason])
-    # A task with step records may have promises and compensations.
-    if task.flags & t.HAS_CHECKPOINT_OR_STEPS:
+    if task.flags & references.OWNER_FLAGS:
         references.close_promises(ctx, task)
     if state is State.COMPLETED:
         release_inputs(ctx, task)

@@ -2,7 +2,8 @@
 
 The order depends only on the filter, not on the index, so a cursor is just a position in that order. A filter that
 matches only finished tasks is ordered by end time and then ID. Any other is ordered by ID, which follows submission
-time for the UUIDv7 IDs that clients generate.
+time for the UUIDv7 IDs that clients generate. Unless the filter has an ID prefix, promises with a key are merged in by
+their creation times (``durable/keyed_promises.py``).
 
 | Filter                                       | Rows scanned                               |
 |----------------------------------------------|--------------------------------------------|
@@ -36,10 +37,12 @@ from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
 from tq.model.cursors import BY_END, BY_ID, OLDEST_FIRST
 from tq.model.enums import FINAL_STATES, State
+from tq.model.task_spec import PROMISE_ID_PREFIX
 from tq.model.views import TaskView
 from tq.statemachine.attempts import feature_queues
 from tq.statemachine.attempts.session_state import read_worker_name
 from tq.statemachine.commands import Timer
+from tq.statemachine.durable.keyed_promises import IDS_END, UNLISTED_PREFIX, find_position, first_unlisted_id
 from tq.statemachine.limits import key_limits
 from tq.statemachine.table_scan import scan, scan_range
 from tq.statemachine.tasks import task as t
@@ -47,7 +50,7 @@ from tq.statemachine.views.filters import Filter, Matcher, SearchPosition
 from tq.statemachine.views.task_view import task_view, view_bytes
 from tq.store import keys
 from tq.store.tables import Table
-from tq.store.txn import ReadTxn
+from tq.store.txn import Pair, ReadTxn
 
 GATHERED_MAX: Final = 4_000  # The maximum number of IDs sorted for one page.
 COUNTS_MAX: Final = 2_000  # The maximum number of count rows summed for an estimate.
@@ -58,7 +61,7 @@ _CHUNK: Final = 256
 _INDEXED_STATES: Final = frozenset({State.SCHEDULED, State.PENDING, State.RUNNING})
 
 _Row = tuple[bytes, bytes, bytes]
-"""``(position, id, header)``"""
+"""``(position, id, header)``. The ID is empty if the row was read, but its task is listed at another position."""
 
 
 class _Page(NamedTuple):
@@ -105,6 +108,11 @@ class _Cursor:
             # Appending a zero byte gives the smallest key that follows ``key``.
             return max(start, key + b"\x00"), stop
         return start, key if stop is None else min(stop, key)
+
+    def scan(self, txn: ReadTxn, table: Table, prefix: bytes, start: bytes, stop: bytes | None) -> Iterator[Pair]:
+        """Iterate over the rows of ``remaining_range`` in the listing's direction."""
+        bounds = self.remaining_range(prefix, start, stop)
+        return scan_range(txn, table, *bounds, _CHUNK, is_reversed=not self.is_oldest_first)
 
 
 def list_tasks(
@@ -186,10 +194,10 @@ def _read_page(
     if matcher.is_empty:
         return _Page([])
     tasks: list[TaskView] = []
-    order = bytes((scan_cursor.order,))
+    order, skipped_count = bytes((scan_cursor.order,)), 0
     header_cost = 2 if scan_cursor.is_by_end_time else 1  # In end-time order, each header needs its own lookup.
     for scanned_count, (position, id, raw) in enumerate(_choose_scan(txn, task_filter, matcher, scan_cursor), 1):
-        if matcher.matches(id, raw):
+        if id and matcher.matches(id, raw):
             task = t.unpack(id, raw)
             # ``parts=0`` leaves out the large optional parts, such as the result and the attempt history.
             tasks.append(task_view(txn, task, parts=0, payload_bytes=payload_bytes))
@@ -198,7 +206,13 @@ def _read_page(
             return _Page(tasks, cursor, interrupted=matcher.interrupted)
         cursor = order + position
         # The work so far, measured in scanned task headers.
-        cost = scanned_count * header_cost + ROW_READ_COST * matcher.row_reads + VIEW_COST * len(tasks)
+        skipped_count += not id
+        cost = (
+            scanned_count * header_cost
+            + ROW_READ_COST * skipped_count
+            + ROW_READ_COST * matcher.row_reads
+            + VIEW_COST * len(tasks)
+        )
         if (
             len(tasks) >= limit
             or cost >= limits.LIST_HEADERS_MAX
@@ -246,13 +260,20 @@ def _choose_scan(txn: ReadTxn, task_filter: Filter, matcher: Matcher, scan_curso
         ids = _gather_ids(txn, task_filter, task_filter.states, matcher)
         if ids is not None:  # Otherwise there are too many candidates to sort, or their state has no index.
             return _scan_ids(txn, ids, scan_cursor)
-    return _scan_tasks(txn, task_filter.id_prefix or "", scan_cursor)
+    if task_filter.id_prefix is not None:
+        return _scan_id_prefix(txn, task_filter.id_prefix, scan_cursor)
+    return heapq.merge(
+        _scan_ordinary_tasks(txn, scan_cursor),
+        _scan_listed_promises(txn, scan_cursor),
+        _scan_unlisted_promises(txn, scan_cursor),
+        reverse=not scan_cursor.is_oldest_first,
+    )
 
 
 # ---- Scans ----
 
 
-def _scan_tasks(txn: ReadTxn, prefix: str, scan_cursor: _Cursor) -> Iterator[_Row]:
+def _scan_id_prefix(txn: ReadTxn, prefix: str, scan_cursor: _Cursor) -> Iterator[_Row]:
     """Yield ``(position, ID, header)`` for the tasks after the cursor whose hexadecimal IDs start with ``prefix``.
 
     This listing is ordered by ID, so a task's position is its ID.
@@ -260,14 +281,36 @@ def _scan_tasks(txn: ReadTxn, prefix: str, scan_cursor: _Cursor) -> Iterator[_Ro
     # An ID has 32 hexadecimal digits. Padding the prefix gives the lowest and the highest matching ID.
     start = bytes.fromhex(prefix.ljust(32, "0"))
     stop = keys.prefix_end(bytes.fromhex(prefix.ljust(32, "f")))
-    for id, raw in scan_range(
-        txn,
-        Table.TASKS,
-        *scan_cursor.remaining_range(b"", start, stop),
-        _CHUNK,
-        is_reversed=not scan_cursor.is_oldest_first,
-    ):
+    for id, raw in scan_cursor.scan(txn, Table.TASKS, b"", start, stop):
         yield id, id, raw
+
+
+def _scan_ordinary_tasks(txn: ReadTxn, scan_cursor: _Cursor) -> Iterator[_Row]:
+    """Yield the rows after the cursor, except those whose IDs have the prefix of promises with a key."""
+    ranges = [(b"\0", PROMISE_ID_PREFIX), (IDS_END, None)]
+    for start, stop in ranges if scan_cursor.is_oldest_first else reversed(ranges):
+        for id, raw in scan_cursor.scan(txn, Table.TASKS, b"", start, stop):
+            yield id, id, raw
+
+
+def _scan_listed_promises(txn: ReadTxn, scan_cursor: _Cursor) -> Iterator[_Row]:
+    prefix = keys.listed_promise()
+    for key, id in scan_cursor.scan(txn, Table.KEYS, prefix, prefix, keys.prefix_end(prefix)):
+        yield key[len(prefix) :], id, txn.get(Table.TASKS, id) or b""
+
+
+def _scan_unlisted_promises(txn: ReadTxn, scan_cursor: _Cursor) -> Iterator[_Row]:
+    """Yield the rows after the cursor for promises with a key that have no position row yet, as the oldest tasks."""
+    size = len(UNLISTED_PREFIX)
+    if scan_cursor.position.startswith(UNLISTED_PREFIX):
+        scan_cursor = attrs.evolve(scan_cursor, position=PROMISE_ID_PREFIX + scan_cursor.position[size:])
+    elif scan_cursor.position and scan_cursor.is_oldest_first:
+        return
+    else:
+        scan_cursor = attrs.evolve(scan_cursor, position=b"")
+    for id, raw in scan_cursor.scan(txn, Table.TASKS, b"", first_unlisted_id(txn), IDS_END):
+        position = UNLISTED_PREFIX + id[size:]
+        yield position, id if find_position(txn, id) == position else b"", raw
 
 
 def _scan_ended(txn: ReadTxn, task_filter: Filter, states: Iterable[State], scan_cursor: _Cursor) -> Iterator[_Row]:
@@ -278,8 +321,7 @@ def _scan_ended(txn: ReadTxn, task_filter: Filter, states: Iterable[State], scan
         prefix = bytes((state,))
         start = prefix if since is None else prefix + keys.pack_u64(since)
         stop = bytes((state + 1,)) if before is None else prefix + keys.pack_u64(before)
-        bounds = scan_cursor.remaining_range(prefix, start, stop)
-        ranges.append(scan_range(txn, Table.ENDED, *bounds, _CHUNK, is_reversed=not scan_cursor.is_oldest_first))
+        ranges.append(scan_cursor.scan(txn, Table.ENDED, prefix, start, stop))
     # Without the state byte, a key is a position: the end time (8 bytes) and the task ID.
     positions = [(key[1:] for key, _ in pages) for pages in ranges]
     merged = positions[0] if len(positions) == 1 else heapq.merge(*positions, reverse=not scan_cursor.is_oldest_first)
@@ -292,17 +334,19 @@ def _scan_ended(txn: ReadTxn, task_filter: Filter, states: Iterable[State], scan
 def _scan_ids(txn: ReadTxn, ids: set[bytes], scan_cursor: _Cursor) -> Iterator[_Row]:
     """Yield ``(position, ID, header)`` for those of ``ids`` that come after the cursor, in its order.
 
-    This listing is ordered by ID, so a task's position is its ID. A header is the task's packed state record.
+    A header is the task's packed state record.
     """
     start, stop = scan_cursor.remaining_range(b"", b"", None)
+    positions = [(find_position(txn, id), id) for id in ids]
     remaining = sorted(
-        [id for id in ids if id >= start and (stop is None or id < stop)], reverse=not scan_cursor.is_oldest_first
+        [(position, id) for position, id in positions if position >= start and (stop is None or position < stop)],
+        reverse=not scan_cursor.is_oldest_first,
     )
     for offset in range(0, len(remaining), _CHUNK):
         chunk = remaining[offset : offset + _CHUNK]
-        headers = txn.get_many(Table.TASKS, chunk)
-        for id in chunk:
-            yield id, id, headers[id]
+        headers = txn.get_many(Table.TASKS, [id for _position, id in chunk])
+        for position, id in chunk:
+            yield position, id, headers[id]
 
 
 # ---- Small sets of unfinished tasks ----

@@ -5,7 +5,7 @@ A finished item is referenced by:
 - its dependents and consumers, which need it to run, to be evaluated again after a retry, and to display the workflow;
 - its group, which needs its result;
 - the task named in its ``kept_for`` option, or in that of a group's first task;
-- a task whose step history refers to it (``durable/references.py``);
+- a task whose step history refers to it (``durable/references.py``), or did in an earlier run;
 - the parent that caused it to be skipped, because retrying that parent restores it.
 
 References are transitive. When an item expires, its referrers are searched, and it stays if any is unfinished or still
@@ -134,7 +134,10 @@ def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
     """
     txn = ctx.txn
     prefix = keys.dependent(item.id)
-    referrers = [key[len(prefix) :] for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISITS_MAX)]
+    # An earlier run does not retain a promise that ended without a value, so that a later run can use its key again.
+    ignored = keys.EARLIER_RUN if item.state in (State.EXPIRED, State.CANCELLED) else None
+    rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISITS_MAX)
+    referrers = [key[len(prefix) :] for key, value in rows if value != ignored]
     referrers += inputs.list_consumers(txn, item.id, VISITS_MAX)
     if item.member is not None:
         referrers.append(item.member.group)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.broker.rig import SESSION, BrokerRig, complete, connect_with_task, fail, release, task, task_id
+from tq import limits
 from tq.errors import SessionLost
-from tq.model.enums import Feature
+from tq.model.enums import Feature, Outcome
 from tq.model.task_spec import Retry
 from tq.protocol import messages as m
 from tq.store.tables import Table
@@ -116,3 +117,16 @@ def test_drain_request_survives_a_leader_change(rig):
     assert peer.heartbeat(session).drain
     assert not peer.heartbeat(other).drain
     assert session in peer.call(m.DrainWorker, name).sessions
+
+
+def test_report_with_many_restarts_is_spread_over_several_entries(rig):
+    peer = rig.connect()
+    peer.submit(task(1), task(2), task(3))
+    session = peer.register(types=("work", *Feature))
+    grants = peer.claim(session, 1, 3)
+    for n, grant in enumerate(grants, 1):
+        peer.call(m.Remember, session, [[task_id(n), grant[3], 0, bytes(limits.SLICE_BYTES_MAX // 2), None, False]])
+    items = [[task_id(n), grant[3], int(Outcome.CONTINUE), ["text/plain", b""]] for n, grant in enumerate(grants, 1)]
+    index = rig.broker.replica.applied_index
+    assert peer.report(session, *items[:2], [task_id(9), 5, *items[0][2:]], items[2]) == [0, 0, [2, None], 0]
+    assert rig.broker.replica.applied_index == index + 3
