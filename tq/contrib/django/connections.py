@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any, Final
 
-from django.db import close_old_connections, reset_queries
-from django.dispatch import Signal
+from django.db import close_old_connections, connections, reset_queries
 
+from tq.contrib.django.query_threads import QueryThreads
 from tq.util.event_loop import current_loop_library
 from tq.worker.context import Context
 from tq.worker.middleware import Middleware, Outcome
@@ -16,8 +16,10 @@ from tq.worker.middleware import Middleware, Outcome
 class Connections(Middleware):
     """Worker middleware that closes broken and expired Django database connections before and after each attempt.
 
-    Django does the same around each request. For asyncio tasks, the cleanup runs in the thread where Django runs their
-    queries. Trio tasks need none, because Django has no asynchronous queries on trio.
+    Django does the same around each request. A transaction that an attempt leaves open is rolled back.
+
+    Each running asyncio task gets its own thread and connection for its queries. Trio tasks need neither, because
+    Django has no asynchronous queries on trio.
 
     Example:
         ```python
@@ -26,35 +28,51 @@ class Connections(Middleware):
     """
 
     def before(self, ctx: Context) -> None:
-        reset_queries()
-        close_old_connections()
+        _prepare()
 
     def after(self, ctx: Context, outcome: Outcome) -> None:
         close_old_connections()
 
     def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
-        """Run a synchronous task unchanged. The ``before`` and ``after`` hooks do the cleanup for it."""
-        return call_next()
+        """Run a synchronous task, and roll back any transaction that it leaves open."""
+        enclosing = _find_open_transactions()  # A test broker can run the task inside the test's transaction.
+        try:
+            return call_next()
+        finally:
+            _discard_open_transactions(enclosing)
 
     async def around_async(self, ctx: Context, call_next: Callable[[], Awaitable[Any]]) -> Any:
-        """Clean up Django's database connections before and after an async task.
-
-        The cleanup is sent as a Django signal, because ``asend`` runs it in the thread that owns the connections. That
-        requires asyncio, so it is skipped on trio.
-        """
+        """Run an asyncio task with its own thread for queries, whose connections are cleaned up before and after."""
         if current_loop_library() == "trio":
             return await call_next()
-        await _cleanup_signal.asend(type(self))
-        try:
+        async with _QUERY_THREADS.reserve():
             return await call_next()
-        finally:
-            await _cleanup_signal.asend(type(self))
 
 
-def _clean_up_connections(**_: Any) -> None:
+def _prepare() -> None:
     reset_queries()
     close_old_connections()
 
 
-_cleanup_signal = Signal()  # Django runs receivers in the thread that runs a coroutine's queries.
-_cleanup_signal.connect(_clean_up_connections)
+def _clean_up() -> None:
+    _discard_open_transactions()
+    close_old_connections()
+
+
+def _find_open_transactions() -> list[Any]:
+    """Return this thread's connections that are inside an ``atomic`` block."""
+    return [connection for connection in connections.all(initialized_only=True) if connection.in_atomic_block]
+
+
+def _discard_open_transactions(kept: Collection[Any] = ()) -> None:
+    """Close and forget this thread's connections that are inside an ``atomic`` block, except those in ``kept``.
+
+    Closing is not enough, because Django rejects every query on such a connection until its block exits.
+    """
+    for connection in _find_open_transactions():
+        if connection not in kept:
+            del connections[connection.alias]
+            connection.close()
+
+
+_QUERY_THREADS: Final = QueryThreads(_prepare, _clean_up)

@@ -1,0 +1,104 @@
+"""The ``Connections`` middleware keeps one task's threads, connections and transactions from another."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.db import connections, transaction
+
+from tests.unit.contrib.django_site import FILES
+from tests.unit.worker.jobs import create_context
+from tq.contrib.django import Connections
+from tq.worker.middleware import apply_middleware
+
+
+@pytest.fixture(autouse=True)
+def remove_databases() -> Iterator[None]:
+    yield
+    connections.close_all()
+    for file in FILES:
+        file.unlink(missing_ok=True)
+
+
+async def attempt(function):
+    return await Connections().around_async(create_context(1), function)
+
+
+def query():
+    with connections["default"].cursor() as cursor:
+        cursor.execute("SELECT 1")
+        return cursor.fetchone()[0]
+
+
+def test_cleanup_of_one_task_does_not_close_the_cursor_of_another():
+    async def export():
+        cursor = await sync_to_async(lambda: connections["default"].cursor())()
+        await sync_to_async(cursor.execute)("SELECT 7")
+        assert await asyncio.create_task(attempt(sync_to_async(query))) == 1
+        return await sync_to_async(lambda: cursor.fetchone())()
+
+    assert asyncio.run(attempt(export)) == (7,)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_slow_query_does_not_stall_other_tasks(is_cancelled):
+    started, release = threading.Event(), threading.Event()
+
+    def slow_query():
+        started.set()
+        release.wait(60)
+
+    async def main():
+        slow = asyncio.create_task(attempt(sync_to_async(slow_query)))
+        await asyncio.to_thread(started.wait, 60)
+        while is_cancelled and not slow.done():
+            slow.cancel()
+            await asyncio.sleep(0)
+        try:
+            return await asyncio.wait_for(attempt(sync_to_async(query)), 30)
+        finally:
+            release.set()
+            await asyncio.wait([slow])
+
+    assert asyncio.run(main()) == 1
+
+
+def test_consecutive_tasks_reuse_a_thread_but_leftover_coroutines_do_not():
+    find_thread = sync_to_async(threading.current_thread)
+
+    async def main():
+        resume, leftovers = asyncio.Event(), []
+
+        async def leftover():
+            await resume.wait()
+            return await find_thread()
+
+        async def first():
+            leftovers.append(asyncio.create_task(leftover()))
+            return await find_thread()
+
+        thread = await attempt(first)
+        assert await attempt(find_thread) is thread
+        resume.set()
+        assert await leftovers[0] is not thread
+
+    asyncio.run(main())
+
+
+def leave_transaction_open():
+    transaction.atomic().__enter__()
+
+
+def test_open_transaction_of_an_asyncio_task_does_not_break_the_next():
+    asyncio.run(attempt(sync_to_async(leave_transaction_open)))
+    assert asyncio.run(attempt(sync_to_async(query))) == 1
+
+
+def test_open_transaction_of_a_def_task_does_not_break_the_next():
+    run = apply_middleware(lambda function, _ctx: function(), [Connections()], is_async=False)
+    run(leave_transaction_open, create_context(1))
+    assert run(query, create_context(2)) == 1

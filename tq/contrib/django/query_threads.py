@@ -1,0 +1,81 @@
+"""Gives each asyncio attempt its own thread for Django's queries.
+
+Django runs a coroutine's queries through ``sync_to_async``, and a connection belongs to its thread. By default, all
+coroutines of a process share one such thread. One task's slow query would then stall the others, and one task's cleanup
+would close the connection under another.
+
+An attempt borrows a thread at its first ``sync_to_async`` call, so a task that makes none costs no thread. Threads are
+reused, which keeps persistent connections (``CONN_MAX_AGE``) open. A thread returns to the pool only after all work of
+its attempt has finished, even if that attempt was cancelled during a query.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from typing import Any, ParamSpec, TypeVar
+
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class QueryThreads:
+    """A pool of threads. Each runs ``prepare`` before an attempt's first call, and ``clean_up`` after its last."""
+
+    def __init__(self, prepare: Callable[[], None], clean_up: Callable[[], None]) -> None:
+        self._prepare = prepare
+        self._clean_up = clean_up
+        self._idle: list[ThreadPoolExecutor] = []  # A stack, so that few connections stay in use under a light load.
+
+    @asynccontextmanager
+    async def reserve(self) -> AsyncIterator[None]:
+        """Run the block's ``sync_to_async`` calls in a thread that no other block is using."""
+        borrower = _Borrower(self._take, self._prepare)
+        # `ThreadSensitiveContext(executor=...)` does this too, but only in newer versions of asgiref than Django needs.
+        context: Any = ThreadSensitiveContext()  # type: ignore[no-untyped-call]
+        executors: Any = SyncToAsync.context_to_thread_executor
+        executors[context] = borrower
+        token = SyncToAsync.thread_sensitive_context.set(context)
+        try:
+            yield
+        finally:
+            del executors[context]  # asgiref gives a new thread to any coroutine that outlives the attempt.
+            SyncToAsync.thread_sensitive_context.reset(token)
+            if borrower.thread is not None:
+                await asyncio.shield(asyncio.wrap_future(borrower.thread.submit(self._give_back, borrower.thread)))
+
+    def _take(self) -> ThreadPoolExecutor:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return ThreadPoolExecutor(1, thread_name_prefix="tq-django")
+
+    def _give_back(self, thread: ThreadPoolExecutor) -> None:
+        """Clean up in ``thread``, and return it to the pool. If the cleanup fails, the thread is discarded."""
+        self._clean_up()
+        self._idle.append(thread)
+
+
+class _Borrower(Executor):
+    """The executor of one attempt, which takes a thread when it receives its first call."""
+
+    def __init__(self, take: Callable[[], ThreadPoolExecutor], prepare: Callable[[], None]) -> None:
+        self.thread: ThreadPoolExecutor | None = None
+        self._take = take
+        self._prepare = prepare
+        self._is_prepared = False
+
+    def submit(self, function: Callable[P, T], /, *arguments: P.args, **keywords: P.kwargs) -> Future[T]:
+        def run() -> T:
+            if not self._is_prepared:
+                self._prepare()
+                self._is_prepared = True
+            return function(*arguments, **keywords)
+
+        if self.thread is None:
+            self.thread = self._take()
+        return self.thread.submit(run)
