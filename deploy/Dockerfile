@@ -1,7 +1,7 @@
 # Build from the root of the repository: docker build -f deploy/Dockerfile -t tq .
 # To record the commit in the image, add --build-arg TQ_REVISION=$(git rev-parse HEAD)
 # The image runs a broker by default. For a worker image, start with FROM tq and COPY your code.
-# Also add HEALTHCHECK NONE, because workers do not serve the health endpoint.
+# Also replace the HEALTHCHECK: use the port of the worker's --metrics option, or HEALTHCHECK NONE without that option.
 
 ARG BASE=docker.io/library/python:3.13-slim
 

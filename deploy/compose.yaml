@@ -64,7 +64,11 @@ services:
   worker:
     <<: *tq
     command: [worker, tq.samples, --metrics, "0.0.0.0:9191"]
-    healthcheck: {disable: true} # the image's health check works only for brokers
+    healthcheck: # replaces the image's health check, which uses the broker's port
+      test: [CMD, python3, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:9191/health/ready')"]
+      interval: 10s
+      timeout: 5s
+      start_period: 60s
     stop_grace_period: 40s
     environment:
       TQ_BROKERS: broker1:7379,broker2:7379,broker3:7379

@@ -77,6 +77,7 @@ SESSION_TASKS_MAX: Final = 1_000  # Tasks that one session holds concurrently.
 SESSION_TYPES_MAX: Final = 1_000
 SESSION_QUEUES_MAX: Final = 100
 DRAIN_MS_DEFAULT: Final = 25 * SECOND_MS  # Kubernetes kills a pod after 30 s.
+WORKER_BLOCKED_MS_DEFAULT: Final = 60 * SECOND_MS  # A worker restarts when an event loop is blocked for this long.
 WORKER_CONCURRENCY_DEFAULT: Final = 4
 WORKER_PREFETCH_DEFAULT: Final = 250  # Tasks claimed beyond the running ones, while tasks are short.
 

@@ -468,6 +468,12 @@ def usable_cpu_count() -> int:
         return os.cpu_count() or 1
 
 
+def reload_time_zone() -> None:
+    """Apply the ``TZ`` environment variable to this process. Windows cannot do that."""
+    if sys.platform != "win32":
+        time.tzset()
+
+
 def has_realtime_priority() -> bool:
     """Return whether this process runs under a real-time scheduling policy of Linux."""
     if sys.platform == "linux":

@@ -23,6 +23,19 @@ spec:
           args: [worker, "shop.tasks:app", --metrics, "0.0.0.0:9191"]
           ports:
             - {name: metrics, containerPort: 9191}
+          startupProbe: # allows 10 minutes for importing the app and creating its resources
+            httpGet: {path: /health/live, port: metrics}
+            periodSeconds: 5
+            failureThreshold: 120
+          livenessProbe: # waits longer than --max-blocked (60 s), after which the worker restarts itself more gently
+            httpGet: {path: /health/live, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 9
+          readinessProbe: # a rolling update waits until the new workers can take tasks
+            httpGet: {path: /health/ready, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 5
           env:
             - {name: TQ_BROKERS, value: "tq-0.tq:7379,tq-1.tq:7379,tq-2.tq:7379"}
             - {name: TQ_CA_FILE, value: /run/secrets/tq/ca.pem}

@@ -125,6 +125,21 @@ groups:
           summary: "Worker {{ $labels.instance }} is not connected to a broker"
           description: The worker's log has the reason. Check its broker addresses, its API key and the network.
 
+      - alert: TqWorkerBlocked # looks back, because the worker restarts itself after --max-blocked
+        expr: max_over_time(tq_worker_loop_blocked_seconds[10m]) > 30
+        labels: {severity: warning}
+        annotations:
+          summary: "A task blocked the {{ $labels.loop }} event loop of worker {{ $labels.instance }}"
+          description: The worker's log has the task and the line. Move the blocking call to a `def` task or a thread.
+
+      - alert: TqWorkerNotReady
+        expr: tq_worker_ready == 0 and tq_worker_connected == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Worker {{ $labels.instance }} is connected but cannot take tasks"
+          description: The response of /health/ready on the worker's metrics port has the reason.
+
       - alert: TqWorkerStuck
         expr: tq_worker_slots_stuck > 0
         for: 10m

@@ -135,7 +135,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "system": {"time.monotonic", "time.monotonic_ns", "time.thread_time", "time.time_ns", "random.SystemRandom", "os"},
     "portability": {
         "builtins.open", "ctypes", "fcntl", "mmap", "os", "psutil", "resource", "select", "signal", "socket", "stat", "sys", "tempfile",
-        "time.CLOCK_MONOTONIC", "time.clock_gettime_ns", "time.monotonic_ns",
+        "time.CLOCK_MONOTONIC", "time.clock_gettime_ns", "time.monotonic_ns", "time.tzset",
     },
     "runtime": {"asyncio", "concurrent.futures", "contextvars", "ctypes", "dis", "gc", "importlib", "logging.__file__", "opcode", "sys", "threading", "trio", "warnings", "weakref"},
     "revision": {"pathlib", "subprocess", "threading"},
@@ -152,7 +152,8 @@ ALLOWED_IO: dict[str, set[str]] = {
     "util.user_files": {"builtins.open", "os"},
     "observability.log_setup": {"contextvars", "io", "logging", "os", "structlog", "sys", "threading", "warnings"},
     "observability.metrics": {"prometheus_client"},
-    "worker.metrics": {"pathlib", "prometheus_client", "shutil", "socketserver", "tempfile"},
+    "worker.metrics": {"http.HTTPStatus", "pathlib", "prometheus_client", "shutil", "socketserver", "tempfile"},
+    "worker.process_state": {"logging", "tempfile"},  # a child process restores their settings
     "observability.log_format": {"logging", "structlog", "sys", "traceback"},
     "observability.log_bridge": {"inspect", "io", "logging", "signal", "structlog", "sys", "threading", "traceback", "weakref"},
     "model.cbor": {"cbor2"},

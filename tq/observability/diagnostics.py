@@ -21,6 +21,7 @@ from tq.util.time_format import format_rough_duration
 CODES: Final = (
     "not_formed", "no_majority", "no_leader", "node_down", "refused", "cut_off", "disk", "snapshot", "clock", "slow_disk", "joining", "warning",
     "time_zones", "versions", "no_worker", "behind", "queue_full", "paused", "dead", "stuck", "removed", "slow_copy", "even", "peers", "waiting", "diverged",
+    "blocked",
 )  # fmt: skip
 """The problem codes in the metric. ``failing`` is absent, because a broker does not group failures on every scrape."""
 BACKLOG_AGE_MAX_S: Final = 300.0
@@ -337,8 +338,17 @@ def _find_unserved_types(queue: Queue, workers: Sequence[Worker]) -> list[str]:
 
 
 def _check_workers(workers: Sequence[Worker]) -> Iterator[Problem]:
-    """Yield a problem for each worker that has tasks that it could not stop."""
+    """Yield a problem for each worker whose event loop is blocked, or that has tasks that it could not stop."""
     for worker in workers:
+        blocked_ms = worker.stats.get("blocked_ms")
+        if isinstance(blocked_ms, int) and blocked_ms > 0:
+            loop = "asyncio" if worker.stats.get("blocked_loop") == "asyncio" else "trio"
+            text = (
+                f"Worker {worker.name} cannot run tasks, because its {loop} event loop has been blocked for "
+                f"{format_rough_duration(blocked_ms / 1000)}"
+            )
+            advice = "find the blocking call in the worker's log, and move it to a `def` task or a thread"
+            yield Problem("blocked", "now", text, worker.name, None, advice, "tq workers")
         stuck = worker.stats.get("stuck")
         if stuck:
             text = (

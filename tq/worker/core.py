@@ -10,6 +10,8 @@ Claims:
   the worker missed.
 - While tasks are short, a claim asks for extra tasks to prefetch. A claim that was filled completely suggests that more
   tasks are ready, so the next one neither waits for a free slot nor waits at the broker.
+- While heartbeats cannot reach a broker, any new lease would expire and count as a crash of its task. The worker
+  therefore makes no new claim, recalls the waiting one, and releases the grants that still arrive.
 
 Outcomes:
 - Outcomes are sent in batches, ahead of the claim, so that one log entry contains both. While tasks are prefetched,
@@ -129,6 +131,7 @@ class WorkerSettings:
     crons: Sequence[tuple[str, dict[str, Any]]] = ()  # The name and definition of each of the app's schedules.
     prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
     has_registered_before: bool = False  # Before the worker restarted itself.
+    blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT  # Restart after an event loop is blocked this long. 0 never.
 
 
 @attrs.define
@@ -140,7 +143,7 @@ class PendingClaim:
     slots: int  # How many of the ``max_n`` tasks can start immediately.
     rid: int | None = None
     sent_ms: int = 0
-    is_recalled: bool = False  # The broker was asked to respond now, because the worker wants to move.
+    is_recalled: bool = False  # The broker was asked to respond now.
 
     @property
     def is_prefetching(self) -> bool:
@@ -162,9 +165,11 @@ class WorkerCore:
         self.failure: TqError | None = None  # The error that stopped the worker.
         self.leader_hint: str | None = None  # The leader's address, as reported by another broker.
         self.is_moving = False  # Whether the worker is leaving the current connection in order to move to the leader.
+        self.can_renew_leases = True  # False from `on_heartbeats_unavailable` until the next heartbeat reply.
+        self.is_claiming_paused = False  # Set by a worker that is waiting for its tasks in order to restart.
         self.success_count = 0  # Successful replies. The driver resets its backoff when this grows.
         self.log_events: list[tuple[str, dict[str, Any]]] = []  # (event, fields) for the driver to log.
-        self._settings = settings
+        self.settings = settings
         self._handlers = handlers
         self._clock = clock
         self._random = random
@@ -250,7 +255,7 @@ class WorkerCore:
 
         A worker can restart itself. ``has_registered_before`` means that it was accepted before such a restart.
         """
-        return self._settings.has_registered_before or self.statistics.sessions > 0
+        return self.settings.has_registered_before or self.statistics.sessions > 0
 
     @property
     def should_reconnect(self) -> bool:
@@ -401,7 +406,7 @@ class WorkerCore:
         if self._register_rid is not None or self.state is not WorkerState.RUNNING:
             return
         self._register_rid = self._next_rid()
-        settings = self._settings
+        settings = self.settings
         # The worker lists its optional features as if they were task types. An old broker then treats each as a type
         # that no task has.
         types = [*self._handlers.types, *Feature][: limits.SESSION_TYPES_MAX]
@@ -425,8 +430,10 @@ class WorkerCore:
         if claim is None:
             if now_ms < self._claim_after_ms or self._reports.rejected_bytes > REJECTED_BYTES_MAX:
                 return
+            if not self._may_claim:
+                return
             lease_capacity = limits.SESSION_TASKS_MAX - len(self.attempts.leased)
-            free_slots = min(self._settings.concurrency - len(self.attempts.running), lease_capacity)
+            free_slots = min(self.settings.concurrency - len(self.attempts.running), lease_capacity)
             prefetch_count = 0
             # Without a free slot, prefetch only if the last claim was filled, which suggests that more tasks are ready.
             if self.attempts.supports_prefetch and (free_slots > 0 or self._was_claim_full):
@@ -458,10 +465,15 @@ class WorkerCore:
             m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots, self._asks_for_waits)
         )
 
+    @property
+    def _may_claim(self) -> bool:
+        return self.can_renew_leases and not self.is_claiming_paused
+
     def _recall_claim_ms(self) -> int | None:
-        """Return when to recall the claim in flight so that the worker can move, or None if that is not needed."""
+        """Return when to recall the claim in flight, for a move or a pause in claiming. None means never."""
         claim = self._claim
-        if not self._wants_to_move or claim is None or claim.rid is None or claim.is_recalled:
+        is_unwanted = self._wants_to_move or not self._may_claim
+        if not is_unwanted or claim is None or claim.rid is None or claim.is_recalled:
             return None
         return claim.sent_ms + CLAIM_RECALL_MS if self.state is WorkerState.RUNNING else None
 
@@ -558,8 +570,8 @@ class WorkerCore:
         """Handle the broker's reply to a request for tasks (a claim), and start the tasks that it has leased (the
         grants).
 
-        The tasks are returned to the broker instead if the worker is no longer waiting for this claim, or if it is
-        shutting down.
+        The tasks are returned to the broker instead if the worker is no longer waiting for this claim, is shutting
+        down, or may not claim tasks now.
         """
         # A successful reply resets the backoff between connections.
         self.success_count += 1
@@ -579,7 +591,7 @@ class WorkerCore:
         self._empty_claims = 0
         # Later reads of these tasks' step histories must return data at least as recent as this log index.
         self.side_channel.grant_index = reply.index
-        if self.state is not WorkerState.RUNNING:
+        if self.state is not WorkerState.RUNNING or not self._may_claim:
             self.attempts.release_grants(grants)
             return
         self.attempts.accept_grants(grants)
@@ -622,10 +634,15 @@ class WorkerCore:
                 _id, fence, _kind, _body = item
                 forget_lease(fence)
 
+    def on_heartbeats_unavailable(self) -> None:
+        """Claim no tasks until a heartbeat has been answered."""
+        self.can_renew_leases = False
+
     def on_heartbeat_reply(self, session: bytes, reply: m.HeartbeatReply) -> None:
         """Apply the lost leases, cancellations and drain request that a heartbeat reply contains."""
         if session != self.session:
             return
+        self.can_renew_leases = True
         if reply.lost:
             self.attempts.on_leases_lost(reply.lost)
             self._drop_lost_outcomes({fence for _id, fence in reply.lost}.__contains__)
@@ -644,8 +661,13 @@ class WorkerCore:
         # Suspend waiting durable tasks immediately, so that they do not delay the shutdown.
         self.side_channel.suspend_after_ms = 0
         self.attempts.release_prefetched(now_ms)
-        self._drain_until_ms = now_ms + self._settings.drain_ms
-        self._log_event("worker draining", {"running": len(self.attempts.running), "drain_ms": self._settings.drain_ms})
+        self._drain_until_ms = now_ms + self.settings.drain_ms
+        self._log_event("worker draining", {"running": len(self.attempts.running), "drain_ms": self.settings.drain_ms})
+
+    def end_drain(self) -> None:
+        """Let the time for a graceful shutdown run out now, if one is in progress."""
+        if self.state is WorkerState.DRAINING:
+            self._drain_until_ms = self._clock.monotonic_ms()
 
     def _continue_drain(self, now_ms: int) -> None:
         """Advance a graceful shutdown: close the session once all outcomes are acknowledged, or when the time is up."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Mapping
+from contextvars import copy_context
 from typing import Any, Final
 
 import trio
@@ -68,7 +69,7 @@ class WorkerDriver:
         credentials.
         """
         self.executors: Mapping[str, Executor] = {}
-        self.on_session: Callable[[], None] = lambda: None  # Called when a session has been opened.
+        self.on_session: Callable[[], None] = lambda: None  # Called when the session needs a heartbeat immediately.
         self._core = core
         self._access = access
         # Chooses the next broker. `access.pin` remembers the first cluster reached, so that the worker stays with it.
@@ -84,6 +85,7 @@ class WorkerDriver:
         self._connection_scope = trio.CancelScope()  # Cancelling it closes the current connection.
         self._sleep_scope = trio.CancelScope()  # Its deadline is the core's next timer.
         self._is_woken = False  # Whether another tick has been requested.
+        self._variables = copy_context()  # The worker's own context variables, which no handler has changed.
         self._is_starting = False  # Whether `_start_attempts` is running, which guards against recursion.
         self._sleeping_task: trio.lowlevel.Task | None = None  # The task of `run`, while it sleeps.
         self._wake_ms = math.inf  # The monotonic time of the core's next timer.
@@ -94,21 +96,24 @@ class WorkerDriver:
     def on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
         """Pass the outcome of a finished task function to the worker's state machine. The executors call this."""
         self._core.on_finished(attempt, outcome)
-        if self._core.attempts.to_start:
-            # A slot is free now. Start a task that was claimed in advance, without waiting for the main loop.
-            self._start_attempts()
+        if self._core.attempts.to_start and not self._is_starting:
+            # A slot is free now. Start a task that was claimed in advance, without waiting for the main loop. The
+            # caller may have the finished handler's context variables, which the next attempt must not inherit.
+            self._variables.run(self._start_attempts)
+        self.wake()
+
+    def on_heartbeats_unavailable(self) -> None:
+        """Stop claiming tasks until a heartbeat has been answered."""
+        self._core.on_heartbeats_unavailable()
         self.wake()
 
     def _start_attempts(self) -> None:
         """Hand the attempts that are ready to their executors.
 
-        An attempt that fails to start finishes inside ``start``, which calls this method again. The nested call sees
-        ``_is_starting`` and returns immediately, to avoid deep recursion. The outer loop then starts any attempt that
-        has become ready in the meantime.
+        An attempt that fails to start finishes inside ``start``. To avoid deep recursion, ``on_finished`` then sees
+        ``_is_starting`` and leaves the next attempt to the loop below.
         """
         attempts = self._core.attempts
-        if self._is_starting:
-            return
         self._is_starting = True
         while attempts.to_start:
             batch, attempts.to_start = attempts.to_start, []
@@ -324,6 +329,8 @@ class WorkerDriver:
         self._log.info("connected", broker=connection.address, node=hello.node, server=hello.server)
         self._connection = connection
         core.on_connected(hello)
+        if core.session is not None and not core.can_renew_leases:
+            self.on_session()  # A broker is reachable again, so claims need not wait for the heartbeats' backoff.
         reason = "the worker closed the connection"
         try:
             async with trio.open_nursery() as nursery:

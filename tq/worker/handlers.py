@@ -15,6 +15,7 @@ import attrs
 from tq import limits
 from tq.errors import ConfigError
 from tq.protocol.outcomes import CONTENT_TYPE_RULE, is_valid_content_type
+from tq.worker.process_state.green_threads import reject_green_patches
 from tq.worker.resource_marker import requested_resources
 
 Executor = Literal["thread", "process", "async", "asyncio"]
@@ -213,7 +214,8 @@ def load(target: str) -> LoadedApp:
     ``worker_middleware`` and ``resources`` are returned too.
 
     Raises:
-        ConfigError: The module or name does not exist, or has no handlers. The module's own exceptions propagate.
+        ConfigError: The module or name does not exist, has no handlers, or applies the patches of gevent or eventlet.
+            The module's own exceptions propagate.
     """
     name, _, attribute = target.partition(":")
     if name.endswith(".py") or "/" in name or name.startswith("."):
@@ -232,6 +234,7 @@ def load(target: str) -> LoadedApp:
         if error.name is None or not (name == error.name or name.startswith(error.name + ".")):
             raise  # The module exists, but one of its imports is missing.
         raise ConfigError(f"cannot find module {name!r} in {directory} or on the Python path") from error
+    reject_green_patches()
     candidates = (attribute,) if attribute else DEFAULT_APP_NAMES
     for candidate in candidates:
         value = getattr(module, candidate, None)

@@ -29,6 +29,7 @@ from tq.worker.lifecycle import reload
 from tq.worker.lifecycle.import_errors import load_or_explain
 from tq.worker.lifecycle.signals import ExitTimer, run_before_exit
 from tq.worker.log import configure_logging, get_log, pinned_logger, warn_missing_capability
+from tq.worker.process_state.green_threads import blame_green_patches
 from tq.worker.process_state.usage import child_pids, versions
 from tq.worker.worker import CLOSE_TIMEOUT_S, RESTART, STOP_TIMEOUT_S, Worker
 
@@ -52,6 +53,7 @@ class WorkerOptions:
         access: Keyword arguments of ``ConnectionOptions``, which override the app's.
         prefetch_max: The maximum number of prefetched tasks.
         metrics_address: The ``HOST:PORT`` on which to serve Prometheus metrics, or None.
+        blocked_ms_max: Restart when an event loop has been blocked for this long. 0 disables that.
     """
 
     module: str
@@ -69,6 +71,7 @@ class WorkerOptions:
     access: Mapping[str, Any] = attrs.field(factory=dict, repr=False)
     prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
     metrics_address: str | None = None
+    blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT
 
 
 def main(options: WorkerOptions) -> int:
@@ -172,6 +175,7 @@ def run_once(
         app_queues=tuple(app_queues),
         crons=loaded.app.cron_plans() if hasattr(loaded.app, "cron_plans") else (),
         prefetch_max=options.prefetch_max,
+        blocked_ms_max=options.blocked_ms_max,
         # A worker that restarts itself sets this variable if the brokers had already accepted it.
         has_registered_before=os.environ.pop(reload.HAS_REGISTERED_VARIABLE, "") != "",
     )
@@ -189,7 +193,7 @@ def run_once(
     # The objects loaded so far live as long as the process, so the garbage collector can skip them.
     _freeze_garbage()
     # Trio normally runs ready tasks in random order, but durable tasks need the same order when they are replayed.
-    with fifo_scheduling():
+    with fifo_scheduling(), blame_green_patches():
         return trio.run(worker.serve)
 
 
@@ -231,10 +235,12 @@ def resolve_connection_options(options: WorkerOptions, loaded: LoadedApp) -> Con
 
 
 def _freeze_garbage() -> None:
-    """Exclude existing objects from garbage collection, because they live as long as the process."""
+    """Exclude existing objects from garbage collection, because they live as long as the process.
+
+    The collector's thresholds stay as they are. Higher ones would let the cyclic garbage of many tasks pile up.
+    """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(10_000, 20, 100)  # Collect far less often than by default, to spend less time per task.
 
 
 def generate_name(random_hex: str) -> str:

@@ -41,15 +41,17 @@ from tq.worker.executors.processes import ForkServer, ProcessExecutor
 from tq.worker.executors.recycling import NO_RECYCLING, RecyclingBudget, RecyclingLimits
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.handlers import LoadedApp
+from tq.worker.lifecycle.health import WorkerHealth
 from tq.worker.lifecycle.reload import HAS_REGISTERED_VARIABLE, FileWatcher
 from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals, run_before_exit
 from tq.worker.lifecycle.stacks import format_stacks
 from tq.worker.lifecycle.stuck_slots import StuckSlotDetector
-from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop
+from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop, describe_blocker
 from tq.worker.log import get_log
 from tq.worker.middleware import create_failure_notifier, prepare_handlers, validate_middleware
 from tq.worker.process_state import exits, forks, telemetry
 from tq.worker.process_state.restore import WorkerProcessState
+from tq.worker.process_state.thread_contexts import isolate_new_threads
 from tq.worker.process_state.usage import UsageReporter, rss_bytes
 from tq.worker.session.heartbeats import HeartbeatThread, SessionSnapshot, send_final_messages
 from tq.worker.session.registration import validate_settings
@@ -115,7 +117,14 @@ class Worker:
         self._is_signalled = False
         self._client_name = f"tq-worker/{self._settings.name}"
         self._call_soon = _CallSoon()
-        self._watchdog = Watchdog(self._clock, self._run_periodic_checks, self._wake_heartbeats, self._force_exit)
+        self._watchdog = Watchdog(
+            self._clock,
+            self._run_periodic_checks,
+            self._wake_heartbeats,
+            self._force_exit,
+            settings.blocked_ms_max,
+            self._restart_blocked,
+        )
         # The next six attributes are set while the worker starts. ``_core`` is the state machine that decides what the
         # worker does, and ``_driver`` performs its I/O.
         self._core: WorkerCore | None = None
@@ -155,7 +164,7 @@ class Worker:
         self._watchdog.start()
         # While the worker runs, handle shutdown signals, keep handlers from exiting the process through ``os``, and
         # make a step that is called outside any task raise an error.
-        with self._signals, exits.guard_exit_calls(), running_as_worker():
+        with self._signals, exits.guard_exit_calls(), running_as_worker(), isolate_new_threads():
             async with AsyncExitStack() as stack:
                 stack.callback(telemetry.flush)
                 stack.callback(self._watchdog.stop)
@@ -278,6 +287,11 @@ class Worker:
         stacks = format_stacks(loop.thread_id for loop in self._watchdog.loops)
         run_before_exit(lambda: self._log.error("worker restarting immediately", reason=reason, exception=stacks))
         self._exit_without_loop(culprit_id, build_failure("WorkerRestarted", f"the worker restarted: {reason}", stacks))
+
+    def _restart_blocked(self, loop: WatchedLoop) -> None:
+        """Restart the worker, because an event loop has been blocked for longer than ``--max-blocked``."""
+        reason = f"{loop.describe_blocking()}, which is the limit set by --max-blocked"
+        self.restart_now(reason, culprit_id=describe_blocker(loop.thread_id).get("id"))
 
     def _force_exit(self) -> None:
         """Exit because the event loop is still blocked when the time for a graceful shutdown is up."""
@@ -419,8 +433,10 @@ class Worker:
         handlers = prepare_handlers(self._loaded.handlers, self._loaded.middleware, resource_values, child=False)
         core = self._core = WorkerCore(self._settings, handlers, clock, random)
         core.attempts.on_failure = create_failure_notifier(self._loaded.middleware)
+        core.on_heartbeats_unavailable()  # The heartbeats have their own connection, which the broker may reject.
+        self._watchdog.is_serving = True
         if self._metrics is not None:
-            self._metrics.start(core, self._settings.concurrency)
+            self._metrics.start(WorkerHealth(core, self._watchdog), handlers.types, self._loaded.app)
         driver = self._driver = WorkerDriver(core, self._access, self._client_name, clock, random)
         # The side channel carries requests from running handlers, such as checkpoints, and must wake the driver from
         # any thread.
@@ -492,7 +508,15 @@ class Worker:
             lambda: _snapshot_session(core),
             lambda session_id, reply: call_soon(lambda: self._on_heartbeat_reply(session_id, reply)),
             # Builds the statistics in each heartbeat, including the resource usage of child processes.
-            UsageReporter(core, settings.concurrency, lambda: processes.pids, lambda: self._is_signalled, self._clock),
+            UsageReporter(
+                core,
+                settings.concurrency,
+                lambda: processes.pids,
+                lambda: self._is_signalled,
+                self._clock,
+                lambda: self._watchdog.unhealthy_loop,
+            ),
+            lambda: call_soon(driver.on_heartbeats_unavailable),
         )
         # Wake the heartbeat thread whenever a new session has been opened.
         driver.on_session = heartbeats.wake

@@ -188,6 +188,11 @@ tests:
       - {series: 'tq_worker_connected{job="tq-workers", instance="failover"}', values: "1x50 0x2 1x8"}
       - {series: 'tq_worker_slots_stuck{job="tq-workers", instance="hung"}', values: "1x60"}
       - {series: 'tq_worker_slots_stuck{job="tq-workers", instance="slow"}', values: "1x8 0x52"}
+      - {series: 'tq_worker_ready{job="tq-workers", instance="cut"}', values: "0x60"}
+      - {series: 'tq_worker_ready{job="tq-workers", instance="no-heartbeats"}', values: "0x60"}
+      - {series: 'tq_worker_connected{job="tq-workers", instance="no-heartbeats"}', values: "1x60"}
+      - {series: 'tq_worker_loop_blocked_seconds{job="tq-workers", instance="restarted", loop="trio"}', values: "0x40 15+15x3 0x15"}
+      - {series: 'tq_worker_loop_blocked_seconds{job="tq-workers", instance="hiccup", loop="trio"}', values: "0x40 8 0x18"}
     promql_expr_test:
       - {eval_time: 1m, expr: 'ALERTS{alertstate="firing"}', exp_samples: []}
       - eval_time: 13m
@@ -196,6 +201,8 @@ tests:
           - {labels: '{alertname="TqWorkerDown", instance="down"}', value: 1}
           - {labels: '{alertname="TqWorkerDisconnected", instance="cut"}', value: 1}
           - {labels: '{alertname="TqWorkerStuck", instance="hung"}', value: 1}
+          - {labels: '{alertname="TqWorkerNotReady", instance="no-heartbeats"}', value: 1}
+          - {labels: '{alertname="TqWorkerBlocked", instance="restarted"}', value: 1}
 
   - name: one task type fails often and another rarely
     interval: 15s

@@ -145,3 +145,10 @@ def test_missing_workers_are_reported_once() -> None:
     (problem,) = list_problems(HEALTHY_STATUS, waiting, ())
     assert str(problem) == "No worker is connected, and 14 tasks are pending in 2 queues"
     assert problem.since == 50.0
+
+
+def test_worker_with_a_blocked_event_loop_is_an_urgent_problem() -> None:
+    worker = attrs.evolve(WORKER, stats={"blocked_ms": 42_000, "blocked_loop": "asyncio"})
+    (problem,) = list_problems(HEALTHY_STATUS, (), [worker], ())
+    assert (problem.code, problem.about) == ("blocked", "w1")
+    assert "asyncio" in problem.text

@@ -14,6 +14,8 @@ from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.context import Context
 from tq.worker.core import WorkerCore, WorkerSettings
 from tq.worker.handlers import Handlers
+from tq.worker.lifecycle.health import WorkerHealth
+from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop
 
 LEASE_MS = 30_000
 T = TypeVar("T", bound=m.Message)
@@ -130,6 +132,13 @@ class CoreRig:
 
     def events(self) -> list[str]:
         return [event for event, _values in self.log_events]
+
+
+def create_health(rig: CoreRig) -> WorkerHealth:
+    """Return the rig's health, with a watchdog whose loop never answers a ping."""
+    watchdog = Watchdog(rig.clock, lambda: True, lambda: None, lambda: None)
+    watchdog.loops.append(WatchedLoop("trio", 0, lambda _pong: None))
+    return WorkerHealth(rig.core, watchdog)
 
 
 def create_grant(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping
 from typing import Annotated, Any
@@ -74,6 +75,15 @@ def run(
             help="Restart the worker when it uses more than N MiB of memory.",
         ),
     ] = None,
+    max_blocked: Annotated[
+        str,
+        typer.Option(
+            "--max-blocked",
+            metavar="DURATION",
+            help="Restart the worker when an async task has blocked its event loop for this long. Use 0 to never "
+            "restart.",
+        ),
+    ] = times.format_duration(limits.WORKER_BLOCKED_MS_DEFAULT / 1000),
     reload: Annotated[
         bool, typer.Option("--reload", help="Restart the worker when your code changes. Intended for development.")
     ] = False,
@@ -87,8 +97,8 @@ def run(
             metavar="HOST:PORT",
             envvar="TQ_WORKER_METRICS",
             show_envvar=False,
-            help="Serve Prometheus metrics, including your app's own, on this address. Port 0 selects a free port. "
-            "Defaults to TQ_WORKER_METRICS.",
+            help="Serve health checks and Prometheus metrics, including your app's own, on this address. Port 0 "
+            "selects a free port. Defaults to TQ_WORKER_METRICS.",
         ),
     ] = None,
     log_level: shared.LogLevel = "info",
@@ -135,6 +145,7 @@ def run(
         access=access,
         prefetch_max=ahead,
         metrics_address=metrics or None,
+        blocked_ms_max=math.ceil((times.parse_duration("--max-blocked", max_blocked) or 0) * 1000),
     )
     raise typer.Exit(main(options))
 

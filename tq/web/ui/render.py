@@ -187,7 +187,7 @@ class Renderer:
                 return f"{self.root}/failures"
             case "no_worker" | "behind" | "queue_full" | "paused" if problem.about:
                 return self.queue_url(problem.about)
-            case "stuck" | "no_worker":
+            case "stuck" | "blocked" | "no_worker":
                 return f"{self.root}/workers"
         return f"{self.root}/cluster"
 

@@ -26,6 +26,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
@@ -76,6 +77,7 @@ class AsyncioExecutor:
         self._resources: dict[str, Any] = {}
         self._resource_error: ResourceFailed | None = None
         self._crash_error: BaseException | None = None
+        self._initial_variables = copy_context()  # The context variables that each attempt starts with.
         self._log = get_log()
 
     # ---- the worker's thread -----------------------------------------------------------------------
@@ -237,7 +239,7 @@ class AsyncioExecutor:
         cancelled.
         """
         attempt.executor_handle = task = asyncio.get_running_loop().create_task(
-            _run_attempt(attempt), name=attempt.handler.type
+            _run_attempt(attempt), name=attempt.handler.type, context=self._initial_variables.copy()
         )
         task.add_done_callback(partial(self._on_task_done, attempt))
 

@@ -48,6 +48,7 @@ from tq.worker.middleware import prepare_handlers
 from tq.worker.process_state import forks, telemetry
 from tq.worker.process_state.leak_check import has_too_many_leaks
 from tq.worker.process_state.restore import ChildProcessState, high_fd
+from tq.worker.process_state.thread_contexts import isolate_new_threads
 from tq.worker.resources import create_resources, plan_resources
 
 STEP_POLL_S = 1.0  # How often the running steps are checked for changes.
@@ -74,7 +75,7 @@ def main(
         signal.signal(number, lambda _number, _frame: None)
     shared_memory_path = f"/proc/{parent_pid}/fd/{shared_memory_fd}"
     pipe = WorkerPipe(pipe_fd, shared_memory_path)
-    with ExitStack() as stack, running_as_worker():
+    with ExitStack() as stack, running_as_worker(), isolate_new_threads():
         try:
             if log_level:
                 configure_logging(log_level, log_format)

@@ -1,9 +1,14 @@
-"""A thread that detects blocked event loops, and forces an exit if the worker's loop is blocked when a drain ends.
+"""A thread that detects blocked event loops, so that the worker can report them, restart or exit.
 
 A handler that blocks its event loop stalls all other handlers on that loop. On the worker's own trio loop, it also
-stalls claims, reports and the response to SIGTERM. Nothing on the loop can detect this, so the watchdog pings each loop
-while coroutines are running. If a ping is unanswered for ``BLOCKED_WARNING_MS``, the stack of the loop's thread shows
-which task and line are responsible.
+stalls claims, reports and the response to SIGTERM. Nothing on the loop can detect this, so the watchdog pings each
+loop. The longer a ping stays unanswered, the stronger the reaction:
+
+- After ``BLOCKED_WARNING_MS``, the log shows the responsible task and line, from the stack of the loop's thread.
+- After ``BLOCKED_UNHEALTHY_MS``, the liveness check fails and heartbeats report the loop.
+- After ``--max-blocked``, the worker restarts.
+
+Time in which the watchdog itself could not run does not count, because a paused process is not a blocked loop.
 
 A signal handler only puts a command into a queue that is safe to use there.
 """
@@ -19,15 +24,19 @@ from typing import Final
 
 import attrs
 
+from tq.runtime.running_task import scheduled_variables
 from tq.system import Clock
-from tq.worker.context import Context
+from tq.worker.context import CURRENT, Context
 from tq.worker.executors import invoke
 from tq.worker.lifecycle.reload import is_installed
 from tq.worker.log import get_log
 
 POLL_S: Final = 0.25
-BLOCKED_WARNING_MS: Final = 1_000  # How long a ping may be unanswered before a warning.
-BLOCKED_EXIT_MS: Final = 1_000  # The same before a forced exit. A busy machine must not look like a blocked loop.
+POLL_MS_MAX: Final = 1_000  # At most this much of the time between two polls counts as blocked.
+IDLE_PING_MS: Final = 2_000  # Without running coroutines, only a callback or a leftover task can block a loop.
+BLOCKED_WARNING_MS: Final = 1_000
+BLOCKED_UNHEALTHY_MS: Final = 5_000
+BLOCKED_EXIT_MS: Final = 1_000  # Before a forced exit. A busy machine must not look like a blocked loop.
 HINT: Final = (
     "replace blocking calls with awaited ones (trio.sleep, asyncio.sleep, handle.aresult), or define the handler with "
     "`def` so that it runs in a thread"
@@ -43,40 +52,60 @@ class WatchedLoop:
     name: str
     thread_id: int
     post: Post
-    pinged_ms: int | None = None  # When the unanswered ping was sent, or None.
-    is_warned: bool = False
+    is_pinged: bool = False  # Whether a ping is unanswered.
+    blocked_ms: int = 0  # For how long the latest ping has been unanswered. Only the watchdog thread changes it.
 
     def pong(self) -> None:
         """Answer the watchdog's ping. This runs on the watched loop, which proves that the loop is not blocked."""
-        self.pinged_ms = None
+        self.is_pinged = False
+
+    def describe_blocking(self) -> str:
+        return f"the {self.name} event loop has been blocked for {self.blocked_ms // 1000} s"
 
 
 class Watchdog(threading.Thread):
     """The watchdog thread. Fill ``loops``, with the worker's own loop first, and then call ``start``.
 
-    The callbacks run on this thread. ``is_busy`` is called on most polls and returns whether coroutines are running.
-    ``on_drain`` is called as soon as a drain starts. ``on_blocked_after_drain`` is called if the worker's loop is
-    blocked after the drain period.
+    Attributes:
+        is_serving: Whether the worker has finished starting. Until then, creating a resource may block a loop.
     """
 
     def __init__(
         self,
         clock: Clock,
         is_busy: Callable[[], bool],
-        on_drain: Callable[[], None],
+        on_status_change: Callable[[], None],
         on_blocked_after_drain: Callable[[], None],
+        blocked_ms_max: int = 0,
+        on_blocked_too_long: Callable[[WatchedLoop], None] = lambda _loop: None,
     ) -> None:
+        """Create the thread, on which all callbacks run.
+
+        Args:
+            is_busy: Called on every poll. Returns whether coroutines are running.
+            on_status_change: Called when a drain starts, and when a loop becomes or stops being unhealthy.
+            on_blocked_after_drain: Called if the worker's loop is blocked after the drain period.
+            on_blocked_too_long: Called once when a loop has been blocked for ``blocked_ms_max``, unless that is 0.
+        """
         super().__init__(name="tq-watch", daemon=True)
         self.loops: list[WatchedLoop] = []
+        self.is_serving = False
         self._clock = clock
-        self._is_busy = is_busy  # Returns whether coroutines are running.
-        self._on_drain = on_drain  # Called as soon as a graceful shutdown (drain) starts.
-        # Called if the worker's loop is blocked when the drain's time is up.
+        self._is_busy = is_busy
+        self._on_status_change = on_status_change
         self._on_blocked_after_drain = on_blocked_after_drain
+        self._blocked_ms_max = blocked_ms_max
+        self._on_blocked_too_long = on_blocked_too_long
         # A drain's duration in ms starts it, and None stops the thread.
         self._commands: SimpleQueue[int | None] = SimpleQueue()
         self._drain_deadline_ms: int | None = None
+        self._polled_ms = self._pinged_ms = clock.monotonic_ms()
         self._log = get_log()
+
+    @property
+    def unhealthy_loop(self) -> WatchedLoop | None:
+        """The first loop that has been blocked for ``BLOCKED_UNHEALTHY_MS``, or None. Any thread may read it."""
+        return next((loop for loop in self.loops if loop.blocked_ms >= BLOCKED_UNHEALTHY_MS), None)
 
     def drain(self, drain_ms: int) -> None:
         """Tell the watchdog that a graceful shutdown has begun and may take ``drain_ms``. Safe to call in a signal
@@ -107,51 +136,70 @@ class Watchdog(threading.Thread):
             # Only the first request for a shutdown sets the deadline.
             if self._drain_deadline_ms is None:
                 self._drain_deadline_ms = self._clock.monotonic_ms() + drain_ms
-                self._on_drain()
+                self._on_status_change()
 
     def poll(self) -> bool:
-        """Ping the event loops, and log a warning for each loop that has not answered its ping in time.
+        """Ping the event loops, and react to each loop that has not answered its ping in time.
 
         If the time for a graceful shutdown is up and the worker's own loop is still blocked, call
         ``on_blocked_after_drain`` and return True. Otherwise return False.
         """
         now_ms = self._clock.monotonic_ms()
+        elapsed_ms, self._polled_ms = min(now_ms - self._polled_ms, POLL_MS_MAX), now_ms
         is_drain_over = self._drain_deadline_ms is not None and now_ms >= self._drain_deadline_ms
-        # Only a running coroutine can block a loop, so an idle worker needs no pings.
-        if not is_drain_over and not self._is_busy() and all(loop.pinged_ms is None for loop in self.loops):
-            return False
+        is_ping_due = self._is_busy() or is_drain_over or (self.is_serving and now_ms - self._pinged_ms >= IDLE_PING_MS)
         for loop in self.loops:
-            if loop.pinged_ms is None:
-                if loop.is_warned:
-                    loop.is_warned = False
-                    self._log.info("event loop is no longer blocked", loop=loop.name)
-                loop.pinged_ms = now_ms
+            if loop.is_pinged:
+                self._on_unanswered(loop, elapsed_ms)
+                continue
+            self._on_answered(loop)
+            if is_ping_due:
+                loop.is_pinged, self._pinged_ms = True, now_ms
                 loop.post(loop.pong)
-            elif now_ms - loop.pinged_ms >= BLOCKED_WARNING_MS and not loop.is_warned:
-                loop.is_warned = True
-                self._log.warning(
-                    "handler is blocking the event loop", loop=loop.name, **describe_blocker(loop.thread_id)
-                )
-        pinged_ms = self.loops[0].pinged_ms
-        if is_drain_over and pinged_ms is not None and now_ms - pinged_ms >= BLOCKED_EXIT_MS:
+        if is_drain_over and self.loops[0].blocked_ms >= BLOCKED_EXIT_MS:
             self._on_blocked_after_drain()
             return True
         return False
 
+    def _on_unanswered(self, loop: WatchedLoop, elapsed_ms: int) -> None:
+        """Add to the time for which a loop has been blocked, and react to each threshold that it passes."""
+        before_ms = loop.blocked_ms
+        loop.blocked_ms += elapsed_ms
+        if before_ms < BLOCKED_WARNING_MS <= loop.blocked_ms:
+            self._log.warning("handler is blocking the event loop", loop=loop.name, **describe_blocker(loop.thread_id))
+        if before_ms < BLOCKED_UNHEALTHY_MS <= loop.blocked_ms:
+            self._on_status_change()
+        if before_ms < self._blocked_ms_max <= loop.blocked_ms:
+            self._on_blocked_too_long(loop)
+
+    def _on_answered(self, loop: WatchedLoop) -> None:
+        """Mark a loop as responsive, and report its recovery if it was reported as blocked."""
+        blocked_ms, loop.blocked_ms = loop.blocked_ms, 0
+        if blocked_ms >= BLOCKED_WARNING_MS:
+            self._log.info("event loop is no longer blocked", loop=loop.name)
+        if blocked_ms >= BLOCKED_UNHEALTHY_MS:
+            self._on_status_change()
+
 
 def describe_blocker(thread_id: int) -> dict[str, str]:
     """Return log fields with the task that the thread is running and its position in the user's code."""
-    fields = user_code_location(thread_id)
+    context = find_blocker(thread_id)
+    task = {} if context is None else {"type": context.type, "id": context.id}
+    return {**user_code_location(thread_id), **task, "hint": HINT}
+
+
+def find_blocker(thread_id: int) -> Context | None:
+    """Return the context of the attempt whose code an event loop's thread is executing, or None if there is none."""
     frame = sys._current_frames().get(thread_id)
-    # Search the thread's stack for ``ainvoke``, which runs every async handler and has its task's ``Context`` as a
-    # local.
     while frame is not None:
-        context = frame.f_locals.get("context") if frame.f_code is invoke.ainvoke.__code__ else None
-        if isinstance(context, Context):
-            fields |= {"type": context.type, "id": context.id}
-            break
+        if frame.f_code is invoke.ainvoke.__code__:  # It runs every async handler.
+            context: Context = frame.f_locals["context"]
+            return context
+        # A trio or asyncio task that the handler has started has no such frame, but has its context variables.
+        if (variables := scheduled_variables(frame)) is not None:
+            return variables.get(CURRENT)
         frame = frame.f_back
-    return {**fields, "hint": HINT}
+    return None
 
 
 def user_code_location(thread_id: int) -> dict[str, str]:

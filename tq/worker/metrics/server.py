@@ -1,4 +1,4 @@
-"""The HTTP server that exports a worker's own metrics, the application's metrics and those of the main process.
+"""The HTTP server that serves a worker's health checks, and its own, its application's and its process's metrics.
 
 It runs on its own threads, so it responds while a handler blocks the event loop.
 """
@@ -10,24 +10,54 @@ import socket
 import socketserver
 import sys
 import threading
+from collections.abc import Iterable
 from contextlib import suppress
+from http import HTTPStatus
 from typing import Any, Final
 
 from prometheus_client import REGISTRY, MetricsHandler
 
 from tq.protocol.addresses import format_address
-from tq.worker.core import WorkerCore
+from tq.worker.lifecycle.health import WorkerHealth
 from tq.worker.log import get_log
 from tq.worker.metrics.directory import VARIABLE, MetricsDirectory
 from tq.worker.metrics.process_files import ProcessFiles
 from tq.worker.metrics.scrape import Scrape
-from tq.worker.metrics.task_metrics import TaskMetrics
+from tq.worker.metrics.task_metrics import TaskMetrics, list_expected_labels
 
 CONNECTIONS_MAX: Final = 8
 IO_TIMEOUT_S: Final = 5
 EVICTION_WAIT_S: Final = 1.0
 MAINTENANCE_INTERVAL_S: Final = 1.0
 POLL_S: Final = 0.25  # How long `stop` may wait for the server's thread.
+
+
+class RequestHandler(MetricsHandler):
+    """Serves the health checks under ``/health/``, and the metrics on every other path."""
+
+    health: WorkerHealth
+
+    def do_GET(self) -> None:
+        path = self.path.partition("?")[0]
+        if not path.startswith("/health/"):
+            super().do_GET()
+        elif path == "/health/live":
+            self._send_verdict(self.health.find_liveness_problem())
+        elif path == "/health/ready":
+            self._send_verdict(self.health.find_readiness_problem())
+        else:
+            self._send_text(HTTPStatus.NOT_FOUND, "unknown health check. Use /health/live or /health/ready.")
+
+    def _send_verdict(self, problem: str | None) -> None:
+        self._send_text(HTTPStatus.OK if problem is None else HTTPStatus.SERVICE_UNAVAILABLE, problem or "ok")
+
+    def _send_text(self, status: HTTPStatus, text: str) -> None:
+        body = f"{text}\n".encode()
+        self.send_response(status)
+        self.send_header("Content-Type", "text/plain; charset=utf-8")
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
 
 
 class MetricsServer(socketserver.ThreadingTCPServer):
@@ -56,8 +86,8 @@ class MetricsServer(socketserver.ThreadingTCPServer):
         listener.setblocking(False)  # A connection can disappear between `select` and `accept`.
         self.address = format_address(listener.getsockname()[:2])
 
-    def start(self, core: WorkerCore, slots: int) -> None:
-        """Start measuring the attempts of the worker ``core``, and start the server's background threads.
+    def start(self, health: WorkerHealth, types: Iterable[str] = (), app: object = None) -> None:
+        """Start measuring the attempts of the task ``types`` of ``app``, and start the server's background threads.
 
         Call this after the app has loaded, because a Celery app forks while it loads, which is unsafe with threads.
         """
@@ -67,9 +97,10 @@ class MetricsServer(socketserver.ThreadingTCPServer):
                 f"the app changed {VARIABLE}, so the metrics of child processes are not exported",
                 hint="set the variable with `os.environ.setdefault`",
             )
-        core.attempts.observer = tasks = TaskMetrics(core, slots)
-        attributes = {"registry": Scrape([tasks, self._files], REGISTRY), "timeout": IO_TIMEOUT_S}
-        self.RequestHandlerClass = type("Handler", (MetricsHandler,), attributes)
+        expected_labels = list_expected_labels(types, health.core.settings.queues, app)
+        health.core.attempts.observer = tasks = TaskMetrics(health, expected_labels)
+        attributes = {"registry": Scrape([tasks, self._files], REGISTRY), "timeout": IO_TIMEOUT_S, "health": health}
+        self.RequestHandlerClass = type("Handler", (RequestHandler,), attributes)
         self._thread.start()
         self._file_thread.start()
         get_log().info("serving metrics", url=f"http://{self.address}/metrics")

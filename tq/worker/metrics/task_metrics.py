@@ -7,9 +7,9 @@ numbers suffice and an attempt takes no lock. A scrape copies them on another th
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import accumulate
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, islice
 from typing import Final
 
 from prometheus_client import Metric
@@ -18,7 +18,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, SNOOZE, UNSTARTED, WAIT
 from tq.worker.attempts.attempt import RunningAttempt, StopReason
 from tq.worker.attempts.outcomes import CRASHED, STOPPED
-from tq.worker.core import WorkerCore
+from tq.worker.lifecycle.health import WorkerHealth
 
 BOUNDS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
 LABEL_SETS_MAX: Final = 500
@@ -45,6 +45,7 @@ OUTCOME_BY_STOP_REASON: Final = {
     StopReason.QUIT: "released",
     StopReason.SUSPENDED: "suspended",
 }
+OUTCOMES: Final = sorted({*OUTCOME_BY_KIND.values(), *OUTCOME_BY_STOP_REASON.values()})
 OVERRIDING_STOP_REASONS: Final = (StopReason.TIMEOUT, StopReason.DEADLINE, StopReason.LOST)
 """After these, the broker rejects whatever the handler returns."""
 
@@ -67,10 +68,16 @@ class Durations:
 class TaskMetrics:
     """Records a worker's attempts as an ``AttemptObserver``, and reports them as a Prometheus collector."""
 
-    def __init__(self, core: WorkerCore, slots: int) -> None:
-        self._core = core
-        self._slots = slots
-        self._attempts: Counter[Labels] = Counter()  # By queue, type and outcome.
+    def __init__(self, health: WorkerHealth, expected_labels: Iterable[Labels] = ()) -> None:
+        """``expected_labels`` lists the combinations of queue and type whose counters start at 0.
+
+        Prometheus's ``rate`` ignores a counter's first sample, so it would miss the attempt that creates a counter.
+        """
+        self._health = health
+        self._core = health.core
+        self._attempts: dict[Labels, dict[str, int]] = {}  # By queue and type, and then by outcome.
+        for labels in islice(expected_labels, LABEL_SETS_MAX):
+            self._attempts[labels] = dict.fromkeys(OUTCOMES, 0)
         self._run_times: defaultdict[Labels, Durations] = defaultdict(Durations)  # By queue and type.
         self._waits: defaultdict[Labels, Durations] = defaultdict(Durations)  # By queue.
 
@@ -85,18 +92,21 @@ class TaskMetrics:
             return
         labels = attempt.context.queue, attempt.context.type
         # Limit the number of time series, by recording further combinations of queue and type as "(other)".
-        if labels not in self._run_times and len(self._run_times) >= LABEL_SETS_MAX:
-            labels = OTHER_LABELS
+        if labels not in self._attempts:
+            if len(self._attempts) >= LABEL_SETS_MAX:
+                labels = OTHER_LABELS
+            self._attempts.setdefault(labels, dict.fromkeys(OUTCOMES, 0))
         self._run_times[labels].observe(duration_ms)
-        self._attempts[*labels, _name_outcome(attempt, kind)] += 1
+        self._attempts[labels][_name_outcome(attempt, kind)] += 1
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metrics. Any thread may call this, because the dictionaries are copied atomically."""
         attempts = CounterMetricFamily(
             "tq_worker_attempts", "Attempts that finished on this worker", labels=["queue", "type", "outcome"]
         )
-        for labels, count in dict(self._attempts).items():
-            attempts.add_metric(labels, count)
+        for labels, counts in dict(self._attempts).items():
+            for outcome, count in counts.items():
+                attempts.add_metric([*labels, outcome], count)
         yield attempts
         yield _build_histogram(
             "tq_worker_run_seconds", "Time for which an attempt occupied a slot", ["queue", "type"], self._run_times
@@ -108,7 +118,8 @@ class TaskMetrics:
             self._waits,
         )
         running = list(self._core.attempts.running.values())
-        yield GaugeMetricFamily("tq_worker_slots", "Tasks that this worker can run concurrently", self._slots)
+        slots = self._core.settings.concurrency
+        yield GaugeMetricFamily("tq_worker_slots", "Tasks that this worker can run concurrently", slots)
         yield GaugeMetricFamily("tq_worker_slots_busy", "Slots that a handler occupies", len(running))
         yield GaugeMetricFamily(
             "tq_worker_slots_stuck",
@@ -118,6 +129,29 @@ class TaskMetrics:
         yield GaugeMetricFamily(
             "tq_worker_connected", "1 if this worker has a session and is connected to a broker", self._core.is_online
         )
+        yield GaugeMetricFamily(
+            "tq_worker_ready", "1 if this worker can take new tasks", self._health.find_readiness_problem() is None
+        )
+        blocked = GaugeMetricFamily(
+            "tq_worker_loop_blocked_seconds", "Time for which an event loop has been blocked", labels=["loop"]
+        )
+        for loop in self._health.watchdog.loops:
+            blocked.add_metric([loop.name], loop.blocked_ms / 1000)
+        yield blocked
+
+
+def list_expected_labels(types: Iterable[str], queues: Sequence[str], app: object) -> Iterator[Labels]:
+    """Yield the combinations of queue and task type that a worker with these types and queues can expect.
+
+    A task is expected in the queue that it declares, and in any queue that no task declares. A type without a
+    declaration among ``queues`` is expected in all of them.
+    """
+    declared = {name: getattr(task, "queue", None) for name, task in getattr(app, "tasks", {}).items()}
+    shared_queues = [queue for queue in queues if queue not in declared.values()]
+    for type_ in types:
+        own_queue = declared.get(type_)
+        for queue in [own_queue, *shared_queues] if own_queue is not None and own_queue in queues else queues:
+            yield queue, type_
 
 
 def _name_outcome(attempt: RunningAttempt, kind: int) -> str:

@@ -1,7 +1,11 @@
 """Restores process-wide state that a handler may change.
 
-This covers the working directory, environment, ``sys.path``, umask, signal handlers, standard streams, limits and
-interpreter settings. A child process restores all of them between tasks, so that no task sees another's changes.
+This covers the working directory, environment, ``sys.path``, umask, signals, timers, standard streams, limits and
+interpreter settings. A child process restores all of them between tasks, so that no task sees another's changes. After
+a change that cannot be undone, such as a lower priority, the child is replaced.
+
+The state of modules, such as caches, logging handlers and the seed of ``random``, is deliberately kept. So are warning
+filters that do not raise. A library that a task imports sets up such state only once, and later tasks rely on it.
 
 In the worker's main process, concurrent handlers share this state, so most of it cannot be restored safely. Only
 changes that would break every task are undone there: lowered limits and closed streams. New child processes start with
@@ -10,29 +14,49 @@ the worker's original state.
 
 from __future__ import annotations
 
+import decimal
+import gc
 import locale
+import logging
 import os
 import signal
 import socket
 import sys
+import tempfile
 import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from tq import portability
+from tq.worker.log import get_log
 from tq.worker.process_state import forks
-from tq.worker.process_state.rlimits import SavedLimits
+from tq.worker.process_state.green_threads import describe_green_patches
+from tq.worker.process_state.rlimits import ChildLimits, SavedLimits
 
 FD_MAX: Final = 4_096
 RESTORED_SIGNALS: Final = (
     signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGPIPE, signal.SIGUSR1, signal.SIGUSR2,
+    signal.SIGQUIT, signal.SIGVTALRM, signal.SIGPROF, signal.SIGXCPU,
 )  # fmt: skip
 """The signals that programs commonly handle. Checking all signals would cost a microsecond or two each."""
+CPU_TIMERS: Final = (signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 STREAMS: Final = ("stdin", "stdout", "stderr")
+
+
 SETTINGS: Final[tuple[tuple[Callable[[], Any], Callable[[Any], Any]], ...]] = (
+    (sys.gettrace, sys.settrace),
+    (sys.getprofile, sys.setprofile),
     (partial(locale.setlocale, locale.LC_ALL), partial(locale.setlocale, locale.LC_ALL)),
     (socket.getdefaulttimeout, socket.setdefaulttimeout),
     (sys.getswitchinterval, sys.setswitchinterval),
+    (sys.get_int_max_str_digits, sys.set_int_max_str_digits),
+    (gc.isenabled, lambda is_enabled: gc.enable() if is_enabled else gc.disable()),
+    (gc.get_threshold, lambda thresholds: gc.set_threshold(*thresholds)),
+    (partial(getattr, logging.root.manager, "disable"), logging.disable),
+    (partial(signal.pthread_sigmask, signal.SIG_BLOCK, ()), partial(signal.pthread_sigmask, signal.SIG_SETMASK)),
+    (lambda: tempfile.tempdir, partial(setattr, tempfile, "tempdir")),  # It caches a task's value of TMPDIR.
+    (lambda: list(sys.argv), lambda argv: setattr(sys, "argv", list(argv))),
 )
 """The getter and setter of each restored setting."""
 
@@ -56,6 +80,7 @@ class WorkerProcessState:
 
     def __init__(self) -> None:
         self._limits = SavedLimits()
+        self._has_reported_patches = False
         # The device and inode of stdin, stdout and stderr, which later show whether they are still the same files.
         self._identities = [_file_identity(number) for number in range(len(STREAMS))]
 
@@ -64,7 +89,12 @@ class WorkerProcessState:
 
         A closed stream is reopened on its descriptor if that still refers to the original file. Otherwise it is pointed
         at ``/dev/null``, because the descriptor may now belong to another file.
+
+        The patches of gevent and eventlet cannot be undone, so they are only logged.
         """
+        if not self._has_reported_patches and (problem := describe_green_patches()) is not None:
+            self._has_reported_patches = True
+            get_log().error("task code has monkey-patched the worker", hint=problem)
         restored = self._limits.restore()
         for fd, name in enumerate(STREAMS):
             if getattr(getattr(sys, name), "closed", False):
@@ -81,7 +111,11 @@ class ChildProcessState(ProcessState):
     def __init__(self) -> None:
         """Save the state of this process, so that ``restore`` can undo each task's changes to it."""
         super().__init__()
-        self.limits = SavedLimits()
+        self.limits = ChildLimits()
+        # A task's context variables start as a copy of this thread's, so it would share and modify the same object.
+        self._decimal_context = decimal.getcontext().copy()
+        # A timer that is already running belongs to a profiler.
+        self._unused_timers = [timer for timer in CPU_TIMERS if not any(signal.getitimer(timer))]
         # ``SETTINGS`` has a getter and a setter for simple settings such as the locale.
         self._settings = [get() for get, _set in SETTINGS]
         self._warning_filters = list(warnings.filters)
@@ -110,6 +144,7 @@ class ChildProcessState(ProcessState):
         if any(entry[0] == "error" and entry not in self._warning_filters for entry in warnings.filters):
             warnings.resetwarnings()
             warnings.filters[:] = self._warning_filters  # type: ignore[index]
+        decimal.setcontext(self._decimal_context.copy())
         self._restore_environ()
         self._restore_signals()
         self._restore_streams()
@@ -125,10 +160,13 @@ class ChildProcessState(ProcessState):
         for name, value in self.environ.items():
             if current.get(name) != value:
                 os.environ[name] = value
+        portability.reload_time_zone()  # The task may have applied its value of TZ.
 
     def _restore_signals(self) -> None:
-        """Cancel any alarm, and put back the saved signal handlers that a task has replaced."""
+        """Cancel any alarm or timer, and put back the saved signal handlers that a task has replaced."""
         signal.alarm(0)  # A pending alarm would interrupt the next task.
+        for timer in self._unused_timers:
+            signal.setitimer(timer, 0)
         for number, handler in self._signals.items():
             # None stands for a handler that was not installed from Python, which Python cannot put back.
             if handler is not None and signal.getsignal(number) is not handler:

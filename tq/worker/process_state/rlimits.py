@@ -5,9 +5,13 @@ These limits apply to everything that runs in the process and to its subprocesse
 
 from __future__ import annotations
 
+import os
 import resource
 import sys
 from typing import Final
+
+from tq import portability
+from tq.worker.process_state.green_threads import describe_green_patches
 
 RLIMITS: Final = {
     name: getattr(resource, name)
@@ -42,6 +46,25 @@ class SavedLimits:
                 resource.setrlimit(kind, (self._soft_limits[name], hard))
                 lowered.append(name)
         return lowered
+
+
+class ChildLimits(SavedLimits):
+    """A child process's limits, including the restrictions that only a new process is certain to be free of."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._restrictions = _read_restrictions()
+
+    def restore(self) -> list[str]:
+        if _read_restrictions() != self._restrictions:
+            self.is_unrestorable = True
+        return super().restore()
+
+
+def _read_restrictions() -> tuple[object, ...]:
+    """Return this process's priority, number of permitted CPUs, user, group and monkey patches."""
+    cpus = portability.usable_cpu_count()
+    return os.getpriority(os.PRIO_PROCESS, 0), cpus, os.geteuid(), os.getegid(), describe_green_patches()
 
 
 def _is_less(limit: int, other: int) -> bool:

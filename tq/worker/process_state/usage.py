@@ -12,6 +12,7 @@ from tq import revision
 from tq.system import Clock
 from tq.version import VERSION
 from tq.worker.core import WorkerCore, WorkerState
+from tq.worker.lifecycle.watchdog import WatchedLoop
 from tq.worker.process_state.leak_check import LeakMonitor
 
 INTERNAL_THREADS_MAX: Final = 50  # Trio's thread pool, the event loops and the heartbeat thread.
@@ -49,7 +50,9 @@ class UsageReporter:
         get_child_pids: Callable[[], Iterable[int]],
         is_draining: Callable[[], bool],
         clock: Clock,
+        get_unhealthy_loop: Callable[[], WatchedLoop | None] = lambda: None,
     ) -> None:
+        self._get_unhealthy_loop = get_unhealthy_loop
         # Returns whether a shutdown signal has arrived, even if the event loop has not handled it yet.
         self._is_draining = is_draining
         # Warns about leaked threads and file descriptors. The argument is the number of threads that tq itself may use.
@@ -70,15 +73,18 @@ class UsageReporter:
 
         ``cpu_percent`` is relative to one CPU, since the previous call. ``stuck`` counts handlers that are still
         running although their attempts have ended. ``draining`` is present only while draining. If the worker is killed
-        then, the broker releases its tasks without counting a crash.
+        then, the broker releases its tasks without counting a crash. ``blocked_ms`` and ``blocked_loop`` are present
+        only while an event loop is blocked.
         """
         cpu, rss = self._measure()
         statistics = self._core.statistics
         # Copy atomically, because the event loop keeps changing it.
         running = list(self._core.attempts.running.values())
         is_draining = self._is_draining() or self._core.state is not WorkerState.RUNNING
+        loop = self._get_unhealthy_loop()
         return {
             **({"draining": 1} if is_draining else {}),
+            **({} if loop is None else {"blocked_ms": loop.blocked_ms, "blocked_loop": loop.name}),
             **self._leak_monitor.measure(),
             "cpu_percent": round(cpu),
             "rss_bytes": rss,

@@ -8,6 +8,7 @@ The thread logs this when it runs again.
 - One heartbeat is in flight at a time. One is due every ``heartbeat_ms``, and immediately after a session opens.
 - After a lost connection, the thread reconnects immediately and then with backoff. A failed heartbeat is repeated,
   because the broker measures elapsed time rather than counting heartbeats.
+- Once a heartbeat has failed as often as there are addresses, the core is notified and stops claiming tasks.
 - The request timeout is derived from the lease, so that a heartbeat can try every dead address and still reach a broker
   in time.
 - An unavailable DNS server does not prevent reaching a running broker. See ``dns.py``.
@@ -20,7 +21,8 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from itertools import count
 from typing import Any, Final
 
@@ -93,7 +95,9 @@ class HeartbeatThread(threading.Thread):
         get_snapshot: GetSnapshot,
         on_reply: ReplyCallback,
         get_stats: Callable[[], dict[str, Any]],
+        on_unavailable: Callable[[], None] = lambda: None,
     ) -> None:
+        """``on_unavailable`` is called on this thread when heartbeats have stopped reaching the brokers."""
         super().__init__(name="tq-heartbeats", daemon=True)
         self._access = access
         self._addresses = AddressRotation(access.addresses, access.pin)
@@ -103,6 +107,7 @@ class HeartbeatThread(threading.Thread):
         self._get_snapshot = get_snapshot
         self._on_reply = on_reply
         self._get_stats = get_stats
+        self._on_unavailable = on_unavailable
         self._log = get_log()
         self._wakeup = threading.Event()
         self._is_stopping = False
@@ -134,14 +139,19 @@ class HeartbeatThread(threading.Thread):
 
     def run(self) -> None:
         """Send heartbeats until stopped, and warn if this thread wakes up much later than it was due."""
-        while not self._is_stopping:
-            wait_ms = self._try_heartbeat()
-            due_ms = None if wait_ms is None else self._clock.monotonic_ms() + wait_ms
-            is_woken = self._wait(wait_ms)
-            self._wakeup.clear()
-            if due_ms is not None and not is_woken:
-                self._warn_if_late(due_ms)
-        self._disconnect()
+        try:
+            while not self._is_stopping:
+                wait_ms = self._try_heartbeat()
+                due_ms = None if wait_ms is None else self._clock.monotonic_ms() + wait_ms
+                is_woken = self._wait(wait_ms)
+                self._wakeup.clear()
+                if due_ms is not None and not is_woken:
+                    self._warn_if_late(due_ms)
+        except BaseException:
+            self._on_unavailable()
+            raise
+        finally:
+            self._disconnect()
 
     def _wait(self, wait_ms: int | None) -> bool:
         """Wait until the next heartbeat is due, and return True if one is needed earlier than that.
@@ -201,6 +211,10 @@ class HeartbeatThread(threading.Thread):
             self._failures += 1
             if self._failures == 1:
                 self._log.warning("heartbeat failed", reason=str(lost), session=snapshot.session.hex())
+            if self._failures == len(self._addresses):
+                self._log.warning("claiming no tasks until a heartbeat reaches a broker", reason=str(lost))
+            if self._failures >= len(self._addresses):
+                self._on_unavailable()
             return backoff_ms(self._failures, self._random.below(1 << 16))
         if self._failures:
             self._log.info("heartbeats resumed", failures=self._failures)
@@ -280,15 +294,21 @@ def request_timeout_s(snapshot: SessionSnapshot, address_count: int) -> float:
 
 
 def send_final_messages(
-    access: ConnectionOptions, client_name: str, messages: Iterable[m.Message], timeout_s: float
+    access: ConnectionOptions, client_name: str, messages: Sequence[m.Message], timeout_s: float
 ) -> None:
-    """Send messages on a new connection, for a worker whose event loop is blocked. Raises ``ConnectionLost``."""
-    connection = BlockingConnection(access.addresses[0], access, client_name, timeout_s, CachingResolver())
-    try:
-        for message in messages:
-            connection.request(timeout_s, message)
-    finally:
-        connection.close()
+    """Send messages on a new connection, for a worker whose event loop is blocked.
+
+    The addresses are tried in order. Raises ``ConnectionLost`` if the messages could not be sent to any of them.
+    """
+    for position, address in enumerate(access.addresses, 1):
+        try:
+            with closing(BlockingConnection(address, access, client_name, timeout_s, CachingResolver())) as connection:
+                for message in messages:
+                    connection.request(timeout_s, message)
+            return
+        except ConnectionLost:
+            if position == len(access.addresses):
+                raise
 
 
 class BlockingConnection:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable
 from typing import Any
 
+import anyio
+import pytest
 import structlog
 import trio
 
@@ -18,7 +21,7 @@ from tq.worker.lifecycle.watchdog import BLOCKED_EXIT_MS, BLOCKED_WARNING_MS, Wa
 
 
 class Rig:
-    def __init__(self) -> None:
+    def __init__(self, blocked_ms_max: int = 0) -> None:
         self.clock = VirtualClock()
         self.posted: list[Callable[[], None]] = []
         self.is_busy = True
@@ -26,8 +29,10 @@ class Rig:
         self.watch = Watchdog(
             self.clock,
             lambda: self.is_busy,
-            lambda: self.calls.append("drain"),
+            lambda: self.calls.append("heartbeat"),
             lambda: self.calls.append("end"),
+            blocked_ms_max,
+            lambda loop: self.calls.append(f"restart {loop.name}"),
         )
         self.watch.loops.append(WatchedLoop("trio", threading.get_ident(), self.posted.append))
 
@@ -55,11 +60,41 @@ def test_blocked_loop_is_logged_once_and_on_recovery() -> None:
         assert logs[-1]["event"] == "event loop is no longer blocked"
 
 
-def test_loop_without_coroutines_is_not_pinged() -> None:
+def test_loop_without_coroutines_is_pinged_only_after_startup() -> None:
     rig = Rig()
     rig.is_busy = False
-    rig.after(BLOCKED_WARNING_MS)
+    rig.after(60_000)
     assert rig.posted == []
+    rig.watch.is_serving = True
+    rig.after(1)
+    assert len(rig.posted) == 1
+
+
+def test_blocked_loop_is_reported_and_then_restarts_the_worker() -> None:
+    rig = Rig(blocked_ms_max=10_000)
+    for _ in range(10):
+        rig.after(1_000)
+    assert rig.watch.unhealthy_loop.blocked_ms == 9_000
+    assert rig.calls == ["heartbeat"]
+    rig.after(1_000)
+    rig.after(1_000)
+    assert rig.calls == ["heartbeat", "restart trio"]
+
+
+def test_recovery_is_reported_and_a_limit_of_zero_never_restarts() -> None:
+    rig = Rig(blocked_ms_max=0)
+    for _ in range(100):
+        rig.after(1_000)
+    rig.turn()
+    rig.after(1)
+    assert (rig.watch.unhealthy_loop, rig.calls) == (None, ["heartbeat", "heartbeat"])
+
+
+def test_paused_process_is_not_a_blocked_loop() -> None:
+    rig = Rig(blocked_ms_max=10_000)
+    rig.after(1)
+    rig.after(3_600_000)
+    assert (rig.watch.unhealthy_loop, rig.calls) == (None, [])
 
 
 def test_exit_is_forced_only_if_blocked_after_the_drain() -> None:
@@ -67,13 +102,13 @@ def test_exit_is_forced_only_if_blocked_after_the_drain() -> None:
     rig.watch.drain(2_000)
     rig.watch.stop()
     rig.watch.run()
-    assert rig.calls == ["drain"]
+    assert rig.calls == ["heartbeat"]
     assert not rig.after(1_999)
     assert not rig.after(BLOCKED_EXIT_MS - 1)
     rig.turn()
     assert not rig.after(BLOCKED_EXIT_MS), "it turns: the worker ends by itself"
     assert rig.after(BLOCKED_EXIT_MS)
-    assert rig.calls == ["drain", "end"]
+    assert rig.calls == ["heartbeat", "end"]
 
 
 def test_describe_blocker_finds_the_task_and_line() -> None:
@@ -91,3 +126,22 @@ def test_describe_blocker_finds_the_task_and_line() -> None:
     assert "test_watchdog.py" in fields["at"]
     assert " in blocks: looker." in fields["at"]
     assert "await" in fields["hint"]
+
+
+@pytest.mark.parametrize("library", ["trio", "asyncio"])
+def test_describe_blocker_finds_the_task_whose_subtask_blocks(library: str) -> None:
+    results: list[dict[str, Any]] = []
+
+    async def blocks() -> None:
+        looker = threading.Thread(target=lambda: results.append(describe_blocker(ident)))
+        looker.start()
+        looker.join()
+
+    async def handler(payload: bytes, ctx: Context) -> None:
+        async with anyio.create_task_group() as group:
+            group.start_soon(blocks)
+
+    ident = threading.get_ident()
+    cancelled = trio.Cancelled if library == "trio" else asyncio.CancelledError
+    anyio.run(ainvoke, Handler("t", handler, "async", ""), b"", create_context(7), cancelled, backend=library)
+    assert [fields["id"] for fields in results] == [create_context(7).id]

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.worker.rig import CoreRig, create_grant, only_message
+from tests.unit.worker.rig import CoreRig, create_grant, create_health, only_message
+from tq import App
 from tq.errors import Unsupported
 from tq.model.enums import COMPLETE, SNOOZE, UNSTARTED
 from tq.protocol import messages as m
@@ -15,7 +16,7 @@ from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_crash
 from tq.worker.attempts.tracker import STOP_GRACE_MS
 from tq.worker.metrics import task_metrics
-from tq.worker.metrics.task_metrics import TaskMetrics
+from tq.worker.metrics.task_metrics import TaskMetrics, list_expected_labels
 
 COMPLETED: AttemptOutcome = (COMPLETE, ["", b""])
 
@@ -23,14 +24,17 @@ COMPLETED: AttemptOutcome = (COMPLETE, ["", b""])
 class Rig(CoreRig):
     """A worker core with metrics."""
 
-    def __init__(self, features: tuple[str, ...] = ("durable",)) -> None:
+    def __init__(self, features: tuple[str, ...] = ("durable",), expected_labels=()) -> None:
         super().__init__(4, features=list(features))
-        self.core.attempts.observer = self.metrics = TaskMetrics(self.core, 4)
+        self.core.attempts.observer = self.metrics = TaskMetrics(create_health(self), expected_labels)
 
     def samples(self, name: str) -> dict[tuple[str, ...], float]:
         """Return the values of the samples called ``name``, by their label values."""
         samples = [sample for family in self.metrics.collect() for sample in family.samples]
         return {tuple(sample.labels.values()): sample.value for sample in samples if sample.name == name}
+
+    def attempts(self) -> dict[tuple[str, ...], float]:
+        return {labels: count for labels, count in self.samples("tq_worker_attempts_total").items() if count}
 
 
 @pytest.mark.parametrize(
@@ -48,7 +52,7 @@ def test_attempt_is_counted_with_its_outcome_and_run_time(outcome: AttemptOutcom
     assert rig.samples("tq_worker_slots_busy") == {(): 1}
     rig.clock.advance_ms(250)
     rig.core.on_finished(attempt, outcome)
-    assert rig.samples("tq_worker_attempts_total") == {("default", "t", label): 1}
+    assert rig.attempts() == {("default", "t", label): 1}
     assert rig.samples("tq_worker_run_seconds_sum") == {("default", "t"): 0.25}
     buckets = rig.samples("tq_worker_run_seconds_bucket")
     assert [buckets["default", "t", bound] for bound in ("0.1", "0.25", "+Inf")] == [0, 1, 1]
@@ -62,7 +66,7 @@ def test_overdue_attempt_is_stuck_and_then_timed_out(outcome: AttemptOutcome) ->
     rig.advance(100 + STOP_GRACE_MS)
     assert rig.samples("tq_worker_slots_stuck") == {(): 1}
     rig.core.on_finished(attempt, outcome)
-    assert rig.samples("tq_worker_attempts_total") == {("default", "t", "timed_out"): 1}
+    assert rig.attempts() == {("default", "t", "timed_out"): 1}
 
 
 def test_unstarted_attempt_is_not_counted() -> None:
@@ -77,7 +81,7 @@ def test_label_sets_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     rig = Rig()
     (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     rig.core.on_finished(attempt, COMPLETED)
-    assert rig.samples("tq_worker_attempts_total") == {("(other)", "(other)", "completed"): 1}
+    assert rig.attempts() == {("(other)", "(other)", "completed"): 1}
 
 
 def test_queue_waits_come_from_the_broker() -> None:
@@ -115,3 +119,20 @@ def test_documentation_lists_exactly_the_metrics() -> None:
     assert re.findall(r"^\| `(tq_worker_\w+)` \|", page, re.MULTILINE) == names
     outcomes = {*task_metrics.OUTCOME_BY_KIND.values(), *task_metrics.OUTCOME_BY_STOP_REASON.values()}
     assert [outcome for outcome in outcomes if f"`{outcome}`" not in page] == []
+
+
+def test_counters_of_expected_tasks_start_at_zero() -> None:
+    samples = Rig(expected_labels=[("default", "t")]).samples("tq_worker_attempts_total")
+    assert {("default", "t", outcome) for outcome in ("completed", "failed", "crashed", "timed_out")} < set(samples)
+    assert ("default", "t", "released") in samples
+    assert set(samples.values()) == {0}
+
+
+def test_task_is_expected_in_its_own_queue_and_in_undeclared_ones() -> None:
+    app = App()
+    app.task(name="mail", queue="a")(lambda: None)
+    app.task(name="report", queue="b")(lambda: None)
+    labels = list_expected_labels(["mail", "report"], ["a", "b", "urgent"], app)
+    assert set(labels) == {("a", "mail"), ("urgent", "mail"), ("b", "report"), ("urgent", "report")}
+    assert set(list_expected_labels(["mail", "report"], ["a"], app)) == {("a", "mail"), ("a", "report")}
+    assert set(list_expected_labels(["raw"], ["a", "b"], None)) == {("a", "raw"), ("b", "raw")}

@@ -72,6 +72,11 @@ class Command(BaseCommand):  # type: ignore[misc]
         )
         add("--max-memory-mb", metavar="N", type=build_int_parser(1), help="Restart the worker above N MiB of memory.")
         add(
+            "--max-blocked", metavar="SECONDS", type=build_int_parser(0), default=limits.WORKER_BLOCKED_MS_DEFAULT // 1000,
+            help="Restart the worker when an async task has blocked its event loop for this long, or never for 0 "
+            "(default: %(default)s).",
+        )  # fmt: skip
+        add(
             "--reload", action=BooleanOptionalAction, default=settings.DEBUG,
             help="Restart the worker when your code changes (default: on if the DEBUG setting is true).",
         )  # fmt: skip
@@ -119,6 +124,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             memory_bytes_max=None if memory_mb is None else memory_mb * limits.MIB,
             should_reload=options["reload"],
             prefetch_max=options["ahead"],
+            blocked_ms_max=options["max_blocked"] * 1000,
         )
         try:
             code = main(worker_options)

@@ -1,0 +1,52 @@
+"""Finds the context variables of the task that another thread's event loop is running.
+
+Neither trio nor asyncio offers this to other threads, so the loop's own stack frame is inspected.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import inspect
+from types import FrameType
+from typing import Final
+
+from tq.runtime.capability import Capability
+
+_PROBE_MARK: Final = contextvars.ContextVar[bool]("tq_probe")
+_FALLBACK: Final = "If a subtask of a handler blocks the loop, the worker restarts without failing that attempt."
+
+
+def scheduled_variables(frame: FrameType) -> contextvars.Context | None:
+    """Return the variables of the task or callback that ``frame`` has resumed, if it is an event loop's frame."""
+    function = frame.f_globals.get("__name__"), frame.f_code.co_name
+    if function == ("trio._core._run", "unrolled_run"):
+        return getattr(frame.f_locals.get("task"), "context", None)
+    if function == ("asyncio.events", "_run"):
+        return getattr(frame.f_locals.get("self"), "_context", None)
+    return None
+
+
+async def _finds_own_variables() -> bool:
+    _PROBE_MARK.set(True)
+    frame = inspect.currentframe()
+    while frame is not None:
+        if (variables := scheduled_variables(frame)) is not None:
+            return _PROBE_MARK in variables
+        frame = frame.f_back
+    return False
+
+
+def _probe_trio() -> bool:
+    import trio
+
+    return trio.run(_finds_own_variables)
+
+
+def _probe_asyncio() -> bool:
+    import asyncio
+
+    return asyncio.run(_finds_own_variables())
+
+
+TRIO_TASK: Final = Capability("find the task that blocks a trio event loop", _FALLBACK, _probe_trio)
+ASYNCIO_TASK: Final = Capability("find the task that blocks an asyncio event loop", _FALLBACK, _probe_asyncio)

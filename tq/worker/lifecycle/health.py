@@ -1,0 +1,40 @@
+"""Decides whether a worker is live and ready, for ``/health/live``, ``/health/ready`` and the metrics.
+
+Liveness fails only for problems that a restart fixes. A broker outage therefore affects only readiness, because an
+orchestrator would otherwise restart every worker and interrupt their tasks.
+"""
+
+from __future__ import annotations
+
+import attrs
+
+from tq.worker.core import WorkerCore, WorkerState
+from tq.worker.lifecycle.watchdog import Watchdog
+
+
+@attrs.frozen
+class WorkerHealth:
+    """The health of a running worker. The methods only read its state, so any thread may call them."""
+
+    core: WorkerCore
+    watchdog: Watchdog
+
+    def find_liveness_problem(self) -> str | None:
+        """Return why the worker needs a restart, or None if it does not."""
+        loop = self.watchdog.unhealthy_loop
+        return None if loop is None else loop.describe_blocking()
+
+    def find_readiness_problem(self) -> str | None:
+        """Return why the worker cannot take new tasks, or None if it can. A worker that is merely busy is ready."""
+        core = self.core
+        if (problem := self.find_liveness_problem()) is not None:
+            return problem
+        if core.state is not WorkerState.RUNNING:
+            return "the worker is shutting down"
+        if not core.is_online:
+            return "the worker is not connected to a broker"
+        if not core.can_renew_leases:
+            return "the worker's heartbeats cannot reach a broker"
+        if sum(attempt.is_abandoned for attempt in list(core.attempts.running.values())) >= core.settings.concurrency:
+            return "all slots are occupied by handlers that did not stop"
+        return None
