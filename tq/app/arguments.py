@@ -103,19 +103,25 @@ class Parameters:
         return bound
 
     def call_with_arguments(
-        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], omitted: str | None = None
     ) -> Any:
         """Call a key function, such as ``lambda account: account``, with the arguments of a task call.
 
         If every parameter of the key function has the name of a task parameter, the key function receives only those
         arguments. The task's defaults fill in omitted ones. Otherwise, the key function receives ``args`` and
-        ``kwargs`` unchanged.
+        ``kwargs`` unchanged. The parameter ``omitted`` has no value yet, so check ``needs_argument`` first.
         """
         names = _keyword_parameters(function)
         if names is None or not self.keyword.issuperset(names):
             return function(*args, **kwargs)
-        bound = {**self.defaults, **self.bind(args, kwargs)}
+        passed = self.bind(args, kwargs) if omitted is None else self.bind_except(args, kwargs, omitted)
+        bound = {**self.defaults, **passed}
         return function(**{name: bound[name] for name in names})
+
+    def needs_argument(self, function: Callable[..., Any], name: str) -> bool:
+        """Return whether ``call_with_arguments`` passes the argument ``name`` to a key function."""
+        names = _keyword_parameters(function)
+        return names is None or not self.keyword.issuperset(names) or name in names
 
     def find_result_parameter(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], result_to: str | None) -> str:
         """Return the name of the parameter that receives the previous task's result in a chain.

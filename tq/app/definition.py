@@ -7,8 +7,10 @@ from functools import cached_property
 from typing import Any
 
 from tq.app.arguments import Parameters
+from tq.app.identity import ArgumentRule
 from tq.app.serialization.annotations import SignatureProxy
 from tq.app.serialization.codecs import Codec, Hints, JsonCodec
+from tq.app.serialization.custom_codecs import guarded
 from tq.app.serialization.list_types import stream_type
 from tq.app.serialization.resolve_hints import resolve_hints
 from tq.app.serialization.typed_json import abstract_iterable_type, materialize
@@ -87,6 +89,11 @@ class Definition:
             if (iterable_type := abstract_iterable_type(hint)) is not None
         }
 
+    @cached_property
+    def argument_rule(self) -> ArgumentRule:
+        """The rule that decides whether two calls of this function have the same arguments."""
+        return ArgumentRule(self)
+
     def check_declared(self) -> None:
         """Raise ``ConfigError`` if a parameter or the result has a type that can never be serialized.
 
@@ -125,24 +132,28 @@ class Definition:
 
         Raises ``InvalidRequest`` for an invalid argument.
         """
-        bound = self.parameters.bind(args, kwargs)
-        self._materialize_iterables(bound)
-        # A lone `bytes` argument is sent as the raw payload, where an omitted value would look like an empty one.
-        if not bound and len(self.hints) == 1:
-            self._fill_bytes_default(bound, self.hints)
-        return self.codec.encode(bound, self.hints)
+        return guarded(self.codec).encode(*self.bind_call(args, kwargs))
 
     def encode_partial_call(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any], result_to: str
     ) -> tuple[str, bytes]:
         """Like ``encode_call``, but leave out the parameter ``result_to``, which receives another task's result."""
-        bound = self.parameters.bind_except(args, kwargs, result_to)
+        return guarded(self.codec).encode(*self.bind_call(args, kwargs, result_to))
+
+    def bind_call(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], result_to: str | None = None
+    ) -> tuple[dict[str, Any], Hints]:
+        """Return the arguments and their types by name, as the codec receives them, except ``result_to``."""
+        if result_to is None:
+            bound, hints = self.parameters.bind(args, kwargs), self.hints
+        else:
+            bound = self.parameters.bind_except(args, kwargs, result_to)
+            hints = self.hints_except(frozenset({result_to}))
         self._materialize_iterables(bound)
-        hints = self.hints_except(frozenset({result_to}))
         # A lone `bytes` argument is sent as the raw payload, where an omitted value would look like an empty one.
         if not bound and len(hints) == 1:
             self._fill_bytes_default(bound, hints)
-        return self.codec.encode(bound, hints)
+        return bound, hints
 
     def _materialize_iterables(self, bound: dict[str, Any]) -> None:
         """Replace iterable arguments, such as ranges, with lists in ``bound``, so that they can be serialized.
@@ -181,7 +192,7 @@ class Definition:
         # A task that returns None may store an empty result.
         if not data and not content_type:
             return None
-        return self.codec.decode(data, content_type, self.result_hint)
+        return guarded(self.codec).decode(data, content_type, self.result_hint)
 
 
 def _find_resources(function: Callable[..., Any]) -> dict[str, str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from tq.app import duplicates
 from tq.app.durable.continue_as_new import warn_if_self_duplicate
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.import_paths import CopiedByReference
@@ -243,9 +244,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
             InvalidState: The task is not a promise, or it has finished in another way, such as by expiring.
             NotFound: The promise is unknown.
         """
-        self._raise_if_rejected()
-        data, content_type = self._encode_result(result)
-        return self._app.client.complete(self._submitted.raw_id, data, content_type=content_type)
+        return run_effects(self._complete(result))
 
     def fail(self, text: str) -> bool:
         """Fail a promise (see ``App.promise``), so that waiting for it raises ``TaskFailed``.
@@ -332,10 +331,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         This method applies only to a promise's handle, not to an ordinary task or a group. The return value and
         exceptions are those of ``complete``.
         """
-        self._raise_if_rejected()
-        data, content_type = self._encode_result(result)
-        is_new: bool = await self._app.ask("complete", self._submitted.raw_id, data, content_type=content_type)
-        return is_new
+        return await arun_effects(self._complete(result))
 
     async def afail(self, text: str) -> bool:
         """Fail a promise (see ``App.promise``) with the error message ``text``, from a coroutine.
@@ -409,15 +405,16 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         error.message += f" `tq explain` reports: {explanation.why}"
         error.args = (error.message,)
 
-    def _encode_result(self, result: T) -> tuple[bytes, str]:
-        """Serialize the value with which a promise is completed, and return ``(data, content type)``.
+    def _complete(self, result: T) -> Effects[bool]:
+        """Complete a promise, and return False if it already had this value.
 
         The promise's definition supplies the codec and the value's type. A handle without one uses the app's codec.
         """
-        definition = self.definition
+        self._raise_if_rejected()
+        id, definition = self._submitted.raw_id, self.definition
         codec, hint = (self._app.codec, Any) if definition is None else (definition.codec, definition.result_hint)
-        content_type, data = codec.encode(result, hint)
-        return data, content_type
+        is_new: bool = yield from duplicates.complete_promise(self._app, "complete", id, codec, result, hint)
+        return is_new
 
     def _extract_result(self, info: TaskInfo) -> T:
         """Return the deserialized result of a finished task, or raise the error that describes why it has none."""

@@ -9,10 +9,12 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypedDict, TypeVar
 
 from tq import limits
+from tq.app import duplicates
 from tq.app.definition import Definition
+from tq.app.effects import Effects, arun_effects, run_effects
 from tq.app.handle import TaskHandle
 from tq.app.import_paths import CopiedByReference, find_import_path
 from tq.app.serialization.codecs import JsonCodec
@@ -22,7 +24,6 @@ from tq.app.workflows.workflow import Workflow
 from tq.client.ids import promise_id, to_text
 from tq.client.name_hints import check_names
 from tq.client.operations.promises import Settled
-from tq.client.specs import TaskSpec
 from tq.errors import InvalidState
 from tq.model.enums import PROMISE_KEY_HEADER, PROMISE_SCHEMA_HEADER
 from tq.worker.context import CURRENT
@@ -152,14 +153,12 @@ class Promise(CopiedByReference, Generic[R]):
             Conflict: The promise already has a different outcome.
             InvalidRequest: ``result`` does not have the declared type.
         """
-        spec, data, content_type = self._prepare_completion(key, result)
-        return self._app.client.complete(spec, data, content_type=content_type)
+        is_new: bool = run_effects(self._complete("complete", key, result))
+        return is_new
 
     async def acomplete(self, key: str, result: R) -> bool:
         """Supply the value for this key from a coroutine. See ``complete``."""
-        spec, data, content_type = self._prepare_completion(key, result)
-        # ``ask`` calls the client's ``complete`` method without blocking the event loop.
-        is_new: bool = await self._app.ask("complete", spec, data, content_type=content_type)
+        is_new: bool = await arun_effects(self._complete("complete", key, result))
         return is_new
 
     def settle(self, key: str, result: R) -> Settled:
@@ -176,25 +175,22 @@ class Promise(CopiedByReference, Generic[R]):
             Conflict: The promise already has a different outcome.
             InvalidRequest: ``result`` does not have the declared type.
         """
-        spec, data, content_type = self._prepare_completion(key, result)
-        return self._app.client.settle(spec, data, content_type=content_type)
+        settled: Settled = run_effects(self._complete("settle", key, result))
+        return settled
 
     async def asettle(self, key: str, result: R) -> Settled:
         """Supply the value for this key from a coroutine. See ``settle``."""
-        spec, data, content_type = self._prepare_completion(key, result)
-        # ``ask`` calls the client's ``settle`` method without blocking the event loop.
-        settled: Settled = await self._app.ask("settle", spec, data, content_type=content_type)
+        settled: Settled = await arun_effects(self._complete("settle", key, result))
         return settled
 
-    def _prepare_completion(self, key: str, result: R) -> tuple[TaskSpec, bytes, str]:
-        """Return the promise's task spec, and the serialized ``result`` with its content type.
+    def _complete(self, method: Literal["complete", "settle"], key: str, result: R) -> Effects[Any]:
+        """Supply the value with the named client method, and return that method's result.
 
         The broker stores a promise as a task. The value may arrive before that task was submitted, so the request
         includes the spec from which the broker can create it.
         """
-        content_type, data = self.encoded(result)
-        # `question` returns the task that represents the promise with this key.
-        return self.question(key).spec(), data, content_type
+        definition, spec = self._task.definition, self.question(key).spec()
+        return duplicates.complete_promise(self._app, method, spec, definition.codec, result, definition.result_hint)
 
     def question(self, key: str | None) -> BoundTask[..., Any]:
         """Return the task that represents this promise in the broker.

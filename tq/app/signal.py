@@ -108,7 +108,8 @@ class Signal(Generic[T]):
             NotFound: The task does not exist, or no task holds the unique key.
             InvalidState: The task has finished, or a transactional outbox is active.
             QueueFull: The mailbox already holds 1,000 unread signals or 16 MiB.
-            Conflict: The idempotency key was already used for a different value.
+            Conflict: The idempotency key was already used for a different value. With a codec that gives different
+                bytes for equal values, the signal is dropped instead.
             InvalidRequest: ``value`` does not have the declared type.
         """
         return run_effects(self._send(to, value, idempotency_key))
@@ -176,5 +177,4 @@ class Signal(Generic[T]):
         # `chosen` holds the options that were set on the task.
         if not isinstance(node, TaskNode) or node.task.chosen.get("undo"):
             raise InvalidRequest.of("call", call, "must be one call without an `undo`, such as `cart.task(customer)`")
-        spec = node.task.call(node.args, node.kwargs, None)
-        return node.task.handle((yield from send(self, spec, value, idempotency_key)))
+        return node.task.handle((yield from send(self, node, value, idempotency_key)))

@@ -10,11 +10,15 @@ import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 
+from tq.app import duplicates
 from tq.app.definition import Definition
 from tq.app.durable.continue_as_new import continue_as_new
 from tq.app.durable.early_submits import note_submission
-from tq.app.durable.step_keys import submit_key, task_key
+from tq.app.durable.fingerprints import Fingerprint, Fingerprinter
+from tq.app.durable.step_keys import submit_key
+from tq.app.effects import arun_effects, run_effects
 from tq.app.handle import TaskHandle
+from tq.app.identity import TaskCall
 from tq.app.import_paths import CopiedByReference, find_import_path
 from tq.app.options import (
     KEY_OPTIONS,
@@ -25,16 +29,19 @@ from tq.app.options import (
     merge_options,
     static_spec_fields,
 )
+from tq.app.serialization.custom_codecs import is_default, is_randomized
 from tq.app.workflows.nodes import TaskNode
 from tq.app.workflows.workflow import Workflow
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
 from tq.client.name_hints import TASK_HINTS, AttributeHints
+from tq.client.operations.outbox import current_outbox
 from tq.client.option_conflicts import warn_about_conflicts
 from tq.client.specs import SpecTemplate, TaskSpec, encode
-from tq.errors import BatchRefused, InvalidRequest, PayloadTooLarge
+from tq.errors import BatchRefused, Conflict, InvalidRequest, PayloadTooLarge
+from tq.model.enums import RANDOMIZED_HEADER
 from tq.model.task_spec import parse
-from tq.worker.context import CURRENT, Context
+from tq.worker.context import CURRENT
 from tq.worker.durable.mistakes import check_submitted
 
 if TYPE_CHECKING:
@@ -44,7 +51,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 CallArguments = tuple[Any, ...] | Mapping[str, Any]
 """The arguments of one call: a tuple of positional arguments, or a mapping of keyword arguments."""
-RETAINED_PAYLOAD_BYTES_MAX: Final = 256
 
 
 class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
@@ -139,9 +145,14 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         if context is not None and (context.step_log is not None or self.chosen.get("undo")):
             return self._to_task_handle(self.task(*args, **kwargs).submit())
         spec = self.spec(*args, **kwargs)
-        submitted = self.app.client.submit_spec(spec)
+        fingerprint = context and self._fingerprint(spec, args, kwargs)
+        try:
+            submitted = self.app.client.submit_spec(spec)
+        except Conflict as conflict:
+            call = TaskCall(self.definition, args, kwargs)
+            submitted = run_effects(duplicates.submit_one(self.app, spec, call, conflict))
         if context is not None:  # The calling task may start a step history later, which must include this submission.
-            _note_early_submission(context, spec, submitted)
+            note_submission(context, (spec.type, fingerprint, [submitted.raw_id]))
         return self._make_handle(submitted)
 
     def submit_many(self, calls: Iterable[CallArguments], *, atomic: bool = False) -> list[TaskHandle[R]]:
@@ -169,7 +180,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         """
         from tq.app.durable.submits import submit_many
 
-        return self._make_handles(submit_many(self.app, self._build_specs(calls), atomic=atomic))
+        return self._make_handles(submit_many(self.app, *self._build_specs(calls), atomic=atomic))
 
     async def asubmit(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[R]:
         """Submit the task from a trio or asyncio coroutine, without blocking the event loop.
@@ -183,17 +194,22 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         if context is not None and (context.step_log is not None or self.chosen.get("undo")):
             return self._to_task_handle(await self.task(*args, **kwargs).asubmit())
         spec = self.spec(*args, **kwargs)
-        # ``ask`` calls the client method with this name without blocking the event loop.
-        submitted: Submitted = await self.app.ask("submit_spec", spec)
+        fingerprint = context and self._fingerprint(spec, args, kwargs)
+        try:
+            # ``ask`` calls the client method with this name without blocking the event loop.
+            submitted: Submitted = await self.app.ask("submit_spec", spec)
+        except Conflict as conflict:
+            call = TaskCall(self.definition, args, kwargs)
+            submitted = await arun_effects(duplicates.submit_one(self.app, spec, call, conflict))
         if context is not None:  # The calling task may start a step history later, which must include this submission.
-            _note_early_submission(context, spec, submitted)
+            note_submission(context, (spec.type, fingerprint, [submitted.raw_id]))
         return self._make_handle(submitted)
 
     async def asubmit_many(self, calls: Iterable[CallArguments], *, atomic: bool = False) -> list[TaskHandle[R]]:
         """Submit many calls from a coroutine. The arguments, result and exceptions are those of ``submit_many``."""
         from tq.app.durable.submits import asubmit_many
 
-        return self._make_handles(await asubmit_many(self.app, self._build_specs(calls), atomic=atomic))
+        return self._make_handles(await asubmit_many(self.app, *self._build_specs(calls), atomic=atomic))
 
     def task(self, /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R]:
         """Prepare a call with these arguments, without submitting it.
@@ -260,52 +276,62 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         """Build the ``TaskSpec`` for one call of this task within a workflow, without submitting it.
 
         ``takes`` is the name of the parameter that will receive an earlier task's result, or None. That argument is not
-        known yet, so the payload omits it. For the same reason, an option that is computed from the arguments raises
-        ``InvalidRequest``.
+        known yet, so the payload omits it. An option that is computed from it raises ``InvalidRequest``.
         """
-        if takes is None:
-            return self._build_spec(args, dict(kwargs))
-        content_type, payload = self.definition.encode_partial_call(args, kwargs, takes)
-        for name, key in self._per_call_options.items():
-            if callable(key):
+        for name, option in self._per_call_options.items():
+            if takes is not None and callable(option) and self.definition.parameters.needs_argument(option, takes):
                 raise InvalidRequest(
                     f"cannot compute `{name}=` for {self.name} from its arguments, because {takes!r} is the result of "
-                    f"an earlier task and is not known yet. Pass a fixed value with `.options({name}=...)`.",
+                    "an earlier task and is not known yet. Use a function whose parameters are named after other "
+                    f"arguments, or pass a fixed value with `.options({name}=...)`.",
                     detail={"field": name},
                 )
-        return TaskSpec(
-            self.definition.name,
-            payload,
-            content_type=content_type,
-            **{**self._static_fields, **self._per_call_options},
-        )
+        return self._build_spec(args, dict(kwargs), takes)
 
-    def _build_spec(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskSpec:
+    def _build_spec(self, args: tuple[Any, ...], kwargs: dict[str, Any], takes: str | None = None) -> TaskSpec:
         """Build the ``TaskSpec`` for one call, evaluating the options that are functions of the arguments."""
-        content_type, payload = self.definition.encode_call(args, kwargs)
+        definition = self.definition
+        content_type, payload = (
+            definition.encode_call(args, kwargs)
+            if takes is None
+            else definition.encode_partial_call(args, kwargs, takes)
+        )
         # The per-call options are keys, such as ``idempotency_key``, and computed tags. The static fields come from all
         # other options, and are the same for every call.
-        if not self._per_call_options:
-            return TaskSpec(self.definition.name, payload, content_type=content_type, **self._static_fields)
-        call_with_arguments = self.definition.parameters.call_with_arguments
-        computed = {
-            name: call_with_arguments(option, args, kwargs) if callable(option) else option
-            for name, option in self._per_call_options.items()
-        }
-        fields = {**self._static_fields, **computed}
-        if "tags" in computed:
-            fields["tags"] = check_tags(computed["tags"] or ())
-        for name, limit in (("concurrency_key", "concurrency"), ("rate_key", "rate")):
-            if name in computed and computed[name] is None:  # This call has no key, so the limit does not apply.
-                fields.pop(limit, None)
-        return TaskSpec(self.definition.name, payload, content_type=content_type, **fields)
+        fields = self._static_fields
+        if self._per_call_options:
+            call_with_arguments = definition.parameters.call_with_arguments
+            computed = {
+                name: call_with_arguments(option, args, kwargs, takes) if callable(option) else option
+                for name, option in self._per_call_options.items()
+            }
+            fields = {**fields, **computed}
+            if "tags" in computed:
+                fields["tags"] = check_tags(computed["tags"] or ())
+            for name, limit in (("concurrency_key", "concurrency"), ("rate_key", "rate")):
+                if name in computed and computed[name] is None:  # This call has no key, so the limit does not apply.
+                    fields.pop(limit, None)
+        if self._has_custom_codec_in_outbox() and is_randomized(
+            definition.codec, *definition.bind_call(args, kwargs, takes), payload
+        ):
+            fields = {**fields, "headers": {**fields.get("headers", {}), RANDOMIZED_HEADER: "1"}}
+        return TaskSpec(definition.name, payload, content_type=content_type, **fields)
+
+    def _has_custom_codec_in_outbox(self) -> bool:
+        return not is_default(self.definition.codec) and current_outbox() is not None
+
+    def _fingerprint(self, spec: TaskSpec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Fingerprint:
+        """Return the hashes by which a replay of the calling task would recognize this submission."""
+        fingerprinter = Fingerprinter()
+        fingerprinter.add_call(TaskCall(self.definition, args, kwargs), spec.payload)
+        return fingerprinter.finish(submit_key)
 
     def _build_batch_spec(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskSpec:
         """Build the ``TaskSpec`` for one call in a batch, reusing a cached encoding of the fields that all calls share.
 
         The cache is not used if the task has options that can differ between calls.
         """
-        if self._per_call_options:
+        if self._per_call_options or self._has_custom_codec_in_outbox():
             return self._build_spec(args, kwargs)
         content_type, payload = self.definition.encode_call(args, kwargs)
         cached = self._template
@@ -319,28 +345,30 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
             cached = self._template = (content_type, template)
         return cached[1].spec(payload)
 
-    def _build_specs(self, calls: Iterable[CallArguments]) -> list[TaskSpec]:
-        """Build one ``TaskSpec`` per call for ``submit_many``. An error names the position of the invalid call."""
+    def _build_specs(self, calls: Iterable[CallArguments]) -> tuple[list[TaskSpec], list[TaskCall]]:
+        """Return the spec and the call of each task for ``submit_many``. An error names the invalid call's position."""
         if self.chosen.get("undo"):
             raise InvalidRequest(
                 f"cannot use `submit_many()` for {self.name} because it has an `undo`. Submit each call separately, "
                 "or submit a `group()` of calls."
             )
-        specs = []
+        specs, task_calls = [], []
         for index, call in enumerate(calls):
             try:
                 if isinstance(call, Mapping):
-                    specs.append(self._build_batch_spec((), dict(call)))
+                    args, kwargs = (), dict(call)
                 elif isinstance(call, (tuple, list)):
-                    specs.append(self._build_batch_spec(tuple(call), {}))
+                    args, kwargs = tuple(call), {}
                 else:
                     raise InvalidRequest.of(
                         "a call", call, "must be a tuple of positional arguments or a dict of keyword arguments"
                     )
+                specs.append(self._build_batch_spec(args, kwargs))
+                task_calls.append(TaskCall(self.definition, args, kwargs))
             except InvalidRequest as error:
                 detail = {**error.detail, "item": index}
                 raise InvalidRequest(f"call {index} of the batch: {error.message}", detail=detail) from error
-        return specs
+        return specs, task_calls
 
     def _make_handle(self, submitted: Submitted) -> TaskHandle[R]:
         return TaskHandle(self.app, submitted, self.decode)
@@ -382,19 +410,6 @@ def _with_options(task: BoundTask[P, R], changed: dict[str, Any], removed: list[
     """
     options = {name: value for name, value in task.chosen.items() if name not in removed}
     return BoundTask(task.app, task.definition, {**options, **changed})
-
-
-def _note_early_submission(context: Context, spec: TaskSpec, submitted: Submitted) -> None:
-    """Remember a submission by a task that has no step history yet.
-
-    If that task later runs a step, the submission is added to its history, so that a replay does not repeat it. The
-    history identifies it by a hash of the payload. Most tasks never need the hash, so the payload is kept instead,
-    wrapped in a tuple to tell it from a hash. A large payload is hashed immediately, so that it need not stay in
-    memory.
-    """
-    is_large = len(spec.payload) > RETAINED_PAYLOAD_BYTES_MAX
-    key_or_payload = submit_key([task_key(spec.type, spec.payload)]) if is_large else (spec.payload,)
-    note_submission(context, (spec.type, key_or_payload, [submitted.raw_id]))
 
 
 class _DeclaredTask(BoundTask[P, R]):

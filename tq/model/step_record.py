@@ -88,6 +88,7 @@ class StepRecord:
         tries: For ``TRY``, the number of tries that have failed, or 0 if the step has given up.
         patch: For ``PASSED``, the name of a patch that a plain task adopted.
         repeated: For ``PASSED``, the names of steps that ran although a record of the same name was not used.
+        secret: For ``PASSED``, ``[name, content type, data]`` of a secret that seals keys (``history_secrets.py``).
     """
 
     kind: Kind
@@ -120,6 +121,7 @@ class StepRecord:
     tries: int = 0
     patch: str = ""
     repeated: Sequence[str] = ()
+    secret: Sequence[Any] = attrs.field(default=(), repr=False)
 
     @property
     def is_end(self) -> bool:
@@ -259,6 +261,7 @@ _EXTRAS = {
     "for_ms": "backoff",
     "patch": "patch",
     "repeated": "repeated",
+    "secret": "secret",
 }
 """The stored name of each extra."""
 _EXTRA_NAMES = {stored: name for name, stored in _EXTRAS.items()}

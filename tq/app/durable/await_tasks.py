@@ -15,16 +15,17 @@ from typing import TYPE_CHECKING, Any, Final, Union, get_args, get_origin
 
 from tq.app.durable.context import context_for_wait, context_outside_step, to_timeout_ms
 from tq.app.durable.effects import flush_step_log
+from tq.app.durable.fingerprints import fingerprint_nodes
 from tq.app.durable.sources import TaskSource, retry_during_outages
 from tq.app.durable.step_call import DurableOperation, StepFailed
 from tq.app.durable.step_keys import digest
 from tq.app.durable.submits import (
     begin_submission,
     check_no_outbox,
+    create_operation,
     owned_ids,
     restore_handle,
     submit_and_record,
-    task_keys,
 )
 from tq.app.durable.watcher import watch
 from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
@@ -92,7 +93,8 @@ def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[
         return (yield Effect(partial(handle.result, timeout), partial(handle.aresult, timeout)))
     hint = _runtime_result_hint(workflow.nodes[workflow.last].result_hint)
     # The hash of the workflow's tasks is the key by which a replay finds this call in the step history.
-    operation = DurableOperation(context, workflow.name, digest(b"result\0", *task_keys(workflow)), hint)
+    fingerprint = fingerprint_nodes(workflow.nodes, lambda keys: digest(b"result\0", *keys))
+    operation = create_operation(context, workflow.name, fingerprint, hint)
     # ``is_recorded`` means that an earlier run has already submitted the workflow. ``is_step`` makes the submission
     # count as the step that precedes the next one.
     is_recorded = yield from begin_submission(operation, workflow, is_step=True)

@@ -6,7 +6,11 @@ The same path records a submission that was in flight while another branch calle
 
 from __future__ import annotations
 
-from tq.app.durable.step_keys import occurrence_key, submit_key, task_key
+from typing import Any
+
+from tq.app.durable.fingerprints import HistoryKeys, history_keys
+from tq.app.durable.step_keys import occurrence_key
+from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.worker.attempts.state import EarlySubmission
 from tq.worker.context import Context
@@ -28,11 +32,14 @@ def note_submission(context: Context, submission: EarlySubmission) -> None:
 def record_early_submissions(context: Context) -> None:
     """Add the submissions that the task made before its first step to its step history, so that a replay skips them.
 
-    The history identifies a submission by a hash (its key). Most tasks never call a step, so the hash may not have been
-    computed yet. The payload is then kept in its place, in a 1-tuple, and is hashed now. Equal submissions are
-    numbered, so that each gets a key of its own.
+    Equal submissions are numbered, so that each gets a key of its own.
     """
     step_log = context.ensure_step_log()
-    for name, key_or_payload, ids in context.take_early_submissions():
-        key = key_or_payload if isinstance(key_or_payload, bytes) else submit_key([task_key(name, key_or_payload[0])])
-        step_log.append(step_record.encode_tasks(occurrence_key(key, step_log.count_call(key, None)), name, ids))
+    for name, fingerprint, ids in context.take_early_submissions():
+        # The submission has already happened, so it is recorded even if no replay can recognize it.
+        is_comparable = not isinstance(fingerprint.values, InvalidRequest)
+        keys = history_keys(step_log, fingerprint) if is_comparable else HistoryKeys(fingerprint.encoded)
+        key = occurrence_key(keys.key, step_log.count_call(keys.key, None))
+        second_key, _old_keys = keys.number_fallbacks(step_log, key)
+        extras: dict[str, Any] = {"second_key": second_key} if second_key else {}
+        step_log.append(step_record.encode_tasks(key, name, ids), **extras)

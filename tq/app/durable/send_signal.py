@@ -7,18 +7,22 @@ from typing import TYPE_CHECKING, Any
 from tq.app.durable.context import context_outside_step
 from tq.app.durable.early_submits import note_submission
 from tq.app.durable.effects import flush_step_log
-from tq.app.durable.step_call import DurableOperation
-from tq.app.durable.step_keys import digest, task_key
+from tq.app.durable.fingerprints import Fingerprinter
+from tq.app.durable.step_keys import digest
+from tq.app.durable.submits import create_operation
 from tq.app.effects import Effects, client_call
+from tq.app.serialization.custom_codecs import guarded, is_randomized
+from tq.app.workflows.nodes import TaskNode
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.operations.signals import reject_signal_in_outbox
-from tq.client.task_records import TaskSpec, Unique
+from tq.client.task_records import Unique
+from tq.errors import Conflict
 from tq.model import step_record
 
 if TYPE_CHECKING:
     from tq.app.signal import Signal
 
-Receiver = TaskId | Unique | TaskSpec
+Receiver = TaskId | Unique | TaskNode
 
 
 def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | None) -> Effects[str]:
@@ -35,24 +39,40 @@ def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | N
     # thread, which cannot see the caller's transaction.
     reject_signal_in_outbox(signal.name)
     signal.check_raw(value)
-    content_type, data = signal.app.codec.encode(value, signal.hint)
+    codec = signal.app.codec
+    content_type, data = guarded(codec).encode(value, signal.hint)
+    address = to.task.call(to.args, to.kwargs, None) if isinstance(to, TaskNode) else to
 
     def request(key: str | None) -> Effects[bytes]:
-        sent = yield client_call(
-            signal.app, "signal", to, signal.name, data, content_type=content_type, idempotency_key=key
-        )
+        try:
+            sent = yield client_call(
+                signal.app, "signal", address, signal.name, data, content_type=content_type, idempotency_key=key
+            )
+        except Conflict as conflict:
+            # Older brokers do not report the receiver of the first signal.
+            receiver = conflict.detail.get("receiver") or (None if isinstance(to, (Unique, TaskNode)) else to)
+            # The brokers keep only a hash of the first signal's bytes. A difference proves nothing if the codec is
+            # randomized, or if the key was derived from the value, in which case an earlier run sent this signal.
+            if receiver is None or (key == idempotency_key and not is_randomized(codec, value, signal.hint, data)):
+                raise
+            return to_bytes("id", receiver)
         return to_bytes("id", sent.id)
 
     context = context_outside_step()
     if context is None:
         return to_text((yield from request(idempotency_key)))
-    # The step history shows the call under `name`. A replay finds its record by the hash `key`.
-    name, key = f"send {signal.name}", digest(b"send\0", _receiver_key(to), task_key(signal.name, data))
+    fingerprinter = Fingerprinter()
+    if isinstance(to, TaskNode):
+        fingerprinter.add_call(to.call)
+    else:
+        fingerprinter.add_key(digest(to.key.encode()) if isinstance(to, Unique) else to_bytes("to", to))
+    fingerprinter.add_signal(signal.name, codec, value, signal.hint, data)
+    name, fingerprint = f"send {signal.name}", fingerprinter.finish(lambda keys: digest(b"send\0", *keys))
     if context.step_log is None:
         id = yield from request(idempotency_key)
-        note_submission(context, (name, key, [id]))
+        note_submission(context, (name, fingerprint, [id]))
         return to_text(id)
-    operation = DurableOperation(context, name, key)
+    operation = create_operation(context, name, fingerprint)
 
     def send_and_record() -> Effects[bytes]:
         # Wait until the task's earlier records are stored, and send nothing if the run has been stopped meanwhile.
@@ -66,13 +86,3 @@ def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | N
     if operation.has_outcome:  # An earlier run recorded an error, for example because the receiver had finished.
         operation.replay()  # This raises the error.
     return to_text(operation.ids[0] if is_recorded else (yield from operation.perform(send_and_record())))
-
-
-def _receiver_key(to: Receiver) -> bytes:
-    """Return bytes that identify a signal's receiver, and that are the same in every replay of the sending task.
-
-    The receiver is given as a task specification, as a task's unique key, or as a task ID.
-    """
-    if isinstance(to, TaskSpec):
-        return task_key(to.type, to.payload)
-    return digest(to.key.encode()) if isinstance(to, Unique) else to_bytes("to", to)

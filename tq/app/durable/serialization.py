@@ -17,6 +17,7 @@ from typing import Any, Final, NoReturn
 from tq._compat import current_path, stored_path
 from tq.app.durable.validation_errors import dump_validation_error, is_validation_error, load_validation_error
 from tq.app.serialization.codecs import Codec
+from tq.app.serialization.custom_codecs import guarded
 from tq.errors import InvalidRequest, RemoteError
 from tq.limits import STEP_LOG_ROW_BYTES_MAX
 from tq.model.step_record import StepRecord
@@ -38,6 +39,7 @@ def encode(codec: Codec, value: Any, hint: Any = Any) -> tuple[str, bytes]:
     If the value has no type hint and is not plain JSON, its own class serves as the hint, and the class path is
     appended to the content type. The codec's errors propagate.
     """
+    codec = guarded(codec)
     try:
         return codec.encode(value, hint)
     except InvalidRequest:
@@ -60,7 +62,7 @@ def decode(codec: Codec, content_type: str, data: bytes, hint: Any = Any) -> Any
                 f"cannot deserialize a stored step result: its class {class_path} no longer exists, or its module has not "
                 "been imported"
             )
-    return codec.decode(data, content_type, hint)
+    return guarded(codec).decode(data, content_type, hint)
 
 
 def find_class(class_path: str) -> Any:
@@ -182,7 +184,7 @@ class _ErrorPacker:
 
     def _pack_text(self, value: Any) -> PackedValue:
         """Serialize the shortened text of a value, as a substitute for a value that cannot be stored itself."""
-        content_type, data = self._codec.encode(error_message(value)[:_SHORTENED_VALUE_BYTES_MAX], Any)
+        content_type, data = guarded(self._codec).encode(error_message(value)[:_SHORTENED_VALUE_BYTES_MAX], Any)
         self.total_bytes += len(data)
         # The tag ``_VALUE`` marks an ordinary value, as opposed to a nested exception.
         return [_VALUE, content_type, data]

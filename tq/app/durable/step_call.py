@@ -15,11 +15,13 @@ import attrs
 
 from tq.app.durable.early_submits import record_early_submissions
 from tq.app.durable.effects import YIELD_TO_LOOP
+from tq.app.durable.history_secrets import STEPS, get_secret, seal
 from tq.app.durable.serialization import decode, encode, pack_error, restore_error
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity
 from tq.app.durable.step_keys import digest, occurrence_key
 from tq.app.effects import Effect, Effects
 from tq.app.serialization.codecs import JsonCodec, invalid_result_message
+from tq.app.serialization.custom_codecs import encrypts
 from tq.app.serialization.typed_json import materialize
 from tq.app.task import BoundTask
 from tq.client import specs
@@ -155,8 +157,7 @@ class DurableOperation(Call):
                 which can happen before the task is known to be durable.
         """
         # Find the history entry, unless the fast path (`begin_immediately`) has already looked for it.
-        if not self._is_matched:
-            self._match(is_step=is_step)
+        self.match(is_step=is_step)
         try:
             # This coroutine or thread may have caught errors of earlier steps. What it does next can depend on those
             # errors, so they become final: every replay and retry raises them instead of rerunning the failed steps.
@@ -180,14 +181,14 @@ class DurableOperation(Call):
         This is the fast path. It applies if the step has no record, no step error is still unhandled, and new steps do
         not have to wait for a replay to finish.
         """
-        self._match(is_step=True)
+        self.match(is_step=True)
         if self.entry is not None or self._errors.pending or self._sequencer.must_hold_new_calls:
             return False
         # tq checks this flag when it works out whether this coroutine or thread has caught another step's error.
         self._branch.has_called_step = True
         return True
 
-    def _match(self, *, is_step: bool) -> None:
+    def match(self, *, is_step: bool) -> None:
         """Find this operation's entry in the step history, if an earlier run recorded one, and set ``self.entry``.
 
         Entries are found by ``key``, a hash of the call. If a run makes the same call repeatedly, the hash also covers
@@ -196,6 +197,8 @@ class DurableOperation(Call):
         With ``is_step``, this operation's key is remembered for the current coroutine or thread, whose next step
         records that key as its predecessor.
         """
+        if self._is_matched:
+            return
         self._is_matched = True
         step_log = self.step_log
         step_log.check_open()
@@ -668,6 +671,8 @@ class StepCall(DurableOperation):
         # `identity.result_hint` also checks that JSON can represent the type, which other codecs do not require.
         hint = identity.result_hint if uses_json else definition.result_hint
         super().__init__(context, identity.name, key, hint, identity.owner, creator_branch, second_key=second_key)
+        if encrypts(self._codec):
+            self._seal_keys()
         self.arguments = (args, kwargs)
         # A "bare" call has neither arguments nor a key, so a replay could not tell such calls on two objects apart.
         if self.is_bare and identity.is_method:
@@ -676,6 +681,13 @@ class StepCall(DurableOperation):
         # Concurrent calls with the same key differ only in their order, so a replay could swap their results. Calls are
         # tracked in order to warn about that.
         self._tracked_call = self.step_log.ambiguous_calls.record_call(key, self._branch)
+
+    def _seal_keys(self) -> None:
+        """Replace the keys with ones that do not reveal the arguments. Unsealed records still match."""
+        secret = get_secret(self.step_log, STEPS, self._codec)
+        self.old_keys = (self.key, self.second_key)
+        self._first_key, self.key = seal(secret, self._first_key), seal(secret, self.key)
+        self.second_key = self.second_key and seal(secret, self.second_key)
 
     def _check_owner(self, identity: StepIdentity) -> None:
         """Reject a step method without arguments that is called on a second object.

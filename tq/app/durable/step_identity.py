@@ -1,9 +1,8 @@
 """The identity of a step call: the function's name, plus its arguments or an explicit ``key``.
 
 The call's position is not used, because it changes with new code and with concurrency such as ``gather``. Arguments are
-compared as JSON, regardless of the task's codec. Dict order is ignored, and arguments that equal their defaults are
-left out. A function can therefore gain parameters or move to another module while unfinished tasks have recorded calls
-of it.
+compared by the rule in ``tq/app/identity.py``. A function can gain parameters or move to another module while
+unfinished tasks have recorded calls of it.
 
 A step without arguments, such as ``uuid4``, is also identified by the previous step. Otherwise such calls in concurrent
 branches could swap their results in a replay.
@@ -14,22 +13,19 @@ so an argument's class can gain fields too.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping
-from datetime import tzinfo
 from functools import cached_property
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 from tq.app.definition import Definition
-from tq.app.durable.default_fields import without_default_fields
-from tq.app.durable.serialization import encode
-from tq.app.durable.step_keys import digest, dump_canonical_json
-from tq.app.serialization.codecs import JSON, JsonCodec
+from tq.app.durable.step_keys import digest
+from tq.app.identity import JSON_CODEC as JSON_CODEC
+from tq.app.identity import Identity, identify_value, to_bytes
+from tq.app.serialization.codecs import Hints
 from tq.errors import InvalidRequest
 
-JSON_CODEC: Final = JsonCodec()
-_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+_KEY_ADVICE: Final = "Alternatively, identify the call with a serializable `step(key=...)`."
 StepKey = Callable[..., object] | str | int
 
 
@@ -108,102 +104,47 @@ class StepIdentity:
 
         Raises ``InvalidRequest`` if the arguments are invalid or not serializable.
         """
-        if self._key is not None:
-            key = (
-                self.definition.parameters.call_with_arguments(self._key, args, kwargs)
-                if callable(self._key)
-                else self._key
-            )
-            data = _to_canonical_json(key, f"the key of step {self.name}")
-            without_defaults = data if type(key) in _SCALARS else _reduce(key, data)
-            second_key = b"" if without_defaults == data else digest(self._prefix, b"key\0", without_defaults)
-            return CallKeys(digest(self._prefix, b"key\0", data), self._fixed_second_key or second_key)
-        arguments, without_defaults = self._encode_arguments(args, dict(kwargs)) if args or kwargs else (b"{}", b"{}")
-        # Calls without arguments all look alike. Hashing the previous step's key keeps such calls in concurrent
-        # branches from swapping their results in a replay.
-        if arguments == b"{}":
-            return CallKeys(digest(self._prefix, previous_key), self._fixed_second_key, is_bare=True)
-        second_key = b"" if without_defaults == arguments else digest(self._prefix, without_defaults)
-        return CallKeys(digest(self._prefix, arguments), self._fixed_second_key or second_key)
+        if self._key is None and not args and not kwargs:
+            return self._bare_keys(previous_key)
+        identity = self._identify_arguments(args, kwargs) if self._key is None else self._identify_key(args, kwargs)
+        full = to_bytes(identity.full)
+        if self._key is None and full == b"{}":
+            return self._bare_keys(previous_key)
+        prefix = self._prefix if self._key is None else self._prefix + b"key\0"
+        reduced = full if identity.reduced is identity.full else to_bytes(identity.reduced)
+        second_key = b"" if reduced == full else digest(prefix, reduced)
+        return CallKeys(digest(prefix, full), self._fixed_second_key or second_key)
 
-    def _encode_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, bytes]:
-        """Serialize the arguments as canonical JSON, leaving out those that equal their defaults.
+    def _bare_keys(self, previous_key: bytes) -> CallKeys:
+        return CallKeys(digest(self._prefix, previous_key), self._fixed_second_key, is_bare=True)
 
-        Return two versions: that JSON, and one that also omits default-valued fields inside the arguments. The second
-        version stays the same when a field with a default is added to an argument's class. A payload that is not JSON
-        cannot be normalized, so it serves as both versions.
-        """
-        definition = self.definition
+    def _identify_key(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Identity:
+        key: object = self._key
+        if callable(key):
+            key = self.definition.parameters.call_with_arguments(key, args, kwargs)
         try:
-            content_type, payload = definition.encode_call(args, kwargs)
-        except InvalidRequest:  # A type hint is missing or unusable, so go by each value's own class.
-            label = f"step {self.name}: argument"
-            arguments = {
-                name: json.loads(_to_canonical_json(value, f"{label} {name!r}"))
-                for name, value in self._bind(args, kwargs).items()
-            }
-        else:
-            if content_type != JSON:
-                return payload, payload
-            arguments = json.loads(payload.decode())
-        defaults = self._defaults
-        arguments = {
-            name: value for name, value in arguments.items() if name not in defaults or defaults[name] != value
-        }
-        data = dump_canonical_json(arguments)
-        # Strings, numbers, booleans and None have no fields to omit, so the two versions are the same.
-        if _SCALARS.issuperset(map(type, arguments.values())):
-            return data, data
-        bound = self._bind(args, kwargs)
-        reduced = {name: without_default_fields(bound.get(name), value) for name, value in arguments.items()}
-        return data, dump_canonical_json(reduced)
+            return identify_value(key, label=f"the key of step {self.name}")
+        except InvalidRequest as error:
+            raise InvalidRequest(f"{error.message}. {_KEY_ADVICE}") from error
 
-    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Return the call's arguments by parameter name. Raises ``InvalidRequest`` if they do not match the signature.
+    def _identify_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Identity:
+        """Return the identity of the arguments. Raises ``InvalidRequest`` if they do not match the signature.
 
-        A decorated function never raises here, because its wrapper may accept different arguments than the signature
-        shows. On a mismatch, its positional arguments are named by their positions instead.
+        A decorated function's wrapper may accept different arguments than the signature shows. On a mismatch, its
+        positional arguments are named by their positions instead.
         """
+        hints: Hints | None
         try:
-            return self.definition.parameters.bind(args, kwargs)
+            bound, hints = self.definition.bind_call(args, kwargs)
         except InvalidRequest:
             if not hasattr(self._function, "__wrapped__"):
                 raise
-            return {str(index): value for index, value in enumerate(args)} | kwargs
-
-    @cached_property
-    def _defaults(self) -> dict[str, Any]:
-        """The parameters' default values in their JSON form."""
-        defaults = {}
-        for name, value in self.definition.parameters.defaults.items():
-            try:
-                # ``encode`` returns the content type and the data. Only the data is needed.
-                defaults[name] = json.loads(JSON_CODEC.encode(value, self.definition.hints.get(name, Any))[1])
-            except (InvalidRequest, ValueError):  # The default is not serializable, or it is bytes.
-                continue
-        return defaults
+            bound, hints = {str(index): value for index, value in enumerate(args)} | dict(kwargs), None
+        try:
+            return self.definition.argument_rule.identify(bound, hints)
+        except InvalidRequest as error:
+            raise InvalidRequest(f"step {self.name}: {error.message}. {_KEY_ADVICE}") from error
 
 
 def _any_arguments(*args, **kwargs):  # type: ignore[no-untyped-def]  # Annotations would become the step's types.
     """Supply the signature for a function that has none."""
-
-
-def _reduce(value: object, data: bytes) -> bytes:
-    """Return ``data``, the JSON form of ``value``, as canonical JSON without the fields that equal their defaults."""
-    return dump_canonical_json(without_default_fields(value, json.loads(data)))
-
-
-def _to_canonical_json(value: object, label: str) -> bytes:
-    """Serialize a value as JSON with sorted keys. ``label`` names the value in the error if that fails."""
-    # A time zone is identified by its name.
-    if isinstance(value, tzinfo):
-        value = str(value)
-    try:
-        content_type, data = encode(JSON_CODEC, value)
-    except InvalidRequest as error:
-        reason = error.detail.get("why", error.message)
-        raise InvalidRequest(
-            f"{label}: {reason}. Alternatively, identify the call with a serializable `step(key=...)`."
-        ) from error
-    # The codec returns a ``bytes`` value as it is instead of as JSON, so such a value becomes a hexadecimal string.
-    return dump_canonical_json(json.loads(data) if content_type.startswith(JSON) else data.hex())

@@ -10,22 +10,25 @@ the row again with the same IDs.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import attrs
 
 from tq import limits
+from tq.app import duplicates
 from tq.app.durable.context import context_outside_step
 from tq.app.durable.early_submits import note_submission
 from tq.app.durable.effects import flush_step_log
+from tq.app.durable.fingerprints import Fingerprint, Fingerprinter, fingerprint_nodes, history_keys
 from tq.app.durable.sources import retry_during_outages
 from tq.app.durable.step_call import DurableOperation, id_with_same_time
-from tq.app.durable.step_keys import batch_key, digest, group_key, submit_key, task_key
+from tq.app.durable.step_keys import digest, submit_key
 from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
+from tq.app.identity import TaskCall
 from tq.app.options import Undo
-from tq.app.workflows.nodes import GROUP_MARKERS, GroupNode, Role, TaskNode
+from tq.app.workflows.nodes import GroupNode, Role, TaskNode
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import Submitted
 from tq.client.operations.outbox import all_or_nothing, call_and_await_writes, current_outbox
@@ -40,7 +43,14 @@ if TYPE_CHECKING:
     from tq.app.workflows.workflow import Workflow
 
 T = TypeVar("T")
-PARTS_PAYLOAD: Final = 1  # The bit in `parts=` that requests a task's payload.
+
+
+def create_operation(context: Context, name: str, fingerprint: Fingerprint, hint: Any = None) -> DurableOperation:
+    """Return the durable operation of a submission or a sent signal. ``hint`` is the type of its result."""
+    keys = history_keys(context.ensure_step_log(), fingerprint)
+    operation = DurableOperation(context, name, keys.key, hint)
+    operation.second_key, operation.old_keys = keys.number_fallbacks(operation.step_log, operation.key)
+    return operation
 
 
 # ---- Workflows ---------------------------------------------------------------------------------------
@@ -76,11 +86,11 @@ def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[
         return (yield _send_workflow(workflow, workflow.new_ids(), by))
     if context.step_log is None and not any(map(_get_undo, workflow.nodes)):
         ids = workflow.new_ids()
-        keys: list[bytes] = []  # The submission fills this with one hash per node.
-        handle = yield _send_workflow(workflow, ids, by, keys)
+        fingerprint = fingerprint_nodes(workflow.nodes, submit_key)
+        handle = yield _send_workflow(workflow, ids, by)
         note_submission(
             context,
-            (workflow.name, submit_key(keys), _handle_ids(workflow, handle, ids) + _random_member_ids(workflow, ids)),
+            (workflow.name, fingerprint, _handle_ids(workflow, handle, ids) + _random_member_ids(workflow, ids)),
         )
         return handle
     return (yield from _submit_durably(context, workflow, by))
@@ -112,7 +122,7 @@ def _submit_durably(
         by: The running task whose group the workflow joins, if any.
         retries_during_outages: Whether to repeat the request until a broker responds.
     """
-    operation = DurableOperation(context, workflow.name, submit_key(task_keys(workflow)))
+    operation = create_operation(context, workflow.name, fingerprint_nodes(workflow.nodes, submit_key))
     step_log = operation.step_log
     # Look the submission up in the history. With `is_step=False`, the next step does not name it as its predecessor.
     is_recorded = yield from begin_submission(operation, workflow, is_step=False)
@@ -162,6 +172,8 @@ def begin_submission(operation: DurableOperation, workflow: Workflow[Any], *, is
     submission then counts as new, and ``begin`` makes it wait until all records are replayed. The compensations'
     records are therefore marked as replayed first (``look_up``), or that wait would never end.
     """
+    # A match by a fallback key changes the operation's key, from which the keys of the compensations are derived.
+    operation.match(is_step=is_step)
     for index, node in enumerate(workflow.nodes):
         if _get_undo(node) is not None:
             operation.step_log.look_up(_undo_key(operation, index))
@@ -251,7 +263,7 @@ def submit_and_record(
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
     # If the broker reports a conflict, `_was_submitted_before` decides whether an earlier run caused it.
-    handle = yield _send_workflow(workflow, ids, by, None, partial(_was_submitted_before, workflow, ids))
+    handle = yield _send_workflow(workflow, ids, by, partial(_was_submitted_before, workflow, ids))
     # A wait needs only the ID that it waits for. A handle needs those of the workflow's other tasks too.
     recorded_ids = [to_bytes("id", handle.id)] if is_awaited else _handle_ids(workflow, handle, ids)
     operation.append(
@@ -273,7 +285,7 @@ def _was_submitted_before(
     - A task outside this workflow, such as one with the same idempotency key. The result is False.
     - A promise, or a task or group whose ID tq computed for this call. The result is True.
     - A task whose ID the user chose (``chosen`` holds the user's options). An unrelated task could have that ID, so the
-      result is True only if the existing task has the same type and payload.
+      result is True only if the existing task has the same type and arguments.
     """
     existing_id = conflict.detail.get("id")
     if existing_id is None:
@@ -284,8 +296,13 @@ def _was_submitted_before(
     node = workflow.nodes[indexes[0]]
     if not isinstance(node, TaskNode) or node.task.chosen.get("id") is None or node.task.chosen.get("promise"):
         return True
-    task = yield client_call(workflow.app, "get", existing_id, parts=PARTS_PAYLOAD)
-    return task_key(task.type, task.payload, str(node.after or "")) == task_keys(workflow)[indexes[0]]
+    return (yield from _has_same_call(workflow.app, existing_id, node.call))
+
+
+def _has_same_call(app: App, id: TaskId, call: TaskCall) -> Effects[bool]:
+    """Return whether the existing task ``id`` has the type and the arguments of ``call``."""
+    task = yield client_call(app, "get", id, parts=duplicates.PARTS_PAYLOAD)
+    return duplicates.has_same_call(task, call)
 
 
 def _has_group_existed(app: App, group_id: str) -> Effects[bool]:
@@ -419,23 +436,6 @@ def _other_handle_indexes(workflow: Workflow[Any]) -> list[int]:
     ]
 
 
-def task_keys(workflow: Workflow[Any]) -> list[bytes]:
-    """Return one hash per node of a workflow. Together, they identify its submission in the step history.
-
-    A task's hash covers its type, its arguments and its dependency. A group's hash covers its name.
-    """
-    keys = []
-    for node in workflow.nodes:
-        if isinstance(node, TaskNode):
-            # The parameter that receives the previous node's result. A prefix marks a parameter for a group's results.
-            result_parameter = (node.result_to or "").lstrip(GROUP_MARKERS) or None
-            spec = node.task.call(node.args, node.kwargs, result_parameter)
-            keys.append(task_key(spec.type, spec.payload, str(node.after or "")))
-        else:
-            keys.append(group_key(node.name))
-    return keys
-
-
 def _derive_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[str]:
     """Return an ID for each task and group of a workflow, computed so that every replay gets the same IDs.
 
@@ -459,17 +459,17 @@ def _derive_id(operation: DurableOperation, index: int) -> str:
 # ---- Batches -----------------------------------------------------------------------------------------
 
 
-def submit_many(app: App, specs: list[TaskSpec], *, atomic: bool) -> list[Submitted]:
+def submit_many(app: App, specs: list[TaskSpec], calls: list[TaskCall], *, atomic: bool) -> list[Submitted]:
     """Submit a batch of tasks of one type. In a durable task, a replay does not duplicate them."""
-    return run_effects(_submit_batch(app, specs, atomic))
+    return run_effects(_submit_batch(app, specs, calls, atomic))
 
 
-async def asubmit_many(app: App, specs: list[TaskSpec], *, atomic: bool) -> list[Submitted]:
+async def asubmit_many(app: App, specs: list[TaskSpec], calls: list[TaskCall], *, atomic: bool) -> list[Submitted]:
     """Submit a batch of tasks of one type from a coroutine. See ``submit_many``."""
-    return await arun_effects(_submit_batch(app, specs, atomic))
+    return await arun_effects(_submit_batch(app, specs, calls, atomic))
 
 
-def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list[Submitted]]:
+def _submit_batch(app: App, specs: list[TaskSpec], calls: list[TaskCall], atomic: bool) -> Effects[list[Submitted]]:
     """Submit a batch of tasks and return each task's outcome. If a task makes the call, its replays create no
     duplicates.
 
@@ -480,30 +480,34 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
     replay submits the whole batch again under the same IDs, and the broker ignores the tasks that it already has.
     """
     context = context_outside_step() if specs else None
-    if context is None or context.step_log is None:
-        outcomes: list[Submitted] = yield client_call(app, "submit_many", specs, atomic=atomic)
-        if context is not None and _are_all_accepted(outcomes):
-            note_submission(context, (specs[0].type, _key_for_batch(specs), [item.raw_id for item in outcomes]))
+    if context is None:
+        return (yield from _send_specs(app, specs, calls, atomic))
+    name = specs[0].type
+    fingerprint = Fingerprinter().finish_batch(calls, [spec.payload for spec in specs], name)
+    if context.step_log is None:
+        outcomes = yield from _send_specs(app, specs, calls, atomic)
+        if _are_all_accepted(outcomes):
+            note_submission(context, (name, fingerprint, [item.raw_id for item in outcomes]))
         return outcomes
-    operation = DurableOperation(context, specs[0].type, _key_for_batch(specs))
+    operation = create_operation(context, name, fingerprint)
     # Look the call up in the history. With `is_step=False`, the next step does not name it as its predecessor.
     is_recorded = yield from operation.begin(is_step=False)
     # An earlier run recorded an error for this call, which `replay` raises.
     if operation.has_outcome:
         return operation.replay()  # type: ignore[no-any-return]
     if not is_recorded:
-        return (yield from _perform_submission(operation, _send_and_record_batch(app, operation, specs, atomic)))
+        return (yield from _perform_submission(operation, _send_and_record_batch(app, operation, specs, calls, atomic)))
     # An earlier run made this call. Recorded IDs prove that the broker accepted the batch, so nothing needs to be sent.
     # With a transactional outbox, however, the tasks are written again, because the earlier database transaction may
     # have been rolled back. A dry run only compares the code with the history, and never submits.
     if operation.step_log.is_dry_run or (operation.ids and current_outbox() is None):
         ids = operation.ids or [to_bytes("id", _derive_id(operation, index)) for index in range(len(specs))]
         return [Submitted(id, "", None) for id in ids]
-    return (yield from _send_batch(app, operation, specs, atomic, operation.ids))
+    return (yield from _send_batch(app, operation, specs, calls, atomic, operation.ids))
 
 
 def _send_and_record_batch(
-    app: App, operation: DurableOperation, specs: list[TaskSpec], atomic: bool
+    app: App, operation: DurableOperation, specs: list[TaskSpec], calls: list[TaskCall], atomic: bool
 ) -> Effects[list[Submitted]]:
     """Submit a batch that no earlier run has submitted, record it in the step history, and return each task's outcome.
 
@@ -512,7 +516,7 @@ def _send_and_record_batch(
     ``@app.durable_task`` then stores a record without IDs, which only marks the call's place in the history. A plain
     ``@app.task`` stores nothing. In both cases, a replay submits the batch again.
     """
-    outcomes = yield from _send_batch(app, operation, specs, atomic, ())
+    outcomes = yield from _send_batch(app, operation, specs, calls, atomic, ())
     is_complete = current_outbox() is None and _are_all_accepted(outcomes)
     if is_complete or operation.step_log.is_durable:
         ids = [item.raw_id for item in outcomes] if is_complete else []
@@ -521,7 +525,12 @@ def _send_and_record_batch(
 
 
 def _send_batch(
-    app: App, operation: DurableOperation, specs: list[TaskSpec], atomic: bool, stored_ids: Sequence[bytes]
+    app: App,
+    operation: DurableOperation,
+    specs: list[TaskSpec],
+    calls: list[TaskCall],
+    atomic: bool,
+    stored_ids: Sequence[bytes],
 ) -> Effects[list[Submitted]]:
     """Submit a batch under IDs that are the same on every replay, and return each task's outcome.
 
@@ -531,7 +540,9 @@ def _send_batch(
     Those tasks can make the broker reject an atomic batch as a whole. If they are the only cause, the other tasks,
     whose outcome is ``not_done``, are submitted again without them.
     """
-    explicit_ids = {spec.id for spec in specs}
+    # Only a task with an ID or key of the user's choice can conflict with another caller's task.
+    shared_calls = [call if spec.id or spec.idempotency_key else None for spec, call in zip(specs, calls, strict=True)]
+    calls_by_explicit_id = {spec.id: call for spec, call in zip(specs, calls, strict=True) if spec.id}
     ids = map(to_text, stored_ids) if stored_ids else (_derive_id(operation, index) for index in range(len(specs)))
     specs = [_as_child(spec, id, operation.step_log.context.id) for spec, id in zip(specs, ids, strict=True)]
     # Wait until the task's earlier records are stored, and submit nothing if the run has been stopped meanwhile.
@@ -542,15 +553,16 @@ def _send_batch(
         written: list[Submitted] = yield client_call(app, "submit_many", specs, atomic=atomic)
         return written
     try:
-        outcomes = yield client_call(app, "submit_many", specs, atomic=atomic)
+        outcomes = yield from _send_specs(app, specs, shared_calls, atomic)
     except BatchRefused as error:
-        outcomes = yield from _resolve_own_conflicts(app, specs, error.items, explicit_ids)
+        outcomes = yield from _resolve_own_conflicts(app, specs, error.items, calls_by_explicit_id)
         if any(item.outcome not in ("duplicate", "not_done") for item in outcomes):
             raise
-        remaining_specs = [spec for spec, item in zip(specs, outcomes, strict=True) if item.outcome == "not_done"]
-        remaining_outcomes = iter((yield client_call(app, "submit_many", remaining_specs, atomic=True)))
+        remaining = [index for index, item in enumerate(outcomes) if item.outcome == "not_done"]
+        send = _send_specs(app, [specs[i] for i in remaining], [shared_calls[i] for i in remaining], atomic=True)
+        remaining_outcomes = iter((yield from send))
         outcomes = [next(remaining_outcomes) if item.outcome == "not_done" else item for item in outcomes]
-    return (yield from _resolve_own_conflicts(app, specs, outcomes, explicit_ids))
+    return (yield from _resolve_own_conflicts(app, specs, outcomes, calls_by_explicit_id))
 
 
 def _as_child(spec: TaskSpec, id: str, parent_id: str) -> TaskSpec:
@@ -571,27 +583,31 @@ def _as_child(spec: TaskSpec, id: str, parent_id: str) -> TaskSpec:
     return attrs.evolve(spec, id=id, kept_for=parent_id if may_set_kept_for else None)
 
 
-def _key_for_batch(specs: list[TaskSpec]) -> bytes:
-    return batch_key(specs[0].type, [spec.payload for spec in specs])
+def _send_specs(
+    app: App, specs: list[TaskSpec], calls: Sequence[TaskCall | None], atomic: bool
+) -> Effects[list[Submitted]]:
+    def send(batch: list[TaskSpec]) -> Effects[list[Submitted]]:
+        outcomes: list[Submitted] = yield client_call(app, "submit_many", batch, atomic=atomic)
+        return outcomes
+
+    return duplicates.submit_batch(app, specs, calls, send)
 
 
 def _resolve_own_conflicts(
-    app: App, specs: Sequence[TaskSpec], outcomes: Sequence[Submitted], explicit_ids: set[TaskId | None]
+    app: App, specs: Sequence[TaskSpec], outcomes: Sequence[Submitted], calls_by_explicit_id: Mapping[TaskId, TaskCall]
 ) -> Effects[list[Submitted]]:
     """Return ``outcomes`` with "conflict" changed to "duplicate" for each task that an earlier run has submitted.
 
     A replay submits a task under the same ID, but its headers can differ, which the broker reports as a conflict. If tq
-    computed the ID, the existing task must be from an earlier run. If the user chose the ID (``explicit_ids``), it
-    could belong to an unrelated task, so the existing task is fetched, and its type and payload are compared.
+    computed the ID, the existing task must be from an earlier run. If the user chose the ID, it could belong to an
+    unrelated task, so the existing task is fetched, and its type and arguments are compared.
     """
     resolved = []
     for spec, item in zip(specs, outcomes, strict=True):
         # Consider only a conflict with the task that has this same ID, and not one with some other task.
         if item.outcome == "conflict" and spec.id and item.raw_id == to_bytes("id", spec.id):
-            existing = (
-                (yield client_call(app, "get", spec.id, parts=PARTS_PAYLOAD)) if spec.id in explicit_ids else spec
-            )
-            if task_key(existing.type, existing.payload) == task_key(spec.type, spec.payload):
+            call = calls_by_explicit_id.get(spec.id)
+            if call is None or (yield from _has_same_call(app, spec.id, call)):
                 item = Submitted(item.raw_id, "duplicate", item.state)
         resolved.append(item)
     return resolved

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
+from tq.app.identity import TaskCall
 from tq.client.specs import After, TaskSpec
 
 if TYPE_CHECKING:
@@ -57,6 +58,12 @@ class TaskNode:
         return self.task.name
 
     @property
+    def call(self) -> TaskCall:
+        """The call without its options. A group marker is not part of the name of the parameter for a result."""
+        result_parameter = (self.result_to or "").lstrip(GROUP_MARKERS) or None
+        return TaskCall(self.task.definition, self.args, self.kwargs, result_parameter)
+
+    @property
     def result_hint(self) -> Any:
         """The task's declared result type."""
         return self.task.definition.result_hint
@@ -71,11 +78,10 @@ class TaskNode:
         key = self.task.chosen.get("order_key")
         if not callable(key):
             return key
-        # The parameter ``result_to`` receives an earlier task's result, which is not known yet, so the key function
-        # cannot be called. Submitting such a call is rejected.
-        if self.result_to:
-            return None
-        computed_key: str | None = self.task.definition.parameters.call_with_arguments(key, self.args, self.kwargs)
+        parameters, result_parameter = self.task.definition.parameters, self.call.result_to
+        if result_parameter is not None and parameters.needs_argument(key, result_parameter):
+            return None  # Submitting such a call is rejected.
+        computed_key: str | None = parameters.call_with_arguments(key, self.args, self.kwargs, result_parameter)
         return computed_key
 
     def shift(self, offset: int, default_after: tuple[int, str] | None, shared_count: int = 0) -> TaskNode:
@@ -95,11 +101,7 @@ class TaskNode:
 
         ``ids`` lists the task IDs of all nodes in the workflow, by index, and supplies the ID of the node's dependency.
         """
-        # ``result_to`` names the parameter that will receive the dependency's result, so the payload must omit that
-        # parameter. The name may have the prefix "*" or "+", which tells the worker to skip or keep a group's failed
-        # members.
-        result_parameter = (self.result_to or "").lstrip(GROUP_MARKERS) or None
-        spec = self.task.call(self.args, self.kwargs, result_parameter)
+        spec = self.task.call(self.args, self.kwargs, self.call.result_to)
         dependencies = [*spec.depends_on]
         if self.after is not None:
             index, condition = self.after

@@ -12,8 +12,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from tq import limits
-from tq.app.durable.step_keys import group_key, task_key
+from tq.app import duplicates
 from tq.app.effects import Effects, client_call
+from tq.app.identity import TaskCall
 from tq.app.workflows.nodes import GroupNode, Nodes, Role, TaskNode
 from tq.client.ids import to_bytes, to_text
 from tq.client.models import Submitted
@@ -43,7 +44,6 @@ def submit_nodes(
     ids: Sequence[str],
     submitting_task: AttemptRef | None = None,
     *,
-    keys: list[bytes] | None = None,
     is_duplicate: DuplicateCheck | None = None,
 ) -> Effects[list[Submitted]]:
     """Submit a workflow's nodes (tasks and groups) in batches under the given IDs, and return the outcome of each.
@@ -52,7 +52,6 @@ def submit_nodes(
 
     Args:
         submitting_task: A running task whose group the whole workflow joins, or None.
-        keys: If given, this list receives the key that identifies each node in a durable task's step history.
         is_duplicate: A check for whether a conflict only means that an earlier run submitted the same batch. A durable
             task passes it, because its replays submit again under the same IDs. If it is None and a batch fails, the
             earlier batches are cancelled.
@@ -81,7 +80,7 @@ def submit_nodes(
         created_groups.add(callers_group)
     outcomes: list[Submitted] = []
     while len(outcomes) < node_count:
-        batch = _Batch(nodes, ids, memberships, created_groups, keys)
+        batch = _Batch(nodes, ids, memberships, created_groups)
         next_index = len(outcomes)
         while next_index < node_count and batch.try_add(next_index):
             next_index += 1
@@ -136,14 +135,11 @@ class _Batch:
         ids: Sequence[str],
         memberships: Memberships,
         created_groups: set[int],
-        keys: list[bytes] | None,
     ) -> None:
         self._all_nodes = nodes
         self._ids = ids  # The ID of each node, by index.
         self._memberships = memberships  # The enclosing group of each node that has one.
         self._created_groups = created_groups  # The indexes of the groups that already exist on the broker.
-        # If it is not None, this list receives the key that identifies each added node in a step history.
-        self._step_keys = keys
         self._extended_group: int | None = None  # The existing group that this batch adds members to.
         self._payload_bytes = 0
         self.node_indexes: list[int] = []  # The nodes in this batch.
@@ -162,8 +158,6 @@ class _Batch:
         The node is also listed in its enclosing groups, and this batch creates those that do not exist yet. A group
         lists a node as *intermediate* if it only waits for the node and does not collect its result, as for the earlier
         tasks of a chain.
-
-        If ``_step_keys`` is a list, it receives the hash that identifies the node in a durable task's step history.
         """
         if len(self.specs) >= limits.BATCH_TASKS_MAX or self._payload_bytes >= BATCH_BYTES_MAX:
             return False
@@ -186,12 +180,8 @@ class _Batch:
         if isinstance(node, TaskNode):
             spec = self.specs[index] = node.spec(self._ids, self._ids[index])
             self._payload_bytes += len(spec.payload)
-            if self._step_keys is not None:
-                self._step_keys.append(task_key(spec.type, spec.payload, str(node.after or "")))
         else:
             self.groups.setdefault(index, ([], []))
-            if self._step_keys is not None:
-                self._step_keys.append(group_key(node.name))
         self.node_indexes.append(index)
         return True
 
@@ -215,16 +205,28 @@ class _Batch:
 
         ``submitting_task`` is the running task whose group this batch adds members to, or None.
         """
-        specs = list(self.specs.values())
-        try:
+
+        def send(specs: list[TaskSpec]) -> Effects[list[Submitted]]:
             if not self.groups:
-                return dict(zip(self.specs, (yield client_call(app, "submit_many", specs, atomic=True)), strict=True))
-            response = yield client_call(
-                app, "submit_groups", specs, [self._group_spec(index) for index in self.groups], by=submitting_task
-            )
+                outcomes: list[Submitted] = yield client_call(app, "submit_many", specs, atomic=True)
+                return outcomes
+            groups = [self._group_spec(index) for index in self.groups]
+            response = yield client_call(app, "submit_groups", specs, groups, by=submitting_task)
+            return [*response.tasks, *response.groups]
+
+        calls = [self._shared_call(index) for index in self.specs]
+        is_alone = len(self._all_nodes) == 1 and not self.groups
+        try:
+            items = yield from duplicates.submit_batch(app, list(self.specs.values()), calls, send, may_omit=is_alone)
         except BatchRefused as error:
             raise self._rejection_cause(error) from error
-        return dict(zip([*self.specs, *self.groups], [*response.tasks, *response.groups], strict=True))
+        return dict(zip([*self.specs, *self.groups], items, strict=True))
+
+    def _shared_call(self, index: int) -> TaskCall | None:
+        """Return a node's call if another caller may have submitted it, under the same ID or idempotency key."""
+        node = self._all_nodes[index]
+        assert isinstance(node, TaskNode)
+        return node.call if node.task.chosen.get("id") or self.specs[index].idempotency_key else None
 
     def _group_spec(self, index: int) -> GroupSpec:
         """Build the ``GroupSpec`` that adds this batch's members to the group at node ``index``.

@@ -292,39 +292,31 @@ class Workflow(AttributeHints, Generic[R_co]):
         self,
         ids: list[str],
         by: AttemptRef | None,
-        keys: list[bytes] | None = None,
         is_in: DuplicateCheck | None = None,
     ) -> WorkflowHandle[R_co]:
         """Submit the workflow under the given IDs, one for each task or group in it, and return its handle.
 
         Args:
             by: A running task whose group the workflow joins, or None.
-            keys: An output list, which receives the key that identifies each task or group in a step history.
             is_in: A callback for when the broker reports that an ID is already taken. It returns whether an earlier run
                 of the calling durable task submitted these same tasks, in which case the conflict is not an error.
         """
-        return self._make_handle(
-            run_effects(submit_nodes(self.app, self.nodes, ids, by, keys=keys, is_duplicate=is_in))
-        )
+        return self._make_handle(run_effects(submit_nodes(self.app, self.nodes, ids, by, is_duplicate=is_in)))
 
     async def asubmit_as(
         self,
         ids: list[str],
         by: AttemptRef | None,
-        keys: list[bytes] | None = None,
         is_in: DuplicateCheck | None = None,
     ) -> WorkflowHandle[R_co]:
         """Submit the workflow from a coroutine under the given IDs, one for each task or group, and return its handle.
 
         Args:
             by: A running task whose group the workflow joins, or None.
-            keys: An output list, which receives the key that identifies each task or group in a step history.
             is_in: A callback for when the broker reports that an ID is already taken. It returns whether an earlier run
                 of the calling durable task submitted these same tasks, in which case the conflict is not an error.
         """
-        return self._make_handle(
-            await arun_effects(submit_nodes(self.app, self.nodes, ids, by, keys=keys, is_duplicate=is_in))
-        )
+        return self._make_handle(await arun_effects(submit_nodes(self.app, self.nodes, ids, by, is_duplicate=is_in)))
 
     def known_as(self, ids: list[str]) -> WorkflowHandle[R_co]:
         """Return a handle for this workflow, which was already submitted with the given task IDs."""

@@ -180,7 +180,8 @@ def _repeat_response(content_hash: bytes, first_hash: bytes, id: bytes, has_star
     if content_hash != first_hash:
         return Conflict(
             "cannot send the signal: its idempotency key was already used for a different value. Use a new key for "
-            "each signal"
+            "each signal",
+            detail={"receiver": id.hex()},
         )
     is_new = False
     return [id, is_new, has_started]

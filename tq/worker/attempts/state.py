@@ -31,11 +31,8 @@ CheckpointCallback = Callable[[TqError | None], None]
 ProgressReport = tuple[float, float | None, str | None]
 """``(done, total, note)``, as passed to ``Context.progress``."""
 
-EarlySubmission = tuple[str, bytes | tuple[bytes], list[bytes]]
-"""A submission made before the task's first step: its name, its step key and its task IDs.
-
-For a single task, the key is a 1-tuple of the payload, from which the real key is computed only if it is needed.
-"""
+EarlySubmission = tuple[str, Any, list[bytes]]
+"""A submission made before the task's first step: its name, the app's ``Fingerprint`` of it, and its task IDs."""
 
 
 class SideState(OldSideStateNames):

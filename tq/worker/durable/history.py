@@ -99,6 +99,9 @@ class History:
         self.run_permissions: dict[int, StepRecord] = {}
         # Call key -> key of the record that the call matched in this run, if they differ.
         self.key_aliases: dict[bytes, bytes] = {}
+        # The secrets that seal keys, by name: the stored `(content type, data)`, and those that this run has used.
+        self.encoded_secrets: dict[str, tuple[str, bytes]] = {}
+        self.secrets: dict[str, bytes] = {}
         self._used_run_permissions: dict[int, StepRecord] = {}  # The permissions that a call has used.
         self._events = 0  # The number of operation starts and ends so far, which gives each its order.
         # When each failure occurred, by key. An ordinary `@app.task` stores the failure's row only later.
@@ -120,6 +123,9 @@ class History:
                 self.repeated.update(step.repeated)
                 if step.patch:
                     self.patches.add(step.patch)
+                if step.secret:
+                    name, content_type, data = step.secret
+                    self.encoded_secrets.setdefault(name, (content_type, data))
             # An operator's decision about how the paused task continues.
             case Kind.RESOLUTION:
                 self._add_resolution(number, step)

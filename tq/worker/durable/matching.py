@@ -25,6 +25,7 @@ class Call:
     Attributes:
         key: The operation's identifier within its task. A match replaces it with the key of the record.
         second_key: Another identifier, which is tried if ``key`` has no match. Empty if there is none.
+        old_keys: Keys that are tried last and never stored, under which earlier code may have recorded the call.
         after: The key of the previous step in the caller's branch.
         ordinal: The number of operations that the run called before this one.
         is_bare: Whether this is a step without arguments, which only the previous step identifies.
@@ -39,6 +40,7 @@ class Call:
     name: str
     key: bytes
     second_key = b""
+    old_keys: tuple[bytes, ...] = ()
     after = b""
     ordinal = 0
     is_bare = False
@@ -118,8 +120,8 @@ class Matcher:
             return
         previously_matched_key = self._history.key_aliases.get(call.key)
         keys = [call.key, previously_matched_key, self._second_keys.get(call.key)]
-        if call.second_key:
-            keys += [self._second_keys.get(call.second_key), call.second_key]
+        for fallback in filter(None, (call.second_key, *call.old_keys)):
+            keys += [self._second_keys.get(fallback), fallback]
         for key in keys:
             if key is not None and key in self._entries and key not in self._matched:
                 self._bind(call, key)

@@ -75,6 +75,7 @@ class StepWriter:
         self._on_stored = on_stored
         self._unsent: list[Row] = []
         self._is_sending = False  # Whether a batch is in flight.
+        self._has_lost_record = False  # Later records must not be stored without it.
         # `(predicate, callback)` pairs. Each callback is called once its predicate is true.
         self._waiters: list[tuple[Condition, Callable[[], None]]] = []
 
@@ -94,6 +95,10 @@ class StepWriter:
             return
         self._unsent.append((record, undo, has_progressed))
         self._send()
+
+    def fail_attempt(self, failure: BaseException) -> None:
+        """Fail the attempt with its first failure, but still send queued records. The caller must hold ``lock``."""
+        self.failure = self.failure or failure
 
     def prepend(self, record: bytes) -> None:
         """Queue a record without sending it yet, so that it precedes the next written record in the same batch.
@@ -173,14 +178,15 @@ class StepWriter:
                 else:
                     self._on_stored(stored_ms)
             self._is_sending = False
-            if self.failure is not None:
+            if self._has_lost_record:
                 self._unsent.clear()
             self._send()
         self.notify_waiters()
 
     def _fail(self, failure: BaseException) -> None:
-        """Keep the first failure. The caller must hold ``lock``."""
-        self.failure = self.failure or failure
+        """Fail the attempt because a record cannot be stored. The caller must hold ``lock``."""
+        self._has_lost_record = True
+        self.fail_attempt(failure)
 
 
 def _translate_rejection(error: TqError) -> BaseException:

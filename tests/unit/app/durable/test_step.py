@@ -21,6 +21,7 @@ import trio.testing
 
 from tests.unit.app.steps_rig import DurableTaskRig, Loop
 from tq import current
+from tq.app.durable.fingerprints import Fingerprint
 from tq.app.durable.step import step
 from tq.errors import InternalError, InvalidRequest, InvalidState, TqError
 from tq.model import cbor, step_record
@@ -153,7 +154,8 @@ def test_all_submissions_before_the_first_step_are_recorded() -> None:
 
     def sell() -> None:
         for number in range(1_100):
-            current().has_submitted(("add", number.to_bytes(16), [number.to_bytes(16)]))
+            key = number.to_bytes(16)
+            current().has_submitted(("add", Fingerprint(key, key, {}, is_repeatable=True), [key]))
         charge_here("o")
 
     runs = DurableTaskRig(sell, loop="thread")

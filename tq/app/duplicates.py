@@ -1,0 +1,150 @@
+"""Recognizes a repeated request that the brokers report as a conflict because its bytes differ.
+
+The brokers compare the encoded payload of a submission that reuses an ID or idempotency key. Equal arguments can have
+different payloads, because of a cipher's nonce, a rotated key or a new default. After a conflict, the submitter fetches
+the existing payload and compares the values (``identity.py``). If they are equal, it submits again with that payload,
+so that the brokers still compare the options.
+
+The original payload is gone if the task was purged or has continued as new, and an API key may not be allowed to read
+it. With a randomized codec, the conflict then proves nothing, so the ID or key alone decides.
+
+Rejected alternative: sending a digest of the values for the brokers to compare. It would need a new log format and a
+hash key that all clients share, and it would not match the tasks of older clients.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+import attrs
+
+from tq.app.effects import Effects, client_call
+from tq.app.identity import TaskCall, identify_value
+from tq.app.serialization.codecs import Codec
+from tq.app.serialization.custom_codecs import guarded, is_randomized
+from tq.client.ids import TaskId, to_bytes
+from tq.client.models import Submitted, TaskInfo
+from tq.client.operations.groups import PARTS_RESULT
+from tq.client.specs import TaskSpec
+from tq.errors import BatchRefused, Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
+from tq.model.enums import RANDOMIZED_HEADER, RUN_HEADER
+
+if TYPE_CHECKING:
+    from tq.app.app import App
+
+PARTS_PAYLOAD: Final = 1  # The bit in `parts=` that requests a task's payload.
+Send = Callable[[list[TaskSpec]], Effects[list[Submitted]]]
+"""Submits tasks, and returns their outcomes followed by those of any groups. It may raise ``BatchRefused``."""
+
+
+def submit_one(app: App, spec: TaskSpec, call: TaskCall, conflict: Conflict) -> Effects[Submitted]:
+    """Return the outcome of a single submission that was rejected with ``conflict``, or raise if it is no repeat."""
+    resolution = yield from _resolve(app, spec, call, conflict)
+    if resolution is None:
+        raise conflict
+    return resolution if isinstance(resolution, Submitted) else (yield client_call(app, "submit_spec", resolution))
+
+
+def submit_batch(
+    app: App, specs: Sequence[TaskSpec], calls: Sequence[TaskCall | None], send: Send, *, may_omit: bool = True
+) -> Effects[list[Submitted]]:
+    """Submit tasks with ``send``, and report the repeated ones as duplicates.
+
+    Args:
+        calls: The call of each spec, or None for a spec whose conflict the caller handles itself.
+        may_omit: Whether a known duplicate may be left out of an atomic batch, because nothing refers to it.
+    """
+    outcomes: dict[int, Submitted] = {}
+    pending = dict(enumerate(specs))
+    checked: set[int] = set()
+    while True:  # Each further round checks at least one more spec.
+        refusal = None
+        try:
+            items = yield from send(list(pending.values()))
+        except BatchRefused as error:
+            items, refusal = error.items, error
+        outcomes.update(zip(pending, items, strict=False))
+        resolutions: dict[int, TaskSpec | Submitted] = {}
+        for index in [index for index in pending if outcomes[index].outcome == "conflict" and index not in checked]:
+            checked.add(index)
+            call, conflict = calls[index], outcomes[index].error
+            if call is not None and conflict is not None:
+                resolution = yield from _resolve(app, pending[index], call, conflict)
+                if isinstance(resolution, TaskSpec) or (resolution is not None and may_omit):
+                    resolutions[index] = resolution
+        if not resolutions:
+            items = [*outcomes.values(), *items[len(pending) :]]
+            if refusal is None:
+                return items
+            refusal.items = items
+            raise refusal
+        # Nothing of a refused batch was submitted.
+        unsent = {**pending, **resolutions} if refusal is not None else resolutions
+        outcomes |= {index: item for index, item in unsent.items() if isinstance(item, Submitted)}
+        pending = {index: item for index, item in unsent.items() if isinstance(item, TaskSpec)}
+        if not pending:
+            return list(outcomes.values())
+
+
+def has_same_call(task: TaskInfo, call: TaskCall) -> bool:
+    """Return whether an existing task, which was fetched with its payload, has the type and arguments of ``call``."""
+    definition = call.definition
+    if task.type != definition.name:
+        return False
+    bound, hints = call.bind()
+    try:
+        existing = guarded(definition.codec).decode(task.payload or b"", task.content_type or "", hints)
+        return definition.argument_rule.identify(existing, hints).matches(
+            definition.argument_rule.identify(bound, hints)
+        )
+    except OSError:
+        raise
+    except Exception:  # noqa: BLE001  # A payload that the codec cannot read or compare belongs to another call.
+        return False
+
+
+def complete_promise(
+    app: App, method: Literal["complete", "settle"], promise: TaskId | TaskSpec, codec: Codec, value: Any, hint: Any
+) -> Effects[Any]:
+    """Supply a promise's value with the named client method, and return its result. An equal value is no conflict."""
+    content_type, data = guarded(codec).encode(value, hint)
+    try:
+        return (yield client_call(app, method, promise, data, content_type=content_type))
+    except Conflict as conflict:
+        id = promise.id if isinstance(promise, TaskSpec) else promise
+        try:
+            task: TaskInfo = yield client_call(app, "get", id, parts=PARTS_RESULT, linearizable=True)
+            if task.state != "completed" or task.result is None:
+                raise
+            content_type, data = task.result_content_type or "", task.result
+            existing = guarded(codec).decode(data, content_type, hint)
+            if not identify_value(existing, hint).matches(identify_value(value, hint)):
+                raise
+        except (InvalidRequest, NotFound, PermissionDenied):  # The existing value cannot be compared.
+            raise conflict from None
+    return (yield client_call(app, method, promise, data, content_type=content_type))
+
+
+def _resolve(app: App, spec: TaskSpec, call: TaskCall, conflict: TqError) -> Effects[TaskSpec | Submitted | None]:
+    """Return the spec to submit instead, or the outcome of a known duplicate, or None if the conflict is real."""
+    id = conflict.detail.get("id")
+    if id is None or spec.promise:
+        return None
+    task: TaskInfo | None = None
+    try:
+        task = yield client_call(app, "get", id, parts=PARTS_PAYLOAD, linearizable=True)
+    except PermissionDenied:
+        pass
+    except NotFound as error:
+        if not error.detail.get("purged"):
+            return None
+    if task is None or (RUN_HEADER in task.headers and task.type == spec.type):
+        if not is_randomized(call.definition.codec, *call.bind(), spec.payload):
+            return None
+        return Submitted(to_bytes("id", id), "duplicate", conflict.detail.get("state"))
+    if task.payload == spec.payload or not has_same_call(task, call):
+        return None
+    outbox_mark = {name: value for name, value in task.headers.items() if name == RANDOMIZED_HEADER}
+    headers = {**(spec.headers or {}), **outbox_mark}
+    return attrs.evolve(spec, payload=task.payload or b"", content_type=task.content_type or "", headers=headers)

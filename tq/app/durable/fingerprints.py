@@ -1,0 +1,174 @@
+"""The keys by which a replay recognizes a submission or a sent signal.
+
+The call is identified by its values (``tq/app/identity.py``). Releases up to 0.4.0 hash the codec's output instead, and
+derive the IDs of child tasks from that hash. A record therefore keeps that hash as its main key whenever a replay can
+repeat it, so that workers of all releases find the record and compute the same IDs.
+
+| Codec             | Main key                   | Second key                 |
+|-------------------|----------------------------|----------------------------|
+| ``JsonCodec``     | Hash of the encoded values | Hash of the values         |
+| Custom            | Hash of the encoded values | Sealed hash of the values  |
+| Randomized        | Sealed hash of the values  | None                       |
+
+Any custom codec may be a cipher, so the hash of its values is always sealed (``history_secrets.py``).
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+from tq.app.durable.history_secrets import get_secret, seal
+from tq.app.durable.step_keys import batch_key, group_key, occurrence_key, task_key
+from tq.app.identity import Identity, TaskCall, identify_value, to_bytes
+from tq.app.serialization.codecs import Codec
+from tq.app.serialization.custom_codecs import guarded, is_default, is_randomized
+from tq.app.workflows.nodes import Nodes, TaskNode
+from tq.errors import InvalidRequest
+from tq.worker.durable.step_log import StepLog
+
+Combine = Callable[[list[bytes]], bytes]
+
+
+class Fingerprint(NamedTuple):
+    """The hashes of one submission or signal. Computing them needs no step history.
+
+    Attributes:
+        encoded: The hash of the codec's output.
+        values: The hash of the values, or the reason why they have no JSON form.
+        codecs: The custom codecs that encode the values, by task type or signal.
+        is_repeatable: Whether a replay computes ``encoded`` again, because no codec is randomized.
+        unsorted_values: For a batch, the hash that 0.4.0 stored before the arguments gained defaults.
+    """
+
+    encoded: bytes
+    values: bytes | InvalidRequest
+    codecs: dict[str, Codec]
+    is_repeatable: bool
+    unsorted_values: bytes = b""
+
+
+class HistoryKeys(NamedTuple):
+    """The keys of a fingerprint in one step history, before equal calls are numbered."""
+
+    key: bytes
+    sealed: bytes = b""
+    unsealed: tuple[bytes, ...] = ()
+
+    def number_fallbacks(self, step_log: StepLog, numbered_key: bytes) -> tuple[bytes, tuple[bytes, ...]]:
+        """Count the call, and return its second key and the keys under which earlier code may have recorded it."""
+        if not self.sealed:
+            return b"", ()
+        # These calls are counted separately, so that the main keys keep the numbers that 0.4.0 gives them.
+        count = step_log.count_call(b"values\0" + self.sealed, None)
+        second_key = occurrence_key(self.sealed, count)
+        old_keys = tuple(occurrence_key(key, count) for key in self.unsealed if key != self.sealed)
+        return b"" if second_key == numbered_key else second_key, old_keys
+
+
+def history_keys(step_log: StepLog, fingerprint: Fingerprint) -> HistoryKeys:
+    """Return the keys of a fingerprint. Raises ``InvalidRequest`` if no replay could recognize the call."""
+    encoded, values, codecs, is_repeatable, unsorted_values = fingerprint
+    if isinstance(values, InvalidRequest):
+        if is_repeatable:
+            return HistoryKeys(encoded)
+        raise InvalidRequest(
+            f"a replay of this durable task could not recognize the call of {', '.join(codecs)}, because its codec "
+            f"gives different bytes for equal values, and the values cannot be compared as JSON ({values.message}). "
+            "Add type hints, or make the call inside a step."
+        )
+    sealed = values
+    for name, codec in codecs.items():
+        try:
+            sealed = seal(get_secret(step_log, name, codec), sealed)
+        except Exception:  # A codec that is made for one task's types may not support strings.
+            if not is_repeatable:
+                raise
+            return HistoryKeys(encoded)
+    return HistoryKeys(encoded if is_repeatable else sealed, sealed, (values, *filter(None, [unsorted_values])))
+
+
+class Fingerprinter:
+    """Collects the parts of one submission or signal."""
+
+    def __init__(self) -> None:
+        self._encoded: list[bytes] = []
+        self._values: list[bytes] = []
+        self._error: InvalidRequest | None = None
+        self._codecs: dict[str, Codec] = {}
+        self._is_repeatable = True
+
+    def add_key(self, key: bytes) -> None:
+        """Add a part that no codec encodes."""
+        self._encoded.append(key)
+        self._values.append(key)
+
+    def add_call(self, call: TaskCall, payload: bytes | None = None, after: str = "") -> None:
+        """Add a task call. ``payload`` is its encoded arguments, if known. See ``task_key`` for ``after``."""
+        name = call.definition.name
+        payload, identity = self._identify_call(call, payload)
+        key = task_key(name, payload, after)
+        self._encoded.append(key)
+        self._values.append(key if identity is None else task_key(name, to_bytes(identity.reduced), after))
+
+    def add_signal(self, name: str, codec: Codec, value: Any, hint: Any, data: bytes) -> None:
+        """Add the value of the signal ``name``, which ``codec`` has encoded as ``data``."""
+        self._note_codec(f"signal {name}", codec, value, hint, data)
+        self._encoded.append(task_key(name, data))
+        try:
+            self._values.append(task_key(name, to_bytes(identify_value(value, hint).reduced)))
+        except InvalidRequest as error:
+            self._error = error
+
+    def finish(self, combine: Combine) -> Fingerprint:
+        """Return the fingerprint. ``combine`` computes one hash from those of the parts."""
+        values = self._error or combine(self._values)
+        return Fingerprint(combine(self._encoded), values, self._codecs, self._is_repeatable)
+
+    def finish_batch(self, calls: Iterable[TaskCall], payloads: list[bytes], name: str) -> Fingerprint:
+        """Return the fingerprint of a ``submit_many`` call of the task ``name``."""
+        sorted_forms, unsorted_forms = [], []
+        for call, payload in zip(calls, payloads, strict=True):
+            _payload, identity = self._identify_call(call, payload)
+            if identity is None or isinstance(identity.reduced, bytes):
+                unsorted_form = payload if identity is None else identity.reduced
+            else:
+                unsorted_form = json.dumps(identity.reduced, ensure_ascii=False, separators=(",", ":")).encode()
+            unsorted_forms.append(unsorted_form)
+            sorted_forms.append(task_key(name, unsorted_form))
+        values = self._error or batch_key(name, sorted_forms)
+        return Fingerprint(
+            batch_key(name, payloads), values, self._codecs, self._is_repeatable, batch_key(name, unsorted_forms)
+        )
+
+    def _identify_call(self, call: TaskCall, payload: bytes | None) -> tuple[bytes, Identity | None]:
+        """Return a call's payload and identity. The identity is None if it is the payload itself, or if it fails."""
+        definition = call.definition
+        codec, (bound, hints) = definition.codec, call.bind()
+        if payload is None:
+            _content_type, payload = guarded(codec).encode(bound, hints)
+        if is_default(codec) and not definition.argument_rule.may_ignore_some(bound):
+            return payload, None
+        self._note_codec(definition.name, codec, bound, hints, payload)
+        try:
+            return payload, definition.argument_rule.identify(bound, hints)
+        except InvalidRequest as error:
+            self._error = error
+            return payload, None
+
+    def _note_codec(self, name: str, codec: Codec, value: Any, hint: Any, data: bytes) -> None:
+        if not is_default(codec) and name not in self._codecs:
+            self._codecs[name] = codec
+            self._is_repeatable &= not is_randomized(codec, value, hint, data)
+
+
+def fingerprint_nodes(nodes: Nodes, combine: Combine) -> Fingerprint:
+    """Return the fingerprint of a workflow: each task's type, arguments and dependency, and each group's name."""
+    fingerprinter = Fingerprinter()
+    for node in nodes:
+        if isinstance(node, TaskNode):
+            fingerprinter.add_call(node.call, after=str(node.after or ""))
+        else:
+            fingerprinter.add_key(group_key(node.name))
+    return fingerprinter.finish(combine)

@@ -1,0 +1,127 @@
+"""The rule that decides whether two calls are the same: steps, tasks, promises and signals all use it.
+
+Two calls are the same if they have the same name and equal arguments. The values are compared as JSON, before the
+task's codec, which may produce different bytes for equal values. Dict order is ignored, and so are arguments and fields
+that equal their defaults. A function or an argument's class can therefore gain defaults while tasks are unfinished.
+
+``durable/step_identity.py`` and ``durable/fingerprints.py`` derive the keys of a step history from this rule, and
+``duplicates.py`` applies it to deduplicated submissions.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from datetime import tzinfo
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from tq.app.durable.default_fields import without_default_fields
+from tq.app.durable.serialization import encode
+from tq.app.durable.step_keys import dump_canonical_json
+from tq.app.serialization.codecs import JSON, Hints, JsonCodec
+from tq.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from tq.app.definition import Definition
+
+JSON_CODEC: Final = JsonCodec()
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+
+
+class Identity(NamedTuple):
+    """A call's arguments, or a single value, in the form in which they are compared.
+
+    Attributes:
+        full: The JSON value, or the bytes of a raw payload. Arguments that equal their defaults are left out.
+        reduced: The same without the fields that equal their defaults, at any depth.
+    """
+
+    full: Any
+    reduced: Any
+
+    def matches(self, other: Identity) -> bool:
+        return to_bytes(self.reduced) == to_bytes(other.reduced)
+
+
+class TaskCall(NamedTuple):
+    """One call of a task. The parameter ``result_to``, if any, receives an earlier task's result."""
+
+    definition: Definition
+    args: tuple[Any, ...]
+    kwargs: Mapping[str, Any]
+    result_to: str | None = None
+
+    def bind(self) -> tuple[dict[str, Any], Hints]:
+        """Return the arguments and their types by parameter name, as the codec receives them."""
+        return self.definition.bind_call(self.args, self.kwargs, self.result_to)
+
+
+class ArgumentRule:
+    """Computes the identity of the arguments of one function's calls."""
+
+    def __init__(self, definition: Definition) -> None:
+        self._definition = definition
+
+    def identify(self, bound: Mapping[str, Any], hints: Hints | None) -> Identity:
+        """Return the identity of the arguments ``bound``. Raises ``InvalidRequest`` if one has no JSON form.
+
+        If ``hints`` is None or does not fit the arguments, each value's own class is used as its type.
+        """
+        arguments = None
+        if hints is not None:
+            try:
+                content_type, payload = JSON_CODEC.encode(bound, hints)
+            except InvalidRequest:
+                pass
+            else:
+                if content_type != JSON:
+                    return Identity(payload, payload)
+                arguments = json.loads(payload.decode())
+        if arguments is None:
+            arguments = {name: _to_json(value, Any, f"argument {name!r}") for name, value in bound.items()}
+        defaults = self._defaults
+        full = {name: value for name, value in arguments.items() if name not in defaults or defaults[name] != value}
+        if _SCALARS.issuperset(map(type, full.values())):
+            return Identity(full, full)
+        return Identity(full, {name: without_default_fields(bound.get(name), value) for name, value in full.items()})
+
+    def may_ignore_some(self, bound: Mapping[str, Any]) -> bool:
+        """Return False if the identity of these arguments is certain to include all of them, without computing it."""
+        has_only_scalars = _SCALARS.issuperset(map(type, bound.values()))
+        return not (has_only_scalars and self._definition.parameters.defaults.keys().isdisjoint(bound))
+
+    @cached_property
+    def _defaults(self) -> dict[str, Any]:
+        """The parameters' default values in their JSON form."""
+        defaults = {}
+        for name, value in self._definition.parameters.defaults.items():
+            try:
+                _content_type, data = JSON_CODEC.encode(value, self._definition.hints.get(name, Any))
+                defaults[name] = json.loads(data)
+            except (InvalidRequest, ValueError):  # The default is not serializable, or it is bytes.
+                continue
+        return defaults
+
+
+def identify_value(value: object, hint: Any = Any, label: str = "the value") -> Identity:
+    """Return the identity of one value. Raises ``InvalidRequest``, which names ``label``, if it has no JSON form."""
+    data = _to_json(value, hint, label)
+    return Identity(data, data if type(value) in _SCALARS else without_default_fields(value, data))
+
+
+def to_bytes(form: Any) -> bytes:
+    """Return one form of an ``Identity`` as bytes, which are equal if the forms are."""
+    return form if isinstance(form, bytes) else dump_canonical_json(form)
+
+
+def _to_json(value: object, hint: Any, label: str) -> Any:
+    # A time zone is identified by its name.
+    if isinstance(value, tzinfo):
+        value = str(value)
+    try:
+        content_type, data = encode(JSON_CODEC, value, hint)
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{label}: {error.detail.get('why', error.message)}") from error
+    # The codec returns a ``bytes`` value as it is instead of as JSON, so such a value becomes a hexadecimal string.
+    return json.loads(data) if content_type.startswith(JSON) else data.hex()
