@@ -32,6 +32,8 @@ class Cause(enum.StrEnum):
     RAISED = "raised"
     BLOCKED = "blocked"
     RESEMBLES = "resembles"  # A retry made a call that resembles a record of the failed attempt.
+    UNREADABLE_INPUT = "unreadable-input"  # The worker cannot decode a signal or an awaited result.
+    UNREADABLE_RECORD = "unreadable-record"  # The worker cannot decode an outcome that the history has.
 
 
 class Action(enum.StrEnum):
@@ -98,6 +100,16 @@ class Divergence(NamedTuple):
         ``recorded`` is the step that the history expected. ``held`` names the calls that the code made instead. The
         sentence has no final period.
         """
+        if self.cause == Cause.UNREADABLE_INPUT:
+            return (
+                f"the worker cannot decode the value of `{self.recorded}` ({self.detail}). The value is kept until a "
+                "worker can decode it, or until you give it up with the resolution `skip`"
+            )
+        if self.cause == Cause.UNREADABLE_RECORD:
+            return (
+                f"the worker cannot decode the stored outcome of `{self.recorded}` ({self.detail}). The task continues "
+                "when its codec and the declared type accept that value"
+            )
         held = ", ".join([f"`{name}`" for name in self.held])
         if self.cause == Cause.RESEMBLES:
             behaviour = f"the retry made a similar call to {held}"

@@ -89,6 +89,11 @@ class StepRecord:
         patch: For ``PASSED``, the name of a patch that a plain task adopted.
         repeated: For ``PASSED``, the names of steps that ran although a record of the same name was not used.
         secret: For ``PASSED``, ``[name, content type, data]`` of a secret that seals keys (``history_secrets.py``).
+        is_unreadable: For ``PASSED``, the task paused because a worker could not decode the value ``key``.
+        winner: For the result of ``first``, ``[digest of the candidates, identity of the winning candidate]``.
+        signal_number: For the result of ``first``, the mailbox number of the signal that won.
+        absorbed_cancellations: Set if a step's function caught a cancellation on asyncio and continued. It is the
+            number of cancellation requests that the function left pending (``asyncio.Task.cancelling``).
     """
 
     kind: Kind
@@ -122,6 +127,10 @@ class StepRecord:
     patch: str = ""
     repeated: Sequence[str] = ()
     secret: Sequence[Any] = attrs.field(default=(), repr=False)
+    is_unreadable: bool = False
+    winner: Sequence[bytes] = ()
+    signal_number: int | None = None
+    absorbed_cancellations: int | None = None
 
     @property
     def is_end(self) -> bool:
@@ -207,6 +216,15 @@ def encode_failure_note(failure: StepRecord) -> bytes:
     return cbor.dumps([int(Kind.PASSED), failure.key, failure.name, failure.ms, []])
 
 
+def encode_unreadable_note(key: bytes, name: str) -> bytes:
+    """Encode the row at which a task pauses because a worker cannot decode the value that ``key`` identifies.
+
+    The row has the kind PASSED with an empty list, so no version expects a call for it. The caller must append the
+    field ``is_unreadable`` with ``with_extras``.
+    """
+    return cbor.dumps([int(Kind.PASSED), key, name, _NO_DURATION, []])
+
+
 def encode_try(key: bytes, name: str, ms: int) -> bytes:
     """Encode the record of one failed try, lasting ``ms``, of a step that has its own retry policy.
 
@@ -262,6 +280,10 @@ _EXTRAS = {
     "patch": "patch",
     "repeated": "repeated",
     "secret": "secret",
+    "is_unreadable": "unreadable",
+    "winner": "w",
+    "signal_number": "s",
+    "absorbed_cancellations": "c",
 }
 """The stored name of each extra."""
 _EXTRA_NAMES = {stored: name for name, stored in _EXTRAS.items()}

@@ -188,8 +188,9 @@ def test_log_time_decides_a_timeout_even_without_workers(broker: MemoryBroker, s
     assert handle.result() == expected
 
 
-def test_signal_of_the_wrong_type_is_discarded_with_a_warning() -> None:
-    with capture_logs() as logs, inline(app):
+def test_signal_of_the_wrong_type_pauses_the_task_until_it_is_skipped() -> None:
+    with capture_logs() as logs, memory_broker() as broker:
+        broker.run(app)
         handle = pay.submit()
         with pytest.raises(InvalidRequest):
             payment.send(handle, 5)  # type: ignore[arg-type]
@@ -197,7 +198,11 @@ def test_signal_of_the_wrong_type_is_discarded_with_a_warning() -> None:
         app.client.signal(handle.id, "payment", b"\xff")
         payment.send(handle, Payment(5))
         app.client.signal(handle.id, "stop", content_type="")
-        assert handle.result() == 5
+        for _ in range(2):
+            broker.advance(HOUR)
+            assert handle.status().divergence.recorded == "signal payment"
+            broker.client.resolve(handle.id, "skip")
+        assert handle.result(timeout=60) == 5
         assert "unread_signals" not in handle.explain().facts
     assert [line["signal"] for line in logs if "signal" in line] == ["payment"] * 2
 

@@ -1,7 +1,8 @@
 """``first``, which waits for the earliest of several promises, tasks, signals and timers.
 
 A race records only which candidate won. The winner's value is then read by an ordinary durable wait, which ends
-immediately. A losing candidate therefore records and consumes nothing.
+immediately. A losing candidate therefore records and consumes nothing. A winning signal is reserved until it is read,
+so that it cannot also win a concurrent race.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import sys
 from collections.abc import Callable, Generator, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 from tq.app.durable import submits
 from tq.app.durable.await_tasks import await_result
@@ -28,8 +29,13 @@ from tq.app.workflows.workflow import Workflow
 from tq.client.ids import to_bytes
 from tq.errors import InvalidRequest, InvalidState
 from tq.model import step_record
+from tq.model.step_record import Kind, StepRecord
 from tq.util.event_loop import current_loop_library
 from tq.worker.context import Context
+from tq.worker.durable.history import Entry
+
+_NAME: Final = "first"
+_TIMER: Final = b"timer"
 
 
 class First(NamedTuple):
@@ -49,6 +55,19 @@ class First(NamedTuple):
         return self
 
 
+class Reservation(Protocol):
+    """Hides one signal in the mailbox from the task's other calls."""
+
+    def reserve_peeked(self) -> int | None:
+        """Reserve the signal that ended the wait and return its number, or return None if it is no longer available."""
+
+    def reserve(self, number: int) -> bool:
+        """Reserve the signal with this number, and return whether that succeeded."""
+
+    def release(self) -> None:
+        """Give up the reservation, unless the signal has been received."""
+
+
 class Contender(NamedTuple):
     """A task or signal that ``first()`` waits for.
 
@@ -56,11 +75,13 @@ class Contender(NamedTuple):
         key: Identifies the candidate in the step key of the ``first()`` call.
         source: Reports when the task has finished or the signal has arrived, without consuming anything.
         read_value: The candidate's ordinary durable wait. It runs only for the winner, in the first run and in replays.
+        reservation: Keeps a winning signal for ``read_value``. None for a task.
     """
 
     key: bytes
     source: Source
     read_value: Callable[[], Effects[Any]]
+    reservation: Reservation | None = None
 
 
 @runtime_checkable
@@ -82,6 +103,50 @@ class _Timers(NamedTuple):
 
     duration: tuple[int, int] | None
     absolute: tuple[int, int] | None
+
+
+class _Lineup:
+    """The identities of the candidates of a ``first()`` call, in the order of its arguments.
+
+    An operator can assign a recorded race to a call with other candidates. The recorded index then means another
+    candidate, so a record also has the identity of its winner.
+    """
+
+    def __init__(self, candidates: Sequence[Any], contenders: dict[int, Contender]) -> None:
+        self._timer_indexes = [index for index in range(len(candidates)) if index not in contenders]
+        keys = [digest(contenders[index].key) if index in contenders else _TIMER for index in range(len(candidates))]
+        # The key omits the timers' values, so that a replay still finds the record after a duration was changed.
+        self.key = digest(b"first\0", *keys)
+        self._identities = keys
+        for index in self._timer_indexes:
+            for_ms, _until_ms = parse_until(candidates[index])
+            self._identities[index] += str(for_ms).encode()
+
+    def describe_winner(self, index: int) -> list[bytes]:
+        """Return the ``winner`` field of the record of a race that the candidate at ``index`` has won."""
+        return [self.key, self._identities[index]]
+
+    def find_moved_winner(self, record: StepRecord) -> int | None:
+        """Return the index that the winner of a race with other candidates has now, or None if it has none."""
+        if not record.winner:  # 0.4.0 stored only the index.
+            return None
+        _key, identity = record.winner
+        if identity in self._identities:
+            return self._identities.index(identity)
+        return self._timer_indexes[0] if identity.startswith(_TIMER) and len(self._timer_indexes) == 1 else None
+
+    def can_use(self, entry: Entry) -> bool:
+        """Return whether the entry is that of a race whose winner, if it has one, is among these candidates."""
+        is_race = entry.first_record.name == _NAME and entry.first_record.kind in (Kind.TASKS, Kind.CUT)
+        return is_race and (entry.step.kind is not Kind.RESULT or self.find_moved_winner(entry.step) is not None)
+
+    def replay(self, operation: DurableOperation) -> int:
+        """Return the index of the recorded winner, or raise the recorded error."""
+        index: int = operation.replay()
+        if self.key in operation.record.winner:
+            return index
+        moved = self.find_moved_winner(operation.record)
+        return index if moved is None else moved
 
 
 def first(*candidates: Candidate) -> First:
@@ -178,20 +243,27 @@ def _race(context: Context, candidates: Sequence[Candidate], timers: _Timers) ->
             contenders[index] = _task_contender(context, candidate, is_own=False)
         elif isinstance(candidate, Contending):
             contenders[index] = candidate.contend(context)
-    # This key identifies the call in the step history. It omits the timers' values, so that a replay still finds the
-    # record after a duration was changed in the code.
-    keys = [digest(contenders[index].key) if index in contenders else b"timer" for index in range(len(candidates))]
-    operation = DurableOperation(context, "first", digest(b"first\0", *keys), int)
+    lineup = _Lineup(candidates, contenders)
+    operation = DurableOperation(context, _NAME, lineup.key, int, can_use=lineup.can_use)
     # `is_recorded` is true if an earlier run recorded this call, even if it recorded only the start of the wait.
     is_recorded = yield from operation.begin()
-    if operation.has_outcome:
-        winner: int = operation.replay()
-    else:
-        tasks = [source for _key, source, _read_value in contenders.values() if isinstance(source, TaskSource)]
-        # If the caller is cancelled inside this block, these tasks are cancelled too.
-        with step_log.waits.owning(*[task.id for task in tasks if task.is_own]):
-            winner = yield from operation.perform(_find_winner(operation, contenders, timers, is_recorded=is_recorded))
-    return First(winner, (yield from contenders[winner].read_value()) if winner in contenders else None)
+    reservations = {index: item.reservation for index, item in contenders.items() if item.reservation is not None}
+    try:
+        if operation.has_outcome:
+            winner = lineup.replay(operation)
+            # The earlier run may have ended before it received the signal.
+            if winner in reservations and operation.record.signal_number is not None:
+                reservations[winner].reserve(operation.record.signal_number)
+        else:
+            tasks = [item.source for item in contenders.values() if isinstance(item.source, TaskSource)]
+            # If the caller is cancelled inside this block, these tasks are cancelled too.
+            with step_log.waits.owning(*[task.id for task in tasks if task.is_own]):
+                search = _find_winner(operation, contenders, timers, lineup, is_recorded=is_recorded)
+                winner = yield from operation.perform(search)
+        return First(winner, (yield from contenders[winner].read_value()) if winner in contenders else None)
+    finally:
+        for reservation in reservations.values():
+            reservation.release()
 
 
 def _task_contender(context: Context, handle: TaskHandle[Any], *, is_own: bool) -> Contender:
@@ -218,7 +290,12 @@ def _is_new_child(context: Context, workflow: Workflow[Any], handle: TaskHandle[
 
 
 def _find_winner(
-    operation: DurableOperation, contenders: dict[int, Contender], timers: _Timers, *, is_recorded: bool
+    operation: DurableOperation,
+    contenders: dict[int, Contender],
+    timers: _Timers,
+    lineup: _Lineup,
+    *,
+    is_recorded: bool,
 ) -> Effects[int]:
     """Wait for the earliest candidate of a ``first()`` call, and record and return its argument index.
 
@@ -239,7 +316,7 @@ def _find_winner(
         ids = [source.id for source in sources if isinstance(source, TaskSource)]
         # The task must not be suspended until the start of the wait is stored.
         with step_log.waits.working():
-            operation.append(step_record.encode_tasks(operation.key, "first", ids, for_ms, until_ms, is_open=True))
+            operation.append(step_record.encode_tasks(operation.key, _NAME, ids, for_ms, until_ms, is_open=True))
             yield flush_step_log(step_log)
         started_ms = step_log.stored_ms
     # Each deadline is (time on the broker's clock, argument index of the timer).
@@ -251,12 +328,22 @@ def _find_winner(
     if timers.absolute is not None:
         deadlines.append((timers.absolute[0] if until_ms is None else until_ms, timers.absolute[1]))
 
-    def record_winner(source_index: int | None) -> Effects[int]:
-        """Record and return the winner's argument index. ``source_index`` is None if a timer won."""
-        yield from ()  # `watch` requires a generator.
-        winner: int = operation.record_result(
-            min(deadlines)[1] if source_index is None else list(contenders)[source_index]
-        )
-        return winner
+    def record_winner(source_index: int | None) -> Effects[int | None]:
+        """Record and return the winner's argument index. ``source_index`` is None if a timer won.
 
-    return (yield from watch(operation, sources, min(deadlines)[0] if deadlines else None, record_winner))
+        Return None if the winner is a signal that is no longer available, so that the race continues.
+        """
+        yield from ()  # `watch` requires a generator.
+        index = min(deadlines)[1] if source_index is None else list(contenders)[source_index]
+        extras: dict[str, Any] = {"winner": lineup.describe_winner(index)}
+        if index in contenders and (reservation := contenders[index].reservation) is not None:
+            extras["signal_number"] = reservation.reserve_peeked()
+            if extras["signal_number"] is None:
+                return None
+        operation.record_result(index, **extras)
+        return index
+
+    winner = None
+    while winner is None:
+        winner = yield from watch(operation, sources, min(deadlines)[0] if deadlines else None, record_winner)
+    return winner

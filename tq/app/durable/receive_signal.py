@@ -10,31 +10,36 @@ Receiving has two phases, so that a call that is cancelled never takes a signal 
 
 A history can end between the phases. The signal is then still in the mailbox, and a replay repeats both phases.
 
-A signal of the wrong type is discarded, because anyone who may send could otherwise fail the task or block its mailbox.
-It gets a record of its own, so that its value is not lost.
+``first`` reserves a winning signal in the same way, and hands the reservation to the call that receives it.
+
+A signal that cannot be decoded pauses the task (``tq/worker/durable/unreadable.py``). If an operator skips it, it is
+discarded. It then gets a record of its own, so that its value is not lost.
 """
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tq.app.durable.context import context_for_wait, to_timeout_ms
-from tq.app.durable.effects import flush_step_log
 from tq.app.durable.first import Contender
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
+from tq.app.durable.wait_timeout import resume_deadline, start_wait
 from tq.app.durable.watcher import watch
 from tq.app.effects import Effects, client_call
 from tq.client.operations.signals import UnreadSignal
 from tq.errors import NotInHandler, Unsupported, WaitTimeout
-from tq.model import signal_record, step_record
+from tq.model import signal_record
 from tq.model.task_spec import JSON
 from tq.worker.context import Context
+from tq.worker.durable.history import Entry
+from tq.worker.durable.unreadable import pause_unless_skipped
 from tq.worker.durable.writer import cluster_too_old
 
 if TYPE_CHECKING:
     from tq.app.signal import Signal
+
+_NAME_PREFIX: Final = "receive "
 
 
 class _Arrival(NamedTuple):
@@ -55,20 +60,7 @@ def receive(signal: Signal[Any], timeout: float | None) -> Effects[Any]:
     if context is None:
         raise NotInHandler(f"cannot receive signal {signal.name!r} outside a running task, because it has no mailbox.")
     timeout_ms = None if timeout is None else max(0, to_timeout_ms(timeout) or 0)
-    source = SignalSource(signal, context)
-    operation = DurableOperation(context, source.name, source.key, signal.hint)
-    # `is_recorded` is true if an earlier run recorded this call, even if it recorded only the start of the wait.
-    is_recorded = yield from operation.begin()
-    # An earlier run recorded the value or an error.
-    if operation.has_outcome:
-        return operation.replay()
-    try:
-        arrival = yield from operation.perform(_wait(operation, source, timeout_ms, is_recorded=is_recorded))
-    except BaseException:
-        source.release()
-        raise
-    operation.append(_encode_receipt(operation.key, operation.name, signal, arrival.unread))
-    return arrival.value
+    return (yield from SignalSource(signal, context).receive(timeout_ms))
 
 
 def contend(signal: Signal[Any], context: Context) -> Contender:
@@ -78,7 +70,7 @@ def contend(signal: Signal[Any], context: Context) -> Contender:
     ``receive``, which consumes it.
     """
     source = SignalSource(signal, context)
-    return Contender(source.key, source, partial(receive, signal, None))
+    return Contender(source.key, source, source.receive, source)
 
 
 def _wait(
@@ -94,19 +86,22 @@ def _wait(
     arrived in time and is still in the mailbox, so no deadline applies.
     """
     step_log = operation.step_log
-    if is_recorded:
-        deadline_ms = None if operation.has_ended else operation.ends_ms
+    if not is_recorded:
+        deadline_ms = yield from start_wait(operation, [], timeout_ms)
+    elif operation.has_ended:
+        deadline_ms = None
     else:
-        # The task must not be suspended before the record is stored.
-        with step_log.waits.working():
-            operation.append(step_record.encode_tasks(operation.key, operation.name, [], timeout_ms, is_open=True))
-            yield flush_step_log(step_log)
-        deadline_ms = None if timeout_ms is None else step_log.stored_ms + timeout_ms
+        deadline_ms = yield from resume_deadline(operation, source.app, timeout_ms)
     arrival = yield from source.wait_and_reserve(operation, deadline_ms)
     # The end of the wait has no record of its own. The task's next record mentions it, so that a replay ends the task's
     # concurrent operations in the same order.
     step_log.note_end_in_next_record(operation.key)
     return arrival
+
+
+def _is_receive(entry: Entry) -> bool:
+    """Return whether the entry is that of a wait for a signal. Any other result would be a signal that nobody sent."""
+    return entry.first_record.name.startswith(_NAME_PREFIX)
 
 
 def _encode_receipt(key: bytes, name: str, signal: Signal[Any], unread: UnreadSignal) -> bytes:
@@ -124,36 +119,43 @@ class SignalSource:
     def __init__(self, signal: Signal[Any], context: Context) -> None:
         self.app = signal.app
         self.signal_name = signal.name
-        self.name = f"receive {signal.name}"  # The name and key of the call's step record.
+        self.name = _NAME_PREFIX + signal.name  # The name and key of the call's step record.
         self.key = digest(b"signal\0", signal.name.encode())
         self._signal = signal
         self._context = context
         self._step_log = context.ensure_step_log()
         # When the current wait times out, on the cluster's clock. None means no limit.
         self._deadline_ms: int | None = None
-        self._peeked: _Arrival | None = None  # The signal that `peek` found last.
+        self._peeked: UnreadSignal | None = None  # The signal that `peek` found last.
         self._reserved_number: int | None = None  # The mailbox number of the signal that this call has reserved.
+        self._arrival: _Arrival | None = None  # The signal that this call has decoded last.
+
+    def receive(self, timeout_ms: int | None = None) -> Effects[Any]:
+        """Replay this call's outcome, or else wait for a signal, record it and return its value."""
+        operation = DurableOperation(self._context, self.name, self.key, self._signal.hint, can_use=_is_receive)
+        try:
+            # `is_recorded` is true if an earlier run recorded this call, or only the start of its wait.
+            is_recorded = yield from operation.begin()
+            if operation.has_outcome:
+                return operation.replay()
+            arrival = yield from operation.perform(_wait(operation, self, timeout_ms, is_recorded=is_recorded))
+            operation.append(_encode_receipt(operation.key, operation.name, self._signal, arrival.unread))
+            self._reserved_number = None  # The signal must stay hidden, because its record may not be stored yet.
+            return arrival.value
+        finally:
+            self.release()
 
     def peek(self, wait_s: float) -> Effects[int | None]:
         """Find the oldest available signal without consuming it, and return the cluster time at which it was stored.
 
         Returns None if no signal arrives within ``wait_s`` seconds. Signals that the task's concurrent calls have
-        reserved are skipped, and signals that cannot be decoded are discarded. The signal that is found stays in the
-        mailbox, and is kept in ``_peeked`` with its decoded value.
+        reserved are skipped. The signal that is found stays in the mailbox, and is kept in ``_peeked``.
         """
         after = 0
         while (unread := (yield from self._fetch(after, round(wait_s * 1000)))) is not None:
             after = unread.number
-            if unread.number in self._step_log.waits.claimed_signals:
-                continue
-            try:
-                value = self._decode(unread)
-            except OSError:  # The codec may depend on a service, such as a key store, so a retry may help.
-                raise
-            except Exception as error:  # noqa: BLE001 - a custom codec can raise anything
-                self._discard(unread, error)
-            else:
-                self._peeked = _Arrival(unread, value)
+            if unread.number == self._reserved_number or unread.number not in self._step_log.waits.claimed_signals:
+                self._peeked = unread
                 return unread.time_ms
         return None
 
@@ -163,24 +165,53 @@ class SignalSource:
         Raises ``WaitTimeout`` if none arrives by the log time ``deadline_ms``.
         """
         self._deadline_ms = deadline_ms
-        arrival = None
-        while arrival is None:  # Another thread can reserve the signal first.
-            arrival = yield from watch(operation, [self], deadline_ms, self._finish)
-        return arrival
+        while not (yield from watch(operation, [self], deadline_ms, self._finish)):
+            pass  # Another thread has reserved the signal first, or it was discarded.
+        assert self._arrival is not None
+        return self._arrival
+
+    def reserve_peeked(self) -> int | None:
+        """Reserve and decode the signal that ``peek`` found, and return its number.
+
+        Return None if a concurrent call has reserved it first, or if it was discarded. Raises ``Stopped`` if it cannot
+        be decoded, which pauses the task.
+        """
+        unread = self._peeked
+        assert unread is not None
+        if not self.reserve(unread.number):
+            return None
+        if self._arrival is None or self._arrival.unread.number != unread.number:
+            try:
+                self._arrival = _Arrival(unread, self._decode(unread))
+            except Exception as error:  # noqa: BLE001 - a custom codec can raise anything
+                key = digest(b"discard\0", unread.number.to_bytes(8))
+                pause_unless_skipped(self._step_log, key, f"signal {self.signal_name}", error)
+                self._discard(key, unread, error)
+                return None
+        return unread.number
+
+    def reserve(self, number: int) -> bool:
+        """Hide a signal from the task's concurrent calls. Return False if one of them has already reserved it."""
+        claimed = self._step_log.waits.claimed_signals
+        with self._step_log.writer.lock:
+            self.release()
+            if number in claimed:
+                return False
+            claimed.add(number)
+            self._reserved_number = number
+        return True
 
     def release(self) -> None:
-        """Make the reserved signal available to other calls again, because this call was cancelled or has failed."""
+        """Make the reserved signal available to other calls again, because this call will not consume it."""
         if self._reserved_number is not None:
             self._step_log.waits.claimed_signals.discard(self._reserved_number)
+            self._reserved_number = None
 
-    def _finish(self, source_index: int | None) -> Effects[_Arrival | None]:
-        """Reserve and return the signal that ``peek`` found, or return None if a concurrent call reserved it first.
+    def _finish(self, source_index: int | None) -> Effects[bool]:
+        """End a wait for a signal, and return whether this call has reserved one.
 
-        Reserving a signal hides it from the task's other ``receive`` calls, so that only one of them gets it.
-
-        This is the callback that runs when a wait for a signal ends. ``source_index`` is the position of the source
-        that became ready, of which there is only this one. It is None if the deadline passed before a signal arrived,
-        in which case ``WaitTimeout`` is raised.
+        ``source_index`` is None if the deadline passed before a signal arrived, in which case ``WaitTimeout`` is
+        raised.
         """
         # The callback must be a generator, although this one performs no I/O.
         yield from ()
@@ -188,19 +219,7 @@ class SignalSource:
             raise WaitTimeout(
                 f"timed out waiting for signal {self.signal_name!r}. A later signal stays in the mailbox."
             )
-        assert self._peeked is not None
-        if not self._reserve(self._peeked.unread.number):
-            return None
-        self._reserved_number = self._peeked.unread.number
-        return self._peeked
-
-    def _reserve(self, number: int) -> bool:
-        """Reserve a signal, which hides it from the task's concurrent calls. Return False if it is already reserved."""
-        claimed = self._step_log.waits.claimed_signals
-        with self._step_log.writer.lock:
-            is_free = number not in claimed
-            claimed.add(number)
-        return is_free
+        return self.reserve_peeked() is not None
 
     def _fetch(self, after: int, wait_ms: int) -> Effects[UnreadSignal | None]:
         """Return the first unread signal numbered above ``after``, or None if none arrives within ``wait_ms``."""
@@ -224,14 +243,10 @@ class SignalSource:
         self._signal.check_raw(value)
         return value
 
-    def _discard(self, unread: UnreadSignal, error: Exception) -> None:
-        """Remove a signal of the wrong type from the mailbox, keep its value in the step history, and log a warning.
-
-        The signal is reserved first, so that only one of several concurrent calls discards it.
-        """
+    def _discard(self, key: bytes, unread: UnreadSignal, error: Exception) -> None:
+        """Remove the reserved signal from the mailbox, keep its value in the step history, and log a warning."""
         from tq.worker.log import warn_invalid_signal  # Submit-only installations lack structlog.
 
-        if self._reserve(unread.number):
-            key = digest(b"discard\0", unread.number.to_bytes(8))
-            self._step_log.append(_encode_receipt(key, f"discard {self.signal_name}", self._signal, unread))
-            warn_invalid_signal(self._context, self.signal_name, str(error))
+        self._step_log.append(_encode_receipt(key, f"discard {self.signal_name}", self._signal, unread))
+        self._reserved_number = None  # The signal must stay hidden, because its record may not be stored yet.
+        warn_invalid_signal(self._context, self.signal_name, str(error))

@@ -145,12 +145,13 @@ class _BaseStep(Generic[P, R]):
             await aflush(call.step_log)
             # Warn if the task function returned during that wait, because the step will then never run.
             check_not_dropped(context, call.name)
+            function = functools.partial(self.function, *args, **kwargs)
             # A step without `retry` and `timeout` has a single try. `with call` marks the step as running.
             if self._try_policy is None:
                 with call:
-                    value: R = call.record_result(await self.function(*args, **kwargs))
+                    value: R = call.record_result(await call.await_function(function))
             else:
-                value = await arun_effects(run_tries(call, self._try_policy, lambda: self.function(*args, **kwargs)))
+                value = await arun_effects(run_tries(call, self._try_policy, function))
         except BaseException as error:
             # Record the error. The exception to raise may be a different object than the one that was caught.
             delivered = await arun_effects(call.deliver_error(error))

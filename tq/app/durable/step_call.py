@@ -6,17 +6,19 @@ one at a time, in the order in which the outcomes were recorded, so that a repla
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
 import attrs
 
+from tq.app.durable import absorbed_cancellation
+from tq.app.durable.codec_outage import CodecOutage, restore_error_exactly
 from tq.app.durable.early_submits import record_early_submissions
 from tq.app.durable.effects import YIELD_TO_LOOP
 from tq.app.durable.history_secrets import STEPS, get_secret, seal
-from tq.app.durable.serialization import decode, encode, pack_error, restore_error
+from tq.app.durable.serialization import decode, encode, pack_error
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity
 from tq.app.durable.step_keys import digest, occurrence_key
 from tq.app.effects import Effect, Effects
@@ -31,6 +33,7 @@ from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.model.enums import STEP_HEADER
 from tq.model.step_record import Kind, StepRecord
+from tq.util.event_loop import current_loop_library
 from tq.verdicts import Fatal, Stopped, parts_of
 from tq.worker.attempts.outcomes import outcome_of_error
 from tq.worker.context import Context
@@ -48,11 +51,12 @@ from tq.worker.durable.branches import (
     waiting_asyncio_tasks,
 )
 from tq.worker.durable.expiry import expired_timeout_depth
-from tq.worker.durable.matching import Call, RecordTest
+from tq.worker.durable.matching import Call, EntryTest, RecordTest
 from tq.worker.durable.retry_check import CHECK
 from tq.worker.durable.sequencer import Waiter
 from tq.worker.durable.step_errors import unreadable_result_error
 from tq.worker.durable.step_log import ambiguous_owner_error
+from tq.worker.durable.unreadable import pause_at_stored_outcome
 
 T = TypeVar("T")
 _NONE_HINTS: Final = (None, type(None), Any)
@@ -71,7 +75,6 @@ class DurableOperation(Call):
     run it with ``perform``, which records its errors and delivers its outcome in order.
     """
 
-    is_step = False
     has_ended = False
     """Whether an earlier run ended the operation, with or without a stored result. ``begin`` sets this."""
     _is_matched = False
@@ -80,6 +83,7 @@ class DurableOperation(Call):
     _is_end_recorded = False  # The history already has a record of the operation's result or error.
     _failure: bytes | None = None  # The record of the error or cancellation that the operation is raising.
     _timeout_depth: int | None = None  # Which of the enclosing timeouts cancelled the operation.
+    _absorbed_cancellations: int | None = None  # The field of that name in a step's records.
 
     def __init__(
         self,
@@ -93,6 +97,7 @@ class DurableOperation(Call):
         second_key: bytes = b"",
         same_place: RecordTest | None = None,
         same_call: RecordTest | None = None,
+        can_use: EntryTest | None = None,
     ) -> None:
         """Create the operation, and create the task's step log (its recorded history) if it does not exist yet.
 
@@ -104,6 +109,7 @@ class DurableOperation(Call):
             second_key: A fallback key for finding the record if ``key`` matches none.
             same_place: Tests whether a record comes from the same point in the function, although the call has changed.
             same_call: Tests whether a record is of the same call, although the call has moved within the function.
+            can_use: Tests whether an operator may assign another call's entry to this operation.
         """
         self.step_log = step_log = context.ensure_step_log()
         self._sequencer, self._errors = step_log.sequencer, step_log.errors
@@ -123,7 +129,7 @@ class DurableOperation(Call):
         self._codec = context.codec or JSON_CODEC
         self._branch = current_branch(creator_branch)
         self.after = PREVIOUS_STEP_KEY.get()  # The key of the previous step in this coroutine or thread.
-        self.same_place, self.same_call = same_place, same_call
+        self.same_place, self.same_call, self.can_use = same_place, same_call, can_use
         # One run can make several calls with the same `key`. Each needs its own record, so the number of earlier such
         # calls is mixed into `self.key`. `_first_key` is the key without that number.
         self._first_key = key
@@ -224,7 +230,7 @@ class DurableOperation(Call):
         while True:
             entry = self.entry
             if entry is not None and entry.end_order is not None:
-                yield from self._wait(self._sequencer.queue_recorded_outcome(self))
+                yield from self._wait_in_replay(self._sequencer.queue_recorded_outcome)
                 self._check_open()
                 if entry.step.kind is not Kind.CUT:
                     self.has_ended = True
@@ -235,10 +241,8 @@ class DurableOperation(Call):
                 # The recorded cancellation is not raised, so it no longer counts as an error that the task must handle.
                 self._errors.unhandled_keys.pop(self.key, None)
                 continue
-            waiter = self._sequencer.hold(self)
-            if waiter is None:
+            if not (yield from self._wait_in_replay(self._sequencer.hold)):
                 return
-            yield from self._wait(waiter)
             self._check_open()
             # The wait ended without a new match, so the operation may run.
             if self.entry is entry:
@@ -246,6 +250,24 @@ class DurableOperation(Call):
             # The match can change this call's key. The next step records that key as its predecessor, so update it.
             if is_step:
                 PREVIOUS_STEP_KEY.set(self.key)
+
+    def _wait_in_replay(self, enqueue: Callable[[Call], Waiter | None]) -> Effects[bool]:
+        """Join one of the sequencer's queues and wait for this operation's turn. Return whether it had to wait.
+
+        If a step's function caught a cancellation in the earlier run, the cancellation does not end this wait either.
+        """
+        waiter = enqueue(self)
+        must_wait = waiter is not None
+        while True:
+            try:
+                yield from self._wait(waiter)
+            except BaseException as error:
+                if not (self._is_recording and absorbed_cancellation.absorb_again(self.entry, error)):
+                    raise
+            else:
+                return must_wait
+            if (waiter := enqueue(self)) is not None:
+                waiter.is_cancelled = True  # Anyio would raise the cancellation again at every await.
 
     def _cancel_start(self, error: BaseException) -> Effects[None]:
         """Handle a cancellation that arrived while the operation was waiting to start.
@@ -382,21 +404,35 @@ class DurableOperation(Call):
         if record.kind is Kind.RESULT:
             try:
                 return self._decode_result(record.content_type, record.result)
-            except InvalidRequest as mismatch:
-                raise unreadable_result_error(self.name, mismatch) from mismatch
+            except Exception as failure:  # A custom codec can raise anything.
+                # A plain task pauses only for signals, because brokers that predate signals cannot pause a task.
+                if self.step_log.requires_full_replay or record.is_signal:
+                    pause_at_stored_outcome(self.step_log, self.key, self.name, failure)
+                if isinstance(failure, InvalidRequest):
+                    raise unreadable_result_error(self.name, failure) from failure
+                raise
         # Before a retry, the function is replayed to check that it still makes every call of the failed attempt. In a
         # thread pool, raising this error could cancel items that have not started yet, such as those of `pool.map`. The
         # check would then miss their calls, so this thread first lets the other threads make them.
         is_retried = self._sequencer.is_verifying_code and self.key in self.step_log.history.attempts[-1].retried
         if is_retried and self._branch.task is None and not self.step_log.is_main_branch():
             self._sequencer.let_threads_catch_up()
-        error = restore_error(self._codec, record)
+        error = self._restore_error(record)
         # The task is an `@app.durable_task` and has not caught this error before, so track whether it does now.
         if self.step_log.is_durable and not self.entry.is_final:
             self._add_pending(error)
         else:
             self._errors.add_final(error, self.name)
         raise error
+
+    def _restore_error(self, record: StepRecord) -> BaseException:
+        """Rebuild a stored error. During an outage of the codec, the function would get another class, so it stops."""
+        try:
+            return restore_error_exactly(self._codec, record)
+        except CodecOutage as outage:
+            if self.step_log.requires_full_replay:
+                pause_at_stored_outcome(self.step_log, self.key, self.name, outage.error)
+            raise outage.error from None
 
     # ---- New outcomes --------------------------------------------------------------------------------
 
@@ -439,6 +475,7 @@ class DurableOperation(Call):
         - ``resolution``: the call matched no record and paused the task, and an operator then allowed it to run.
         - ``second_key``: the fallback key for finding the record.
         - ``timeout_depth``: which of the nested timeouts around the call cancelled it.
+        - ``absorbed_cancellations``: the step's function caught a cancellation and continued.
         - ``is_late``: the call had finished, but was cancelled before the task function received its outcome.
         """
         extras: dict[str, Any] = {}
@@ -453,6 +490,8 @@ class DurableOperation(Call):
             extras["second_key"] = self.second_key
         if self._timeout_depth is not None:
             extras["timeout_depth"] = self._timeout_depth
+        if self._absorbed_cancellations is not None:
+            extras["absorbed_cancellations"] = self._absorbed_cancellations
         # A cancellation (`_failure`) is being recorded although the history already has the call's outcome.
         if self._is_end_recorded and self._failure is not None:
             extras["is_late"] = True
@@ -509,7 +548,7 @@ class DurableOperation(Call):
             # A replay restores the error from its record. Do the same now, so that every run sees the same exception.
             if self.is_step and self.step_log.is_durable:
                 original = error
-                error = restore_error(self._codec, step_record.decode(record)).with_traceback(error.__traceback__)
+                error = self._restore_error(step_record.decode(record)).with_traceback(error.__traceback__)
                 # The copy can lack attributes, so keep the original for retry predicates such as `retry_on`.
                 self._errors.add_original(error, original)
         # An `@app.durable_task` (`is_durable`) has stored the record already, so it passes none.
@@ -589,12 +628,12 @@ class DurableOperation(Call):
                 )
             )
 
-    def record_result(self, value: Any) -> Any:
+    def record_result(self, value: Any, **extras: Any) -> Any:
         """Record a result, and return it as deserialized, so that the first run sees the same value as a replay.
 
-        Raises ``StepFailed`` if the result cannot be serialized.
+        ``extras`` are further fields of the record. Raises ``StepFailed`` if the result cannot be serialized.
         """
-        hint = self._hint
+        hint, data = self._hint, None
         try:
             # Turn a generator or similar iterable into a list, which can be serialized.
             value = materialize(value, self._iterable_type)
@@ -606,12 +645,18 @@ class DurableOperation(Call):
             stored_value = self._decode_result(content_type, data)
         except InvalidRequest as error:
             raise StepFailed(invalid_result_message(f"step {self.name}", error)) from error
-        self._write_result(content_type, data)
+        except Exception as error:  # A custom codec can raise anything.
+            if data is None or not self.step_log.is_durable:
+                raise
+            # Only the decoding has failed. Keep the result, so that the work is not repeated.
+            self._write_result(content_type, data, **extras)
+            pause_at_stored_outcome(self.step_log, self.key, self.name, error)
+        self._write_result(content_type, data, **extras)
         return stored_value
 
-    def _write_result(self, content_type: str, data: bytes | None) -> None:
+    def _write_result(self, content_type: str, data: bytes | None, **extras: Any) -> None:
         """Queue the record of this operation's serialized result for storage, and note that its outcome is recorded."""
-        self.append(step_record.encode_result(self.key, self.name, self.elapsed_ms, content_type, data))
+        self.append(step_record.encode_result(self.key, self.name, self.elapsed_ms, content_type, data), **extras)
         self._is_end_recorded = True
 
     def _decode_result(self, content_type: str, data: bytes | None) -> Any:
@@ -704,12 +749,12 @@ class StepCall(DurableOperation):
         if self.step_log.ambiguous_calls.record_shared_method(self.name):
             warn_shared_method(self._context, self.name)
 
-    def _write_result(self, content_type: str, data: bytes | None) -> None:
+    def _write_result(self, content_type: str, data: bytes | None, **extras: Any) -> None:
         """Append the step's result to the history, and warn if a replay could return it from the wrong call.
 
         That can happen if concurrent calls have the same name and arguments, but different results.
         """
-        super()._write_result(content_type, data)
+        super()._write_result(content_type, data, **extras)
         if self.step_log.ambiguous_calls.record_result(self._tracked_call, self.name, data):
             from tq.worker.log import warn_ambiguous_calls  # Submit-only installations lack structlog.
 
@@ -723,6 +768,24 @@ class StepCall(DurableOperation):
         # The compensation is stored with a `BEGUN` record, which can be the step's first or its latest record.
         if self.entry is None or Kind.BEGUN not in (self.kind, self.entry.first_record.kind):
             self.record_start(self.key, self.name, to_text(self.step_id()), undo.spec(*args, **kwargs))
+
+    async def await_function(self, function: Callable[[], Awaitable[T]]) -> T:
+        """Await one try of the step's function, and note for its record whether it has caught a cancellation."""
+        if current_loop_library() != "asyncio":
+            return await function()
+        if self._absorbed_cancellations is None and self.kind is Kind.TRY:
+            self._absorbed_cancellations = self.record.absorbed_cancellations
+        watch = absorbed_cancellation.CancellationWatch(function())
+        try:
+            value: T = await watch
+            return value
+        finally:
+            if watch.pending_requests:
+                self._absorbed_cancellations = (self._absorbed_cancellations or 0) + watch.pending_requests
+            # Without a pending request, the function may only have had a timeout of its own. A replay must then not
+            # ignore a cancellation that arrives after the function's end, which is possible only if the outcome waits.
+            elif watch.has_caught and not self._absorbed_cancellations:
+                self._absorbed_cancellations = 0 if self.can_deliver_immediately else None
 
     def __enter__(self) -> None:
         """Mark the step as running, and make its ID available as ``current().step_id`` while its function executes."""

@@ -73,12 +73,11 @@ def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) ->
     A later run therefore resumes with the same count and wake-up time. The task may be suspended during a backoff.
     """
     step_log = call.step_log
-    one_try = Effect(function, function)  # It is called for a `def` step, and awaited for an `async def` step.
+    blocking = awaited = function  # It is called for a `def` step, and awaited for an `async def` step.
     if policy.timeout_ms is not None:
-        one_try = Effect(
-            partial(call_with_timeout, function, call.name, policy.timeout_ms, lambda: step_log.now_ms),
-            partial(await_with_timeout, function, call.name, policy.timeout_ms),
-        )
+        blocking = partial(call_with_timeout, function, call.name, policy.timeout_ms, lambda: step_log.now_ms)
+        awaited = partial(await_with_timeout, function, call.name, policy.timeout_ms)
+    one_try = Effect(blocking, partial(call.await_function, awaited))
     # If an earlier run stored a failed try, continue with its count and its wake-up time.
     failed_tries, wake_ms = (call.record.tries, call.ends_ms or 0) if call.kind is Kind.TRY else (0, 0)
     while True:

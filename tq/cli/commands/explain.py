@@ -13,6 +13,7 @@ from tq.cli.console import escape_line, sanitize, wrap_text
 from tq.cli.options import filters
 from tq.cli.output import groups, render
 from tq.errors import BrokerUnavailable, NotLeader
+from tq.model.divergence import Cause
 from tq.model.explain_facts import AttemptFacts, ExplainFacts
 from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.observability.task_advice import suggest_fixes
@@ -196,6 +197,18 @@ def _suggest_resolutions(id: str, divergence: dict[str, Any]) -> list[str]:
     calls that the code made instead. Those calls are held back until the user resolves the mismatch.
     """
     recorded, held = divergence["recorded"], divergence["held"]
+    if divergence["cause"] in (Cause.UNREADABLE_INPUT, Cause.UNREADABLE_RECORD):
+        way_out = (
+            f"if the value is invalid, give it up with `tq resolve {id} skip`. A signal is then discarded, and a wait "
+            "for a result raises the error"
+            if divergence["cause"] == Cause.UNREADABLE_INPUT
+            else f"to run the step again instead, cancel the task and use `tq run-again {id} --from STEP`"
+        )
+        return [
+            "the worker's log has the codec's error. Repair the codec, or deploy a type that accepts the value. The "
+            f"task then continues automatically, or now with `tq resolve {id} retry`",
+            way_out,
+        ]
     advice = [
         f"deploy code that matches the history. The task then continues automatically, or now with "
         f"`tq resolve {id} retry`"

@@ -39,6 +39,18 @@ def warn_shared_method(context: Context, name: str) -> None:
     )
 
 
+def warn_unreadable_value(context: Context, name: str, error: Exception) -> None:
+    """Log the codec's error for the signal or result ``name``, at which the task is pausing."""
+    _get_log().warning(
+        "task pauses because a value cannot be decoded",
+        id=context.id,
+        type=context.type,
+        value=name,
+        error=f"{type(error).__qualname__}: {error}",
+        hint="the value is kept, and the task is tried again automatically. `tq explain` shows the other options.",
+    )
+
+
 def _get_log() -> Any:
     from tq.worker.log import get_log  # Submit-only installations lack structlog.
 

@@ -94,9 +94,13 @@ class History:
         self.skipped_rows: set[int] = set()
         # The second is to give the row's outcome to the call: row number -> name of the call.
         self.assigned_calls: dict[int, str] = {}
+        # The rows among those after whose assignment the task has recorded no operation yet.
+        self.unconfirmed_assignments: set[int] = set()
         # The third is to allow the call to run. These are the permissions that are not used yet, by their own row
         # number.
         self.run_permissions: dict[int, StepRecord] = {}
+        # The row numbers of the notes about values that a worker could not decode, by the value's key.
+        self.unreadable_notes: dict[bytes, int] = {}
         # Call key -> key of the record that the call matched in this run, if they differ.
         self.key_aliases: dict[bytes, bytes] = {}
         # The secrets that seal keys, by name: the stored `(content type, data)`, and those that this run has used.
@@ -126,12 +130,15 @@ class History:
                 if step.secret:
                     name, content_type, data = step.secret
                     self.encoded_secrets.setdefault(name, (content_type, data))
+                if step.is_unreadable:
+                    self.unreadable_notes[step.key] = number
             # An operator's decision about how the paused task continues.
             case Kind.RESOLUTION:
                 self._add_resolution(number, step)
             case Kind.RETRY:
                 self._begin_retry(step)
             case _:
+                self.unconfirmed_assignments.clear()
                 self._add_operation(number, time_ms, step)
 
     def attempts_to_check(self) -> list[AttemptHistory]:
@@ -262,8 +269,12 @@ class History:
             self.skipped_rows.add(step.position)
         elif step.action == Action.USE_RECORDED:
             self.assigned_calls[step.position] = step.name
+            self.unconfirmed_assignments.add(step.position)
         elif step.action == Action.RUN_NEW:
             self.run_permissions[number] = step
+            # The task has paused at this row again, so the assignment to this call was rejected.
+            if step.position in self.unconfirmed_assignments and self.assigned_calls.get(step.position) == step.name:
+                del self.assigned_calls[step.position]
 
     def _begin_retry(self, step: StepRecord) -> None:
         """Start the history of a new attempt, which runs the failed operations listed in ``step.keys`` again.

@@ -10,13 +10,18 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Collection
-from functools import cached_property
-from typing import Any
+from functools import cached_property, partial
+from typing import Any, Final
 
 from tq.model.step_record import Kind, StepRecord
 from tq.worker.durable.history import AttemptHistory, Entry, History
 
 RecordTest = Callable[[StepRecord], bool]
+EntryTest = Callable[[Entry], bool]
+UNUSABLE_RECORD: Final = (
+    "`use-recorded` was not applied, because the record is from another kind of call, or its winner cannot be found "
+    "among the candidates of `first`. Deploy matching code, or use `run-new` and then `skip`"
+)
 
 
 class Call:
@@ -28,10 +33,13 @@ class Call:
         old_keys: Keys that are tried last and never stored, under which earlier code may have recorded the call.
         after: The key of the previous step in the caller's branch.
         ordinal: The number of operations that the run called before this one.
+        is_step: Whether this is a call of a step's function, as opposed to a sleep, wait or submission.
         is_bare: Whether this is a step without arguments, which only the previous step identifies.
         has_undo: Whether this is a step with a compensation.
         same_place: Tests whether a record was made at this place in the code, although with other arguments.
         same_call: Tests whether a record was made by an equal call, although after another step.
+        can_use: Tests whether an operator may assign another call's entry to this one. None selects the
+            default test.
         arguments: The positional and keyword arguments of a step, for local reports. They are never stored.
         entry: The matched entry.
         resolution: The row number of the resolution that let this call run as new.
@@ -43,10 +51,12 @@ class Call:
     old_keys: tuple[bytes, ...] = ()
     after = b""
     ordinal = 0
+    is_step = False
     is_bare = False
     has_undo = False
     same_place: RecordTest | None = None
     same_call: RecordTest | None = None
+    can_use: EntryTest | None = None
     arguments: tuple[tuple[Any, ...], dict[str, Any]] = ((), {})
     entry: Entry | None = None
     resolution: int | None = None
@@ -66,8 +76,14 @@ class Matcher:
         # Every entry that a call can match, by key.
         self._entries = attempt_history.reusable | attempt_history.required
         self._matched: set[bytes] = set()  # The keys of the entries that calls have matched.
+        self.rejection = ""  # Why an operator's assignment of an entry to a call was not applied.
         # A record's fallback key, which survives some changes to the call, mapped to its main key.
         self._second_keys = {entry.first_record.second_key: key for key, entry in self._entries.items()}
+        # The keys of the entries that register the compensations of a submission's tasks, by the submission's key.
+        self._parts: dict[bytes, list[bytes]] = {}
+        for key, entry in self._entries.items():
+            if entry.step.part_of:
+                self._parts.setdefault(entry.step.part_of, []).append(key)
         required = sorted(attempt_history.required.items(), key=lambda item: item[1].start_order)
         # The entries whose calls the replay must still make, oldest first.
         self.unmatched = {key: entry for key, entry in required if self._needs_match(entry)}
@@ -135,6 +151,8 @@ class Matcher:
         if key != call.key:
             self._history.key_aliases[call.key] = key
         call.key, call.entry = key, self.take(key)
+        for part in self._parts.get(key, ()):
+            self.take(part)
 
     # ---- Looser matches ------------------------------------------------------------------------------
 
@@ -197,17 +215,18 @@ class Matcher:
                     return call
             # `assigned_calls` maps an entry's row number to the name of the call that is to receive its outcome.
             calls = [call for call in new_calls if call.name == history.assigned_calls.get(entry.number)]
+            # A submission's compensations are stored before the submission itself, so the task pauses at one of them.
+            assigned = self._entries.get(entry.step.part_of, entry)
+            # Older workers apply every assignment. Once the task has continued, its later rows depend on that.
+            if calls and entry.number in history.unconfirmed_assignments:
+                calls = [call for call in calls if (call.can_use or partial(_can_continue, call))(assigned)]
+                self.rejection = "" if calls else UNUSABLE_RECORD
             # Several waiting calls can have that name. Prefer one that follows the same step as the recorded call did,
             # and then one that has the same position among the run's calls.
             if calls:
-                call = min(
-                    calls,
-                    key=lambda call: (
-                        call.after != entry.first_record.after,
-                        call.ordinal != entry.first_record.ordinal,
-                    ),
-                )
-                self._bind(call, entry.step.key)
+                record = assigned.first_record
+                call = min(calls, key=lambda call: (call.after != record.after, call.ordinal != record.ordinal))
+                self._bind(call, assigned.step.key)
                 return call
         return None
 
@@ -308,6 +327,24 @@ class Matcher:
             for entry in self._attempt_history.reusable.values()
             if entry.has_completed_work and entry.first_record.is_bare
         ]
+
+
+def _can_continue(call: Call, entry: Entry) -> bool:
+    """Return whether a call can take over another call's entry.
+
+    Any call can receive an outcome. An entry without one describes work in progress, which only the same kind of call
+    can continue.
+    """
+    match entry.step.kind:
+        case Kind.BEGUN | Kind.TRY:
+            return call.is_step and not entry.step.part_of
+        case Kind.SLEEP:
+            return not call.is_step and call.name == entry.step.name
+        case Kind.TASKS:  # A wait for a signal has no IDs.
+            return not call.is_step and (bool(entry.step.ids) or call.name == entry.step.name)
+        case Kind.PATCH:
+            return False
+    return True
 
 
 def _is_same_call(call: Call, record: StepRecord) -> bool:

@@ -584,7 +584,7 @@ class Sequencer:
             self._is_order_relaxed = True
             return self._deliver_recorded(waiter)
         if self._has_waited(2 * stall_timeout_ms, waited_ms):
-            self._step_log.diverge(Cause.BLOCKED, next(iter(self.matcher.unmatched.values())))
+            self._step_log.diverge(Cause.BLOCKED, next(iter(self.matcher.unmatched.values())), self.matcher.rejection)
         return False
 
     def _has_waited(self, limit_ms: int, waited_ms: int = 0) -> bool:
@@ -617,7 +617,7 @@ class Sequencer:
             for call in self._held_new_calls:
                 entry = self.matcher.find_resembled(call)
                 if entry is not None:
-                    self._step_log.diverge(Cause.RESEMBLES, entry)
+                    self._step_log.diverge(Cause.RESEMBLES, entry, self.matcher.rejection)
                     return False
         if self._step_log.is_dry_run:
             self.stop()

@@ -114,7 +114,4 @@ def summarize(error: BaseException) -> str:
     The error's message is left out, because it may contain secret values.
     """
     # For an exception group, describe the member that determines whether the task is retried, such as a ``Fatal``.
-    error = deciding(error)
-    if isinstance(error, InvalidRequest) and (name := error.detail.get("unreadable_step")):
-        return f"the stored result of `{name}` no longer fits its result type; deploy a type that also accepts it"
-    return type(error).__qualname__
+    return type(deciding(error)).__qualname__

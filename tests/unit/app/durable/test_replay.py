@@ -403,7 +403,7 @@ def test_stored_result_that_no_longer_fits_names_its_step(is_durable: bool) -> N
 
     task = Deployment(is_durable=is_durable)
     task.completes(sell)
-    assert "work" in (task.pauses(new).detail if is_durable else task.fails(new))
+    assert "work" in (task.pauses(new).describe() if is_durable else task.fails(new))
     assert task.completes(sell) == "charge"
 
 

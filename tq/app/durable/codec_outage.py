@@ -1,0 +1,53 @@
+"""Distinguishes an outage of a codec from a stored error that can never be rebuilt.
+
+An error that cannot be rebuilt becomes a ``RemoteError``. That is correct only if every run gets the same exception, so
+it must not happen because a service that the codec depends on is unavailable.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tq.app.durable.serialization import restore_error
+from tq.app.serialization.codecs import Codec
+from tq.model.step_record import StepRecord
+
+
+class CodecOutage(Exception):
+    """The codec cannot decode even a trivial value. ``error`` is the exception that it raised."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(error)
+        self.error = error
+
+
+def restore_error_exactly(codec: Codec, record: StepRecord) -> BaseException:
+    """Rebuild a stored error as a working codec would, or raise ``CodecOutage``."""
+    watched = _WatchedCodec(codec)
+    error = restore_error(watched, record)
+    if not watched.has_failed:
+        return error
+    try:
+        content_type, data = codec.encode("", Any)
+        codec.decode(data, content_type, Any)
+    except Exception as failure:  # A custom codec can raise anything.
+        raise CodecOutage(failure) from failure
+    return restore_error(codec, record)  # The codec works now, so a second failure is caused by the value.
+
+
+class _WatchedCodec:
+    """A codec that notes whether decoding has failed."""
+
+    def __init__(self, codec: Codec) -> None:
+        self.has_failed = False
+        self._codec = codec
+
+    def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
+        return self._codec.encode(value, hint)
+
+    def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
+        try:
+            return self._codec.decode(data, content_type, hint)
+        except Exception:
+            self.has_failed = True
+            raise

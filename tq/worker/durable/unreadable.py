@@ -1,0 +1,51 @@
+"""Pauses a task whose worker cannot decode a signal, an awaited result or a stored outcome.
+
+A worker cannot tell a bad value from one that newer code has sent, or from an outage of a service that its codec needs.
+Discarding the value could lose it, and raising an error could send the function down a path that no other worker takes.
+A pause changes nothing, is tried again automatically, and is visible to operators.
+
+A pause must refer to a row of the history, so the first pause for a value appends a note. Resolving the pause with
+``skip`` marks that note, which gives up the value and leaves the rows of the waiting call as they are.
+"""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from tq.model import step_record
+from tq.model.divergence import Cause, Divergence
+from tq.verdicts import Stopped
+from tq.worker.durable.advice import warn_unreadable_value
+from tq.worker.durable.step_log import StepLog
+
+
+def pause_unless_skipped(step_log: StepLog, key: bytes, name: str, error: Exception) -> None:
+    """Pause the task at a signal or an awaited result, or return if an operator has chosen to skip that value.
+
+    ``key`` identifies the value within the task, ``name`` is displayed, and ``error`` is the codec's exception.
+    """
+    history = step_log.history
+    if history.unreadable_notes.get(key) not in history.skipped_rows:
+        _pause(step_log, Cause.UNREADABLE_INPUT, key, name, error)
+
+
+def pause_at_stored_outcome(step_log: StepLog, key: bytes, name: str, error: Exception) -> NoReturn:
+    """Pause the task at an outcome in its history. Later steps may depend on that outcome, so it cannot be skipped."""
+    _pause(step_log, Cause.UNREADABLE_RECORD, key, name, error)
+
+
+def _pause(step_log: StepLog, cause: Cause, key: bytes, name: str, error: Exception) -> NoReturn:
+    with step_log.writer.lock:
+        step_log.check_open()
+        position = step_log.history.unreadable_notes.get(key)
+        if position is None:
+            step_log.append(step_record.encode_unreadable_note(key, name), continues=False, is_unreadable=True)
+            position = max(0, step_log.writer.next_unsent_number - 1)  # A dry run appends nothing.
+        # The error's message can quote a decrypted value, so only the worker's log has it.
+        step_log.divergence = Divergence(position, name, (), cause, detail=type(error).__qualname__)
+        step_log.sequencer.stop()
+        if step_log.context.channel is not None:
+            step_log.context.channel.suspend(step_log.context)
+    if not step_log.is_dry_run:
+        warn_unreadable_value(step_log.context, name, error)
+    raise Stopped
