@@ -27,12 +27,14 @@ from tq.app.durable.submits import (
     restore_handle,
     submit_and_record,
 )
+from tq.app.durable.wait_timeout import has_failed_since, resume_deadline
 from tq.app.durable.watcher import watch
 from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
 from tq.app.serialization.list_types import GroupResults, distinct
 from tq.app.workflows.handles import GroupHandle
 from tq.client.ids import to_bytes
 from tq.errors import (
+    InvalidRequest,
     InvalidState,
     NotFound,
     TaskCancelled,
@@ -49,12 +51,13 @@ from tq.util.event_loop import current_loop_library
 from tq.worker.attempts.outcomes import is_futile
 from tq.worker.context import Context
 from tq.worker.durable.suspension import WaitFailure
+from tq.worker.durable.unreadable import pause_unless_skipped
 
 if TYPE_CHECKING:
     from tq.app.handle import TaskHandle
     from tq.app.workflows.workflow import Workflow
+    from tq.client.models import TaskInfo
 
-PARTS_HISTORY: Final = 4  # The bit in `parts=` that requests a task's attempt history.
 _DEFINITIVE_REASONS: Final = frozenset(reason.name.lower() for reason in IMMEDIATE_UNDO_REASONS)
 
 
@@ -218,7 +221,7 @@ def _wait_durably(
             _record_open_wait(operation, handle, timeout)
         # If an earlier run started this wait, its deadline still applies.
         is_resumed = operation.kind is Kind.TASKS and not is_retried
-        deadline_ms = operation.ends_ms if is_resumed else None
+        deadline_ms = (yield from resume_deadline(operation, handle.app, timeout_ms)) if is_resumed else None
         if not is_resumed and timeout_ms is not None:
             yield flush_step_log(step_log)
             deadline_ms = step_log.stored_ms + timeout_ms
@@ -234,12 +237,7 @@ def _wait_durably(
     def finish(winner: int | None) -> Effects[Any]:
         """Return the awaited task's result or raise its error. ``winner`` is None if the timeout came first."""
         step_log.waits.undelivered.pop(operation.key, None)
-        # A timeout that failed an earlier attempt does not apply to the retry, which can use a late result.
-        if winner is None and not (
-            is_resumed
-            and source.info is not None
-            and (yield from _has_failed_since(operation, handle, deadline_ms or 0))
-        ):
+        if winner is None:
             limit = "" if timeout is None else f" after {timeout:.10g} s"
             raise WaitTimeout(
                 f"timed out{limit} waiting for {operation.name}, which was not cancelled. Run `tq explain {handle.id}` "
@@ -248,7 +246,7 @@ def _wait_durably(
             )
         try:
             info = source.info or (yield client_call(handle.app, "wait", id))  # This raises NotFound.
-            return (yield from handle.result_from(info))
+            return (yield from _read_result(operation, handle, info))
         except (TaskFailed, TaskCancelled, TaskExpired, TaskSkipped) as error:
             step_log.waits.failures.append(WaitFailure(error, failure_record(), _is_definitive(error)))
             raise
@@ -272,6 +270,18 @@ def _wait_durably(
             waits.undelivered.pop(operation.key, None)
 
 
+def _read_result(operation: DurableOperation, handle: TaskHandle[Any], info: TaskInfo) -> Effects[Any]:
+    """Return a finished task's result or raise its error. A durable caller pauses if the result cannot be decoded."""
+    try:
+        return (yield from handle.result_from(info))
+    except Exception as error:  # A custom codec can raise anything.
+        # The handle raises a codec's `InvalidRequest` as the cause of its own.
+        is_from_codec = not isinstance(error, TqError) or isinstance(error.__cause__, InvalidRequest)
+        if is_from_codec and operation.step_log.is_durable:
+            pause_unless_skipped(operation.step_log, digest(b"result of\0", operation.key), operation.name, error)
+        raise
+
+
 def _fetch_unstored_result(operation: DurableOperation, handle: TaskHandle[Any]) -> Effects[Any]:
     """Fetch a result from the broker again in a replay, because it could not be serialized into the step history.
 
@@ -279,7 +289,8 @@ def _fetch_unstored_result(operation: DurableOperation, handle: TaskHandle[Any])
     """
 
     def fetch() -> Effects[Any]:
-        return (yield from handle.result_from((yield client_call(handle.app, "wait", handle.id))))
+        info = yield client_call(handle.app, "wait", handle.id)
+        return (yield from _read_result(operation, handle, info))
 
     with operation.step_log.waits.working():
         return (yield from retry_during_outages(operation.step_log, fetch))
@@ -335,25 +346,13 @@ def _retry_awaited_task(operation: DurableOperation, handle: TaskHandle[Any]) ->
     then lists no failed attempt since the wait was recorded. That run is not a retry, so nothing is retried and the
     result is False.
     """
-    if not (yield from _has_failed_since(operation, handle, operation.recorded_ms)):
+    if not (yield from has_failed_since(operation, handle.app, operation.recorded_ms)):
         return False
     try:
         yield Effect(handle.retry, handle.aretry)
     except (InvalidState, NotFound):  # It was already retried, or it was purged.
         pass
     return True
-
-
-def _has_failed_since(operation: DurableOperation, handle: TaskHandle[Any], since_ms: int) -> Effects[bool]:
-    """Return whether an attempt of the calling task, which runs ``operation``, has failed at or after the time
-    ``since_ms``.
-
-    ``handle`` is used only to reach the app's client.
-    """
-    task = yield client_call(handle.app, "get", operation.step_log.context.id, parts=PARTS_HISTORY, linearizable=True)
-    return any(
-        round((attempt.ended_at or 0) * 1000) >= since_ms for attempt in task.history if attempt.outcome == "failed"
-    )
 
 
 def _runtime_result_hint(hint: Any) -> Any:
