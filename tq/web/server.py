@@ -41,8 +41,9 @@ from tq.web.connection_limits import KEEP_ALIVE_S, create_protocol_factory
 from tq.web.csrf import CsrfGuard
 from tq.web.login import LoginCookies
 from tq.web.proxies import ALLOW_IPS_VARIABLE, ForwardedHeadersMiddleware, TrustedProxies
-from tq.web.ui.pages import Pages, is_page_request
+from tq.web.ui import pages
 from tq.web.ui.render import Renderer
+from tq.web.ui.site import Site, is_page_request
 
 if TYPE_CHECKING:
     from tq.web.api.grpc_server import GrpcServer
@@ -130,9 +131,9 @@ def create_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
                 clock,
                 settings.path_prefix,
             )
-            pages = Pages(api, Renderer(clock, settings.path_prefix, settings.log_url))
-            app.router.routes.extend([*api.build_routes(), *pages.build_routes()])
-            app.state.pages = pages
+            site = Site(api, Renderer(clock, settings.path_prefix, settings.log_url))
+            app.router.routes.extend([*api.build_routes(), *pages.build_routes(site)])
+            app.state.site = site
             # This limits the memory that partly received request bodies use together, by pausing their senders.
             app.state.uploads = uploads = ReceiveBudget(anyio.Event, anyio.current_time)
             tasks.start_soon(uploads.watch, anyio.sleep)
@@ -143,12 +144,12 @@ def create_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
     async def handle_routing_error(request: Request, error: Exception) -> Response:
         if request.method == "OPTIONS" and isinstance(error, HTTPException) and error.status_code == 405:
             return Response(status_code=204, headers=error.headers)  # HAProxy's health check uses OPTIONS.
-        return app.state.pages.show_not_found(request) if is_page_request(request) else build_routing_error(error)
+        return app.state.site.show_not_found(request) if is_page_request(request) else build_routing_error(error)
 
     async def handle_crash(request: Request, error: Exception) -> Response:
         internal_error = log_internal_error(error)
         return (
-            app.state.pages.show_error(request, internal_error)
+            app.state.site.show_error(request, internal_error)
             if is_page_request(request)
             else build_error_response(internal_error)
         )

@@ -6,7 +6,7 @@ from typer.main import get_command
 
 from tq.cli.main import new_app
 from tq.web.api.tasks import FILTER
-from tq.web.ui.pages import CLI_OPTION_NAMES
+from tq.web.ui.actions import CLI_OPTION_NAMES
 
 
 def test_bulk_preview_names_only_options_that_the_cli_has() -> None:

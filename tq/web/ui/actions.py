@@ -1,0 +1,266 @@
+"""The handlers of buttons and their confirmation pages.
+
+A button is an HTML form that names an API operation, so it works without JavaScript and has exactly the permissions of
+the key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+from urllib.parse import urlencode
+
+import attrs
+from starlette.responses import Response
+
+from tq.auth.permissions import names_of
+from tq.client.models import Job, TaskInfo
+from tq.client.operations.durable_tasks import Resolved
+from tq.errors import NotFound, PermissionDenied, TqError, Unauthenticated
+from tq.model.task_spec import JSON
+from tq.util.quantities import pluralize
+from tq.web.api import tasks
+from tq.web.api.http import read_form
+from tq.web.api.idempotency import deduplicate_form
+from tq.web.api.responses import loads
+from tq.web.api.routes import OPERATIONS_BY_NAME
+from tq.web.ui import promise_form, selection
+from tq.web.ui.health_summary import (
+    capitalize_first,
+)
+from tq.web.ui.parameters import convert_age_to_timestamp, expand_repeated_parameters
+from tq.web.ui.render import build_cli_command
+from tq.web.ui.resubmit import RESUBMITTED
+from tq.web.ui.site import FLASH_ERROR_PREFIX, FORM_TOKEN_FIELD, PageRequest, may_run, sanitize_redirect
+
+BULK_ACTIONS: Final = {
+    "retry_tasks": ("Retry", selection.RETRY.effect),
+    "cancel_tasks": ("Cancel", selection.CANCEL.effect),
+    "purge_tasks": (
+        "Delete",
+        "The tasks will be deleted with their payloads, results and attempts. This cannot be undone.",
+    ),
+}
+"""The verb and the description of the effect that the confirmation page shows for each bulk operation."""
+CLI_OPTION_NAMES: Final = {
+    "id_prefix": "id",
+    "created_since": "since",
+    "created_until": "until",
+    "ended_since": "ended-since",
+    "ended_until": "older-than",
+    "older_than": "older-than",
+}
+"""The filters whose CLI option has a different name."""
+PAST_TENSES: Final = {"cancel": "Cancelled", "retry": "Retried", "purge": "Deleted"}
+ACTION_CONFIRMATIONS: Final = {
+    "pause_cron": "Schedule {} paused.",
+    "resume_cron": "Schedule {} resumed.",
+    "drain_worker": "The worker is draining. It will exit after its running tasks finish.",
+    "pause_queue": "Queue {} paused.",
+    "resume_queue": "Queue {} resumed.",
+    "set_queue": "Saved the settings of queue {}.",
+    "revoke_key": "API key {} revoked.",
+    "transfer_leadership": "{} is now the leader.",
+}
+
+
+async def preview_bulk_action(page: PageRequest) -> Response:
+    """Render the confirmation page for a bulk operation, with the tasks that a dry run has matched.
+
+    The query holds the filters of the task list from which the user came. The page also shows the equivalent CLI
+    command.
+    """
+    request = page.request
+    name = request.path_params["operation"]
+    if name not in BULK_ACTIONS:
+        raise NotFound("the web UI has no action at this address")
+    parameters = {key: value for key, value in request.query_params.multi_items() if value}
+    within = parameters.pop("within", "")
+    if within:
+        parameters["created_since"] = convert_age_to_timestamp(page, within)
+    parameters.pop("oldest_first", None)  # The task list's sort order is not a filter.
+    operation = OPERATIONS_BY_NAME[name]
+    preview = await operation.handler(
+        page.context,
+        **operation.parse_form({**expand_repeated_parameters(request, parameters), "dry_run": ["true"]}),
+    )
+    action, effect = BULK_ACTIONS[name]
+    options = " ".join(
+        f"--{CLI_OPTION_NAMES.get(key, key)} {quote_argument(value)}" for key, value in parameters.items()
+    )
+    return page.render(
+        "bulk.html",
+        preview=preview,
+        action=action,
+        effect=effect,
+        operation=name,
+        # The form repeats the filters. ``as_of`` excludes the tasks that arrive after this preview.
+        fields=list(parameters.items()) + ([] if preview.as_of is None else [("as_of", preview.as_of)]),
+        back=f"/tasks?{urlencode(parameters)}",
+        command_line=f"{operation.command} {options}",
+    )
+
+
+async def preview_selection(page: PageRequest) -> Response:
+    """Render the page that confirms a retry or cancellation of the tasks that the user has selected."""
+    query, action = page.request.query_params, _get_selection_action(page)
+    preview = await selection.load_preview(page.context.client, action, selection.parse_ids(query.getlist("id")))
+    back = sanitize_redirect(query.get("back", "/tasks"))
+    return page.render("selected.html", action=action, preview=preview, back=back)
+
+
+async def apply_to_selection(page: PageRequest) -> Response:
+    """Retry or cancel the selected tasks after the user has confirmed, and return to the list with the outcome."""
+    action, form = _get_selection_action(page), await read_form(page.request)
+    back = sanitize_redirect(form.get("back", ["/tasks"])[0])
+    ids = selection.parse_ids(form.get("id", ()))
+    if not ids:
+        return page.site.redirect_with_error(back, "No tasks were selected.")
+    # The form's unique token makes a double click apply the action only once.
+    client = deduplicate_form(page.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], action.name, {"ids": ids})
+    try:
+        outcome = await selection.apply_action(client, action, ids)
+    # The caller turns these into an error page or a redirect to the sign-in page.
+    except (PermissionDenied, Unauthenticated):
+        raise
+    except TqError as error:
+        return page.site.redirect_with_error(back, capitalize_first(error.message))
+    if outcome.has_failures:
+        return page.site.redirect_with_error(back, outcome.message)
+    return page.site.redirect_with_flash(back, outcome.message)
+
+
+async def run_action(page: PageRequest) -> Response:
+    """Run the API operation that a form names, and redirect back to a page that shows the outcome.
+
+    A bulk operation that is still running redirects to its progress page instead. The form's ``back`` field is the
+    page to return to, and ``of`` is the number of tasks that a bulk operation's preview counted.
+    """
+    form = await read_form(page.request)
+    operation = OPERATIONS_BY_NAME.get(page.request.path_params["operation"])
+    if operation is None or operation.method == "GET":
+        raise NotFound("the web UI has no action at this address")
+    back = sanitize_redirect(form.pop("back", ["/"])[0])
+    expected_count = form.pop("of", ["0"])[0]
+    form_token = form.pop(FORM_TOKEN_FIELD, [""])[0]
+    try:
+        arguments = operation.parse_form(form)
+        # The form's unique token makes a double click apply the action only once.
+        client = deduplicate_form(page.context.client, form_token, operation.name, arguments)
+        result = await operation.handler(attrs.evolve(page.context, client=client), **arguments)
+        flash = _describe_outcome(operation.name, form, result)
+        # Older brokers report no start time, and cannot show an operation's progress.
+        if isinstance(result, Job) and not result.finished and result.started_at is not None:
+            return page.site.redirect(f"/jobs/{result.operation}?{urlencode({'of': expected_count})}")
+    # The caller turns these into an error page or a redirect to the sign-in page.
+    except (PermissionDenied, Unauthenticated):
+        raise
+    except TqError as error:
+        return page.site.redirect_with_error(back, capitalize_first(error.message))
+    if operation.name == "purge_task":  # The purged task's page no longer exists.
+        back = "/tasks"
+    if operation.name == "run_task_again":
+        back = f"/tasks/{result.id}"
+    return page.site.redirect_with_flash(back, flash)
+
+
+async def complete_promise(page: PageRequest) -> Response:
+    """Complete a promise with the result that the user entered in its form."""
+    client = page.context.client
+    promise: TaskInfo = await client.get(page.request.path_params["id"], parts=tasks.NO_PARTS)
+    back = f"/tasks/{promise.id}"
+    try:
+        result = promise_form.parse_form(
+            promise_form.build_fields(promise_form.get_result_schema(promise)), await read_form(page.request)
+        )
+        is_new = await client.complete(promise.id, tasks.encode_json(result), content_type=JSON)
+    except TqError as error:
+        return page.site.redirect_with_error(back, capitalize_first(error.message))
+    return page.site.redirect_with_flash(
+        back, "Promise completed." if is_new else "The promise was already completed with this result."
+    )
+
+
+async def send_signal(page: PageRequest) -> Response:
+    """Send a signal with the JSON value that the user entered. An empty value is sent as null."""
+    id = tasks.UUID.validate("id", page.request.path_params["id"])
+    form = await read_form(page.request)
+    back, name = f"/tasks/{id}", form.get("name", [""])[0].strip()
+    try:
+        data = tasks.encode_json(loads(form.get("value", [""])[0].strip() or "null"))
+    except (ValueError, RecursionError) as error:
+        return page.site.redirect_with_error(
+            back, f"The signal was not sent, because its value is not valid JSON: {error}."
+        )
+    arguments = {"id": id, "name": name, "data": data}
+    # The form's unique token makes a double click send the signal only once.
+    client = deduplicate_form(page.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], "signal", arguments)
+    try:
+        await client.signal(id, name, data, content_type=JSON)
+    # The caller turns these into an error page or a redirect to the sign-in page.
+    except (PermissionDenied, Unauthenticated):
+        raise
+    except TqError as error:
+        return page.site.redirect_with_error(back, capitalize_first(error.message))
+    return page.site.redirect_with_flash(back, f"Sent the signal {name}.")
+
+
+def quote_argument(value: str) -> str:
+    """Quote a value for a shell, in the same way as in the CLI commands that the web UI displays."""
+    # Build the command `tq status VALUE`, and keep only its quoted argument.
+    return build_cli_command("get_task", {"id": value}).removeprefix("tq status ")
+
+
+def _get_selection_action(page: PageRequest) -> selection.SelectionAction:
+    """Return the action, such as retry or cancel, that the URL asks to apply to the tasks that the user has selected.
+
+    Raises NotFound if there is no such action, or PermissionDenied if the user's API key does not allow it.
+    """
+    action = selection.ACTIONS.get(page.request.path_params["action"])
+    if action is None:
+        raise NotFound("the web UI has no action at this address")
+    if not may_run(page, action.operation):
+        needed = " or ".join(names_of(OPERATIONS_BY_NAME[action.operation].permissions))
+        raise PermissionDenied(f"your API key may not {action.name} tasks. Sign in with a key that has `{needed}`")
+    return action
+
+
+def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any) -> str:
+    """Return the message that the next page shows to confirm that the API operation named ``operation`` succeeded.
+
+    ``form`` holds the submitted fields, and ``result`` is the operation's return value.
+    """
+    # A `Job` is the status of a bulk operation. Its `verb` is "retry", "purge" or "cancel", `done` is the number of
+    # tasks changed so far, and `finished` is whether the operation has ended.
+    if isinstance(result, Job):
+        if operation == "stop_job":
+            return "Bulk operation stopped." if result.end == "stopped" else "The bulk operation had already finished."
+        summary = f"{PAST_TENSES[result.verb]} {pluralize(result.done, 'task')}"
+        return f"{summary}." if result.finished else f"{summary}. More tasks match, so repeat the action."
+    # An operator has told paused durable tasks how to continue.
+    if isinstance(result, Resolved):
+        return _describe_resolution(form["action"][0], result)
+    if operation == "run_task_again":
+        return RESUBMITTED
+    if operation == "run_cron":
+        return "Submitted the schedule's task."
+    if isinstance(result, tasks.State):
+        return f"The task is now {result.state}." if operation != "purge_task" else "Task deleted."
+    # The confirmation may mention what was changed. Different forms have that in different fields.
+    subject = form.get("name") or form.get("key") or form.get("to") or [""]
+    return ACTION_CONFIRMATIONS.get(operation, "Done.").format(subject[0])
+
+
+def _describe_resolution(action: str, resolved: Resolved) -> str:
+    """Return the message to show after an operator has told paused durable tasks how to continue (resolved them).
+
+    A durable task pauses when its code no longer matches its step history. ``action`` is the operator's choice. If the
+    broker rejected it for some of the tasks, the message gets the prefix that displays it as an error.
+    """
+    count = pluralize(len(resolved.ids), "task")
+    summary = f"Trying {count} again now." if action == "retry" else f"Resolved {count}."
+    if not resolved.rejected:
+        return summary
+    reason = next(iter(resolved.rejected.values()))
+    rejected_count = pluralize(len(resolved.rejected), "other task")
+    return f"{FLASH_ERROR_PREFIX}{summary} {rejected_count} could not be resolved: {reason}"

@@ -1,0 +1,221 @@
+"""The overview, and the pages of queues, schedules, workers and nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, cast
+
+import attrs
+from starlette.responses import Response
+
+from tq import limits
+from tq.client.models import History, QueueInfo, TaskInfo
+from tq.client.operations.api_keys import Change
+from tq.model.status import ClusterStatus
+from tq.observability.diagnostics import list_problems
+from tq.observability.node_diagnostics import Problem, list_newcomers
+from tq.web.api import crons, queues
+from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, fetch_overview, gather
+from tq.web.ui import activity
+from tq.web.ui.health_summary import (
+    OUTAGES,
+    compute_metrics,
+    describe_fault_tolerance,
+    select_top_problems,
+    summarize_health,
+)
+from tq.web.ui.parameters import get_int_parameter, paginate
+from tq.web.ui.site import PageRequest, may_run
+from tq.web.ui.suggestions import suggest_first_submission
+
+QUEUES_SHOWN: Final = 100
+RUNNING_SCANNED_MAX: Final = 500
+"""How many running tasks are examined to find each worker's longest-running task."""
+CHANGES_SHOWN: Final = 5
+PROBLEMS_SHOWN: Final = 3
+"""How many problems the overview lists before it folds the rest, so that the chart starts on the first screen."""
+HEALTHY_STATUS: Final = cast(ClusterStatus, {"cluster": {"leader": "?"}, "nodes": [{"id": "?", "reachable": True}]})
+"""A cluster status without problems, for listing only the problems of a queue."""
+
+
+async def show_overview(page: PageRequest) -> Response:
+    """Render the home page, with the cluster's health, key metrics, activity chart, queues and recent changes."""
+    overview = await fetch_overview(page.context)
+    query, history = page.request.query_params, overview.history
+    if activity.needs_day_history(query):
+        history = await page.context.cache.get_or_fetch(
+            "day history", lambda: fetch_or_none(page.context.client.history(day=True, timeout=LEADER_TIMEOUT_S))
+        )
+    metrics = compute_metrics(overview)
+    health = summarize_health(overview, metrics)
+    changes = await _fetch_recent_changes(page)
+    top_problems = select_top_problems(overview.problems, PROBLEMS_SHOWN)
+    return page.render(
+        "overview.html",
+        health=health,
+        top_problems=top_problems,
+        other_problems=[problem for problem in overview.problems if problem not in top_problems],
+        metrics=metrics,
+        activity=activity.build_activity(query, history),
+        queues=_sort_by_wait(overview.queues),
+        workers=overview.workers,
+        cluster=overview.status,
+        cluster_summary=describe_fault_tolerance(overview.status["may_lose"]),
+        source=page.site.record_cluster_info(overview.status),
+        recent_rates=_get_recent_rates(overview.history),
+        severity=health.severity,
+        changes=changes,
+        first_submit=suggest_first_submission(overview.workers),
+    )
+
+
+async def show_queues(page: PageRequest) -> Response:
+    """Render one page of the queues whose names contain the ``name`` parameter, longest wait first."""
+    client = page.context.client
+    all_queues, workers, history = await gather(
+        client.queues,
+        lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
+        lambda: fetch_or_none(client.history(timeout=LEADER_TIMEOUT_S)),
+    )
+    name = page.request.query_params.get("name", "").strip()
+    matching = [queue for queue in _sort_by_wait(all_queues) if name.casefold() in queue.name.casefold()]
+    skip = get_int_parameter(page.request, "skip")
+    return page.render(
+        "queues.html",
+        queues=matching[skip : skip + QUEUES_SHOWN],
+        skip=skip,
+        total=len(matching),
+        name=name,
+        has_any=bool(all_queues),
+        workers=workers,
+        recent_rates=_get_recent_rates(history),
+    )
+
+
+async def show_queue(page: PageRequest) -> Response:
+    """Render a queue's page, with its activity, settings and problems. An unknown queue is shown as empty."""
+    request, client = page.request, page.context.client
+    name = request.path_params["name"]
+    # A name that contains a slash cannot be part of the path. The path then has "~", and the query has the name.
+    if name == "~":
+        name = request.query_params.get("name", "")
+    is_day = activity.needs_day_history(request.query_params)
+    existing, workers, history, status = await gather(
+        lambda: queues.find_queue(page.context, name),
+        lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
+        lambda: fetch_or_none(client.history(day=is_day, queue=name, timeout=LEADER_TIMEOUT_S)),
+        lambda: fetch_or_none(client.cluster_status(timeout=LEADER_TIMEOUT_S)),
+    )
+    queue = existing or QueueInfo(name)
+    # `_filter_marks` removes other queues' events from the chart. `list_problems` receives the dummy status of a
+    # healthy cluster, so that it reports only this queue's problems.
+    return page.render(
+        "queue.html",
+        queue=queue,
+        workers=workers,
+        activity=activity.build_activity(request.query_params, history and _filter_marks(history, name)),
+        defaults=_get_queue_defaults(status),
+        # The page already shows the number of dead tasks.
+        problems=[problem for problem in list_problems(HEALTHY_STATUS, [queue], workers) if problem.code != "dead"],
+        run_times=() if history is None else history.run_times,
+    )
+
+
+async def show_schedules(page: PageRequest) -> Response:
+    """Render one page of the schedules. It starts at the schedule ``name``, or after the schedule ``after``."""
+    query = page.request.query_params
+    return page.render(
+        "crons.html",
+        **await crons.load_page(page.context, query.get("name", "").strip(), query.get("after", "")),
+    )
+
+
+async def show_workers(page: PageRequest) -> Response:
+    """Render the connected workers, each with its longest-running task.
+
+    Only the leader can list workers. If it is unavailable, the template receives None instead of a list.
+    """
+    all_workers = await fetch_or_none(page.context.client.workers(timeout=LEADER_TIMEOUT_S))
+    workers, pagination = paginate(page.request, sorted(all_workers or (), key=lambda worker: worker.name))
+    running = await page.context.client.list(state="running", oldest_first=True, limit=RUNNING_SCANNED_MAX)
+    longest_task_by_worker: dict[str, TaskInfo] = {}
+    for task in sorted(running.tasks, key=lambda task: task.started_at or 0.0):
+        longest_task_by_worker.setdefault(task.worker or "", task)
+    return page.render(
+        "workers.html",
+        workers=None if all_workers is None else workers,
+        longest=longest_task_by_worker,
+        pagination=pagination,
+    )
+
+
+async def show_cluster(page: PageRequest) -> Response:
+    """Render the cluster page, with the nodes, their problems, and the new nodes that are waiting to be added.
+
+    The template's ``source`` is the cluster name and the responding node, which the page header shows.
+    """
+    status = cast(ClusterStatus, await page.context.client.cluster_status())
+    problems = list_problems(status, (), ())
+    return page.render(
+        "cluster.html",
+        cluster=status,
+        problems=problems,
+        newcomers=list_newcomers(status),
+        cluster_summary=_summarize_cluster(status, problems),
+        source=page.site.record_cluster_info(status),
+    )
+
+
+async def _fetch_recent_changes(page: PageRequest) -> Sequence[Change]:
+    """Return the latest audit log entries, or nothing if they are unavailable or the visitor may not read them."""
+    if not may_run(page, "list_audit"):
+        return ()
+    client = page.context.client
+    changes = await page.context.cache.get_or_fetch(
+        "changes", lambda: fetch_or_none(client.audit(limit=CHANGES_SHOWN, timeout=LEADER_TIMEOUT_S))
+    )
+    return changes or ()
+
+
+def _get_queue_defaults(status: ClusterStatus | None) -> dict[str, float | None]:
+    """Return the default, in seconds, of each queue setting that has one. Older brokers do not report the retention."""
+    retention = {} if status is None else status.get("retention", {})
+    defaults_ms = {
+        "result_ttl": limits.RESULT_TTL_MS_DEFAULT,
+        "finished_keep": retention.get("finished_keep_ms"),
+        "dead_keep": retention.get("dead_keep_ms"),
+    }
+    return {name: None if value is None else value / 1000 for name, value in defaults_ms.items()}
+
+
+def _get_recent_rates(history: History | None) -> dict[str, tuple[float, float, float]]:
+    """Return each queue's recent rates of submissions, completions and failed attempts."""
+    return {} if history is None else history.lately
+
+
+def _filter_marks(history: History, queue: str) -> History:
+    """Return an activity history without the chart events (``marks``) that concern other queues.
+
+    Events that name no queue, such as leader changes, are kept.
+    """
+    return attrs.evolve(history, marks=tuple(mark for mark in history.marks if mark.facts.get("queue", queue) == queue))
+
+
+def _sort_by_wait(unsorted: Sequence[QueueInfo]) -> list[QueueInfo]:
+    """Sort queues by the age of their oldest pending task, longest wait first, and then by name."""
+    return sorted(unsorted, key=lambda queue: (-queue.oldest_ready_age if queue.pending_total else 0.0, queue.name))
+
+
+def _summarize_cluster(status: ClusterStatus, problems: Sequence[Problem]) -> str:
+    """Return the cluster page's headline, with the cluster's health, leader and fault tolerance."""
+    for problem in problems:
+        if problem.code in OUTAGES:
+            headline, _details = OUTAGES[problem.code]
+            return f"Unavailable. {headline}"
+    has_urgent_problem = any(problem.urgency == "now" for problem in problems)
+    health = "Degraded" if has_urgent_problem else "Healthy"
+    leader = status["cluster"]["leader"]
+    if len(status["nodes"]) == 1:
+        return f"{health}. {leader} is the only node."
+    tolerated_failures = status["may_lose"]
+    return f"{health}. Leader: {leader}. {describe_fault_tolerance(tolerated_failures)}"

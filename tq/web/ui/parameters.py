@@ -1,0 +1,52 @@
+"""Reads the query parameters that several pages accept."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, TypeVar
+
+from starlette.requests import Request
+
+from tq.web.api.schemas import Number
+from tq.web.ui.site import PageRequest
+
+ROWS_SHOWN: Final = 100
+
+
+DIGITS_MAX: Final = 12
+
+
+T = TypeVar("T")
+
+
+def paginate(request: Request, rows: Sequence[T]) -> tuple[Sequence[T], dict[str, int]]:
+    """Return the rows of the page that the ``skip`` parameter selects, and that page's position in the list."""
+    skip = get_int_parameter(request, "skip")
+    if skip >= len(rows):  # The list has shrunk since the link was rendered.
+        skip = 0
+    shown = rows[skip : skip + ROWS_SHOWN]
+    return shown, {"skip": skip, "end": skip + len(shown), "total": len(rows)}
+
+
+def get_int_parameter(request: Request, name: str) -> int:
+    """Return a query parameter as a non-negative integer, or 0 if it is missing or invalid."""
+    text = request.query_params.get(name, "")
+    return int(text) if text.isdecimal() and len(text) <= DIGITS_MAX else 0
+
+
+def convert_age_to_timestamp(page: PageRequest, within: str) -> str:
+    """Convert the ``within`` parameter, a task's maximum age in seconds, to the earliest submission time."""
+    age_s = Number().parse("within", [within])
+    return str(page.site.api.now_s() - age_s)
+
+
+def expand_repeated_parameters(request: Request, parameters: Mapping[str, str]) -> dict[str, list[str]]:
+    """Convert ``parameters``, which has one value per name, to a list of values per name.
+
+    A query can repeat a parameter, as in ``state=dead&state=pending``, so the list is read from the request. A
+    parameter that the caller added, and that is not in the query, keeps its single value.
+    """
+    return {
+        name: [text for text in request.query_params.getlist(name) if text] or [value]
+        for name, value in parameters.items()
+    }

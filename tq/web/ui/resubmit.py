@@ -1,0 +1,94 @@
+"""Submits a copy of a task with an edited payload."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from starlette.responses import Response
+
+from tq.client import celery_tasks
+from tq.client.models import TaskInfo
+from tq.client.specs import CONTENT_TYPE_DEFAULT, Retry, TaskSpec
+from tq.model.enums import RUN_AGAIN_HEADER, RUN_HEADER
+from tq.model.task_spec import JSON
+from tq.web.api.http import read_form
+from tq.web.api.idempotency import deduplicate_form
+from tq.web.ui.site import FORM_TOKEN_FIELD, PageRequest
+from tq.web.ui.truncate import LINE_END, to_editable_text
+
+RESUBMITTED: Final = "Submitted a new task, which is shown below."
+
+
+async def resubmit_task(page: PageRequest) -> Response:
+    """Submit a copy of a task with the payload that the user edited, and redirect to the new task.
+
+    The copy is an independent task, so it omits the headers that mark the original as a rerun or a continued task.
+    """
+    form = await read_form(page.request)
+    original: TaskInfo = await page.context.client.get(page.request.path_params["id"])
+    try:
+        payload = _read_edited_payload(original, form)
+    except (ValueError, RecursionError) as error:
+        problem = "the payload is not valid JSON" if original.celery is None else "the arguments are invalid"
+        return page.site.redirect_with_error(
+            f"/tasks/{original.id}", f"The task was not submitted, because {problem}: {error}."
+        )
+    headers = {name: text for name, text in original.headers.items() if name not in (RUN_AGAIN_HEADER, RUN_HEADER)}
+    spec = TaskSpec(
+        original.type,
+        payload,
+        original.queue,
+        original.priority,
+        tags=original.tags,
+        headers=headers,
+        timeout=original.timeout,
+        retry=None if original.attempts_max is None else Retry(original.attempts_max),
+        content_type=original.content_type or CONTENT_TYPE_DEFAULT,
+    )
+    # The form's unique token makes a double click submit only one copy.
+    form_token = form.get(FORM_TOKEN_FIELD, [""])[0]
+    client = deduplicate_form(page.context.client, form_token, "again", {"spec": spec})
+    submitted = await client.submit_spec(spec)
+    return page.site.redirect_with_flash(f"/tasks/{submitted.id}", RESUBMITTED)
+
+
+def get_editable_payload(task: TaskInfo) -> str | None:
+    """Return the text to edit before running a task again: its payload, or a Celery task's arguments.
+
+    Returns None if the data cannot be edited in a form.
+    """
+    if task.celery is None:
+        return to_editable_text(task.payload or b"", task.content_type)
+    arguments = celery_tasks.extract_arguments(task.payload or b"")
+    return None if arguments is None else to_editable_text(arguments, JSON)
+
+
+def _read_edited_payload(original: TaskInfo, form: Mapping[str, Sequence[str]]) -> bytes:
+    """Return the payload for a copy of the task ``original``, from the form in which the user could edit it.
+
+    An unedited payload is returned byte for byte, and an edited one keeps its original line endings. For a Celery task,
+    the form contains only the arguments, from which the message is rebuilt.
+
+    Raises:
+        ValueError: The Celery arguments are invalid, or a JSON payload is no longer valid JSON.
+        RecursionError: The JSON is nested too deeply.
+    """
+    payload = original.payload or b""
+    original_text = get_editable_payload(original)
+    # The form could not offer this payload for editing, for example because it is binary.
+    if original_text is None:
+        return payload
+    if original.celery is not None:
+        return celery_tasks.build_resubmission(payload, form.get("payload", [original_text])[0].encode())
+    if "payload" not in form:
+        return payload
+    edited_text = form["payload"][0].replace("\r\n", "\n")  # Browsers submit all line endings as CRLF.
+    if edited_text == LINE_END.sub("\n", original_text):
+        return payload
+    if original.content_type == JSON:
+        # Parse the text only to validate it.
+        json.loads(edited_text)
+    line_end = next(iter(LINE_END.findall(original_text)), "\n")
+    return edited_text.replace("\n", line_end).encode()

@@ -1,0 +1,252 @@
+"""The parts of the web UI that all pages share: authentication, rendering, redirects and error pages."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any, Final
+from urllib.parse import quote, unquote, urlencode, urlsplit
+
+import attrs
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+
+from tq.auth.permissions import ALL, from_names, names_of
+from tq.client.operations.api_keys import Visitor
+from tq.errors import NotFound, TqError, Unauthenticated, Unsupported, check_leak
+from tq.model.status import ClusterStatus
+from tq.util.redact import mask_secrets
+from tq.web.api.http import HttpApi
+from tq.web.api.routes import API_PREFIX, OPERATIONS_BY_NAME
+from tq.web.request_context import RequestContext
+from tq.web.ui.health_summary import (
+    DATA_IS_SAFE,
+)
+from tq.web.ui.render import Renderer
+
+PAGE_HEADERS: Final = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": (
+        "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; "
+        "form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
+    ),
+    "Referrer-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+}
+STATIC_HEADERS: Final = {"Cache-Control": "public, max-age=31536000, immutable", "X-Content-Type-Options": "nosniff"}
+NAV: Final = (
+    ("/", "Overview"),
+    ("/queues", "Queues"),
+    ("/tasks", "Tasks"),
+    ("/durable", "Durable tasks"),
+    ("/failures", "Failures"),
+    ("/crons", "Schedules"),
+    ("/workers", "Workers"),
+    ("/cluster", "Cluster"),
+    ("/keys", "API keys"),
+    ("/audit", "Audit log"),
+)
+ADMIN_PATHS: Final = ("/keys", "/audit")
+FORM_TOKEN_FIELD: Final = "once"
+"""A hidden form field with a new value each time a page is rendered. It lets the brokers ignore a double click."""
+FLASH_COOKIE: Final = "tq_said"
+"""The cookie that passes the outcome of an action to the next page. ``FLASH_ERROR_PREFIX`` marks an error."""
+FLASH_ERROR_PREFIX: Final = "!"
+FLASH_BYTES_MAX: Final = 600
+"""The longest flash message. nginx accepts 4 KiB of headers, and percent-encoding can triple the size."""
+SEE_OTHER: Final = 303
+ERROR_TITLES: Final = {
+    "UNAVAILABLE": "The cluster is unavailable",
+    "NOT_FOUND": "Not found",
+    "PERMISSION_DENIED": "Permission denied",
+}
+
+
+@attrs.frozen
+class PageRequest:
+    """A request to the web UI, with the visitor's identity and broker client."""
+
+    site: Site
+    request: Request
+    context: RequestContext
+    visitor: Visitor
+    credential: str | None
+
+    def render(self, template: str, **values: Any) -> Response:
+        return self.site.render(self.request, self, template, **values)
+
+
+PageHandler = Callable[[PageRequest], Awaitable[Response]]
+
+
+class Site:
+    """What all pages share: authentication, rendering, redirects and error pages."""
+
+    def __init__(self, api: HttpApi, renderer: Renderer) -> None:
+        self.api = api
+        self.renderer = renderer
+        self._home_path = f"{renderer.root}/"
+        self._cluster_name = ""  # Empty until a page has fetched the cluster status.
+
+    def build_endpoint(self, handler: PageHandler) -> Callable[[Request], Awaitable[Response]]:
+        """Wrap a page handler with the security checks and authentication, and render its errors as pages.
+
+        The checks reject cross-site requests, and URLs that contain the secret of an API key. A visitor who is not
+        signed in is redirected to the sign-in page.
+        """
+
+        async def endpoint(request: Request) -> Response:
+            try:
+                self.api.check_page_request(request)
+                check_leak(unquote(_get_raw_path(request)))
+                credential = self.api.get_credential(request)
+                async with AsyncExitStack() as stack:
+                    context = await self.api.open_context(stack, credential, request)
+                    return await handler(
+                        PageRequest(self, request, context, await _identify_visitor(context), credential)
+                    )
+            except Unauthenticated:
+                return self.redirect(f"/login?{urlencode({'next': self._get_return_path(request)})}")
+            except TqError as error:
+                return self.show_error(request, error)
+
+        return endpoint
+
+    def _get_return_path(self, request: Request) -> str:
+        """Return the page to show after signing in. For a form submission, that is the page that contains the form."""
+        if request.method == "GET":
+            return _get_masked_path(request)
+        referrer = urlsplit(request.headers.get("referer", ""))
+        return sanitize_redirect(
+            referrer.path.removeprefix(self.renderer.root) + (f"?{referrer.query}" if referrer.query else "")
+        )
+
+    def show_not_found(self, request: Request) -> Response:
+        """Render the 404 page, or redirect if the path has a trailing slash."""
+        path = request.url.path
+        if path.endswith("/"):
+            return self.redirect(sanitize_redirect(path.rstrip("/") or "/"))
+        return self.show_error(request, NotFound("no page exists at this address"), title="Page not found")
+
+    def show_error(self, request: Request, error: TqError, search_text: str = "", title: str = "") -> Response:
+        """Render an error page. If ``search_text`` is set, the page offers to search task arguments for it."""
+        title = title or ERROR_TITLES.get(error.code, "The request failed")
+        values = {"title": title, "error": error, "hint": "", "search_text": search_text}
+        if error.code == "UNAVAILABLE":
+            values["hint"] = f"This page retries automatically. {DATA_IS_SAFE}"
+        return self.render(request, None, "error.html", error.status, **values)
+
+    def render(
+        self, request: Request, page: PageRequest | None, template: str, status: int = 200, **values: Any
+    ) -> Response:
+        """Render a template with ``values`` and the variables that every page needs.
+
+        ``page`` is None for the sign-in page and for error pages, which are rendered without a broker connection.
+
+        A flash message is the outcome of the user's last action, which a cookie carries across the redirect. It is
+        shown once and its cookie is then deleted. An automatic refresh in the background leaves it for the next page
+        that the user opens.
+        """
+
+        def can(operation: str) -> bool:
+            return page is None or may_run(page, operation)
+
+        flash = unquote(request.cookies.get(FLASH_COOKIE, ""))
+        is_refresh = is_automatic_refresh(request)
+        credential = None if page is None else page.credential
+        common_values = {
+            "section": _get_nav_section(request.url.path),
+            "current_path": _get_masked_path(request),
+            "can": can,
+            "has_nav": template != "login.html",
+            "nav": [(path, label) for path, label in NAV if path not in ADMIN_PATHS or can("list_keys")],
+            "has_login": credential is not None and credential == self.api.logins.find_login(request.cookies),
+            # The page header shows the cluster and the node from which the data came.
+            "source": {"name": self._cluster_name, "node": ""} if page is not None or self._cluster_name else None,
+            # Forms send this unique value back, so that a double click applies their action only once.
+            "form_token": "" if page is None else page.context.client.new_ids(1)[0],
+            "flash": "" if is_refresh else flash.removeprefix(FLASH_ERROR_PREFIX),
+            "is_flash_error": flash.startswith(FLASH_ERROR_PREFIX),
+            # Pages that show the cluster's health override this. An urgent problem changes the browser tab's icon.
+            "severity": None,
+        }
+        html = self.renderer.render(template, **(common_values | values))
+        response = Response(html, status, PAGE_HEADERS, "text/html; charset=utf-8")
+        if flash and not is_refresh:
+            response.delete_cookie(FLASH_COOKIE, self._home_path)
+        return response
+
+    def redirect(self, path: str) -> Response:
+        """Redirect to a path that is relative to the web UI's root."""
+        return RedirectResponse(self.renderer.root + path, SEE_OTHER)
+
+    def redirect_with_flash(self, path: str, flash: str) -> Response:
+        """Redirect to a path, and show the message ``flash`` once on that page."""
+        response = self.redirect(path)
+        truncated = flash.encode()[:FLASH_BYTES_MAX].decode(errors="ignore")
+        response.set_cookie(
+            FLASH_COOKIE, quote(truncated), path=self._home_path, httponly=True, samesite="lax", max_age=60
+        )
+        return response
+
+    def redirect_with_error(self, path: str, message: str) -> Response:
+        """Redirect to a path, and show ``message`` once on that page as an error."""
+        return self.redirect_with_flash(path, FLASH_ERROR_PREFIX + message)
+
+    async def serve_static(self, request: Request) -> Response:
+        file = self.renderer.static_files.get(request.path_params["name"])
+        if file is None:
+            return Response(status_code=404)
+        media_type, content = file
+        return Response(content, headers=STATIC_HEADERS, media_type=media_type)
+
+    def record_cluster_info(self, status: ClusterStatus) -> dict[str, Any]:
+        """Store the cluster's name for later pages, and return the name and the responding node for the page header."""
+        self._cluster_name = str(status["cluster"]["name"])
+        return {"name": self._cluster_name, "node": status["cluster"]["answered_by"]}
+
+
+def is_page_request(request: Request) -> bool:
+    """Return whether a request expects an HTML page rather than a response from the API."""
+    return not request.url.path.startswith(f"{API_PREFIX}/") and "text/html" in request.headers.get("accept", "")
+
+
+def is_automatic_refresh(request: Request) -> bool:
+    """Return whether the page's own script sent this request to update the page, rather than the user navigating."""
+    return "x-refresh" in request.headers
+
+
+def may_run(page: PageRequest, operation: str) -> bool:
+    """Return whether the visitor's API key permits the API operation with this name."""
+    return bool(OPERATIONS_BY_NAME[operation].permissions & from_names(page.visitor.permissions))
+
+
+def sanitize_redirect(path: str) -> str:
+    """Return ``path`` if it is on this server, and ``/`` otherwise.
+
+    Browsers treat a path that starts with two slashes, or with a slash and a backslash, as an address on another host.
+    """
+    return path if path.startswith("/") and not path.startswith(("//", "/\\")) and path.isprintable() else "/"
+
+
+async def _identify_visitor(context: RequestContext) -> Visitor:
+    """Return the name and permissions of the caller's API key."""
+    try:
+        return await context.client.who_am_i()
+    except Unsupported:  # Older brokers cannot report permissions, but still enforce them.
+        return Visitor("", tuple(names_of(ALL)))
+
+
+def _get_nav_section(path: str) -> str:
+    """Return the path of the ``NAV`` entry to highlight for a page."""
+    first = "/" + path.split("/")[1]
+    return "/tasks" if first in ("/groups", "/jobs", "/bulk", "/selected") else first
+
+
+def _get_masked_path(request: Request) -> str:
+    """Return the request's path and query for use in links, masking any API key that a user has pasted."""
+    return mask_secrets(_get_raw_path(request))
+
+
+def _get_raw_path(request: Request) -> str:
+    return request.url.path + (f"?{request.url.query}" if request.url.query else "")

@@ -1,0 +1,213 @@
+"""The pages of tasks, groups, failures and bulk operations, and the search."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, cast
+from urllib.parse import urlencode
+
+import attrs
+from starlette.responses import JSONResponse, RedirectResponse, Response
+
+from tq.client.filters import Filters
+from tq.client.models import TaskInfo
+from tq.errors import NotFound
+from tq.model.explain_facts import ExplainFacts
+from tq.observability.diagnostics import build_group_filter
+from tq.web.api import jobs, steps, tasks
+from tq.web.api.routes import OPERATIONS_BY_NAME
+from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, gather
+from tq.web.request_context import RequestContext
+from tq.web.ui import durable_page, group_page, promise_form, selection, task_list
+from tq.web.ui.actions import PAST_TENSES
+from tq.web.ui.parameters import convert_age_to_timestamp, expand_repeated_parameters, get_int_parameter, paginate
+from tq.web.ui.render import strip_state
+from tq.web.ui.resubmit import get_editable_payload
+from tq.web.ui.site import PAGE_HEADERS, SEE_OTHER, PageRequest, is_automatic_refresh, may_run
+from tq.web.ui.suggestions import suggest_actions
+
+TASKS_SHOWN: Final = 50
+JOBS_SHOWN: Final = 100
+
+
+ID_DIGITS_MIN: Final = 6
+
+
+async def show_tasks(page: PageRequest) -> Response:
+    """Render one page of the tasks that match the filters in the query.
+
+    The ``within`` parameter is the maximum age of a task in seconds, and is converted to the API's
+    ``created_since``. Links on the page keep ``within``, so that they stay relative to the current time.
+    """
+    request = page.request
+    parameters = {name: value for name, value in request.query_params.multi_items() if value}
+    within = parameters.pop("within", "")
+    if within:
+        parameters["created_since"] = convert_age_to_timestamp(page, within)
+    arguments = OPERATIONS_BY_NAME["list_tasks"].parse_form(
+        {"limit": [str(TASKS_SHOWN)], **expand_repeated_parameters(request, parameters)}
+    )
+    context = page.context
+    task_page, all_queues = await gather(
+        lambda: tasks.list_tasks(context, **arguments),
+        lambda: context.cache.get_or_fetch(
+            "queues", lambda: fetch_or_none(context.client.queues(timeout=LEADER_TIMEOUT_S))
+        ),
+    )
+    items = await _add_errors(context, task_page.items)
+    link_parameters = {
+        name: value for name, value in parameters.items() if name not in ("cursor", "limit", "created_since")
+    }
+    if within:
+        link_parameters["within"] = within
+    filters = {name: text for name, text in link_parameters.items() if name not in ("oldest_first", "within")}
+    states = request.query_params.getlist("state")
+    return page.render(
+        "tasks.html",
+        tasks=items,
+        next=task_page.next,
+        looked_until=task_page.looked_until,
+        within=within,
+        oldest_first="oldest_first" in parameters,
+        filters={**dict.fromkeys(tasks.FILTER), **filters},
+        has_filter=bool(link_parameters),
+        states=task_list.build_state_filters(link_parameters, states, all_queues),
+        are_counts_exact=task_list.are_counts_exact(link_parameters),
+        selection_actions=[action for action in selection.ACTIONS.values() if may_run(page, action.operation)],
+        query=urlencode(link_parameters),
+        query_next=urlencode({**link_parameters, "cursor": task_page.next or ""}),
+    )
+
+
+async def list_completions(page: PageRequest) -> Response:
+    """Return the values that the task list's filter fields suggest. The page asks when a field gets the focus."""
+    return JSONResponse(await task_list.fetch_completions(page.context.client), headers=PAGE_HEADERS)
+
+
+async def show_task(page: PageRequest) -> Response:
+    """Render a task's page, with its state, suggested actions and step history. A group's ID redirects to its page.
+
+    Workers are listed only if none accepts the task, so that the advice can point out a misspelled type or queue.
+    For a paused durable task, the page also counts the tasks that are paused for the same reason. For a task whose
+    steps were compensated ("undone"), it lists the compensations that failed or were rejected.
+    """
+    id = tasks.UUID.validate("id", page.request.path_params["id"])
+    client = page.context.client
+    task, explanation = await gather(lambda: tasks.get_task(page.context, id), lambda: client.explain(id))
+    # Only a group has members.
+    if task.members is not None:
+        return page.site.redirect(f"/groups/{id}")
+    step_table, same_divergence = await gather(
+        lambda: steps.load_step_table(page.context, task, page.site.api.now_s()),
+        lambda: durable_page.count_same_divergence(client, task),
+    )
+    facts = cast(ExplainFacts, explanation.facts)
+    lacks_worker = facts.get("has_worker") is False  # A missing value does not mean that there is no worker.
+    workers = await fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)) if lacks_worker else None
+    return page.render(
+        "task.html",
+        task=task,
+        explanation=_shorten_explanation(task, explanation.why),
+        payload_text=get_editable_payload(task),
+        suggestions=suggest_actions(facts, workers),
+        steps=step_table,
+        promise_form=promise_form.build_form(task),
+        is_undone=facts.get("is_undone", False),
+        failed_undos=facts.get("failed_undos", ()),
+        rejected_undos=facts.get("refused_undos", ()),
+        alike=same_divergence,
+        awaited_signals=facts.get("signals", ()),
+    )
+
+
+async def show_durable_tasks(page: PageRequest) -> Response:
+    query = page.request.query_params
+    filters = {name: query.get(name, "").strip() or None for name in ("status", "queue", "type")}
+    values = await durable_page.load_page(page.context.client, cursor=query.get("cursor") or None, **filters)
+    return page.render("durable.html", filters=filters, **values)
+
+
+async def show_group(page: PageRequest) -> Response:
+    """Render the page of a group of tasks. The ``cursor`` parameter selects which part of its members is listed."""
+    request = page.request
+    id = tasks.UUID.validate("id", request.path_params["id"])
+    values = await group_page.load_page(
+        page.context,
+        id,
+        request.query_params.get("cursor"),
+        page.site.api.now_s(),
+        # An automatic refresh skips the expensive counting of members by task type.
+        is_refresh=is_automatic_refresh(request),
+    )
+    return page.render("group.html", **values)
+
+
+async def show_jobs(page: PageRequest) -> Response:
+    recent_jobs = await page.context.client.jobs(limit=JOBS_SHOWN)
+    return page.render("jobs.html", jobs=recent_jobs)
+
+
+async def show_job(page: PageRequest) -> Response:
+    """Render the progress page of a bulk operation (a job), which retries, purges or cancels many tasks.
+
+    The ``of`` parameter is the number of tasks that the confirmation page counted, or 0 if that is unknown. It is
+    the maximum of the progress bar, unless the job has already changed more tasks than that (``job.done``).
+    """
+    request = page.request
+    job = await jobs.get_job(page.context, tasks.UUID.validate("id", request.path_params["id"]))
+    expected_count = get_int_parameter(request, "of")
+    return page.render(
+        "job.html",
+        job=job,
+        maximum=expected_count and max(expected_count, job.done),
+        action=PAST_TENSES[job.verb],
+    )
+
+
+async def show_failures(page: PageRequest) -> Response:
+    """Render the failures grouped by error, each with the query string that lists its tasks."""
+    groups = await page.context.client.failures()
+    shown, pagination = paginate(page.request, groups)
+    filters = [urlencode(build_group_filter(group)) for group in shown]
+    return page.render("failures.html", groups=list(zip(shown, filters, strict=True)), pagination=pagination)
+
+
+async def search(page: PageRequest) -> Response:
+    """Redirect to the first match for the search text, trying task IDs, queues, task types and error classes."""
+    text = page.request.query_params.get("q", "").strip()
+    client = page.context.client
+    digits = text.replace("-", "").lower()
+    if len(digits) >= ID_DIGITS_MIN and all(character in "0123456789abcdef" for character in digits):
+        matches = (await client.list(id_prefix=text, limit=2)).tasks
+        if len(matches) == 1:
+            return page.site.redirect(f"/tasks/{matches[0].id}")
+        if matches:
+            return RedirectResponse(page.site.renderer.tasks_url(id_prefix=text), SEE_OTHER)
+    if any(queue.name == text for queue in await client.queues()):
+        return RedirectResponse(page.site.renderer.queue_url(text), SEE_OTHER)
+    candidate_filters: list[Filters] = [{"type": text}, {"error": text}] if text else []
+    for filters in candidate_filters:
+        if (await client.list(limit=1, **filters)).tasks:
+            return RedirectResponse(page.site.renderer.tasks_url(**filters), SEE_OTHER)
+    error = NotFound(f"no task ID, queue, task type or error class matches {text[:100]!r}")
+    return page.site.show_error(page.request, error, search_text=text, title="No results")
+
+
+async def _add_errors(context: RequestContext, listed: Sequence[TaskInfo]) -> list[TaskInfo]:
+    """Add the last error to each dead task, because task lists omit errors."""
+
+    async def add_error(task: TaskInfo) -> TaskInfo:
+        try:
+            return attrs.evolve(task, error=(await context.client.get(task.id, parts=tasks.PART_RESULT)).error)
+        except NotFound:  # The task was purged after it was listed.
+            return task
+
+    dead = [task for task in listed if task.state == "dead"]
+    by_id = {task.id: task for task in await gather(*[partial(add_error, task) for task in dead])}
+    return [by_id.get(task.id, task) for task in listed]
+
+
+def _shorten_explanation(task: TaskInfo, text: str) -> str:
+    """Remove the state and the last error from an explanation, because the page shows them separately."""
+    return strip_state(task.state, text).partition("; last error: ")[0]
