@@ -1,7 +1,4 @@
-"""Load and validate the broker configuration from a TOML file, environment variables and command-line flags.
-
-``load`` merges the three sources into frozen records, and records the source of each value. Flags override
-``TQ_SECTION__KEY`` variables, which override the file. All errors are reported together.
+"""The configuration's sections and their settings.
 
 ``[leases]`` and ``[retention]`` should be equal on all nodes, because the leader's values apply. The other sections
 are specific to each node.
@@ -12,23 +9,26 @@ and docs/configuration.md. Each section's docstring becomes its introduction on 
 
 from __future__ import annotations
 
-import ipaddress
-import os
-import re
-from collections.abc import Iterable, Iterator, Mapping
-from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Literal
 
 import attrs
-import cattrs
-import tomli
 
-from tq import limits, portability
-from tq.errors import ConfigError
-from tq.util import user_files
-from tq.util.confusables import find_confusable
-from tq.util.shell_quote import command
-from tq.util.suggest import find_closest
+from tq import limits
+from tq.config.addresses import WILDCARD_HOSTS, is_host, is_loopback, is_strictly_local, parse_address, split_commas
+from tq.config.validators import (
+    HTTP_AUTO,
+    Between,
+    validate_address,
+    validate_directory,
+    validate_hosts,
+    validate_http_address,
+    validate_name,
+    validate_networks,
+    validate_optional_address,
+    validate_optional_url,
+    validate_origins,
+    validate_path_prefix,
+)
 
 
 def _setting(default: Any, comment: str, more: str = "", **kwargs: Any) -> Any:
@@ -38,175 +38,6 @@ def _setting(default: Any, comment: str, more: str = "", **kwargs: Any) -> Any:
     ``more``, which is Markdown.
     """
     return attrs.field(default=default, metadata={"comment": comment, "more": more}, **kwargs)
-
-
-def validate_path_prefix(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    if value and not re.fullmatch(r"(/[A-Za-z0-9._~-]+)+", value):
-        raise ValueError(
-            f'{attribute.name} = "{value}": must be a URL path that starts with a slash and does not end with one, '
-            'such as "/tq"'
-        )
-
-
-def validate_optional_url(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    if value and not (re.match(r"https?://[^/\s]", value) and value.isprintable() and " " not in value):
-        raise ValueError(f'{attribute.name} = "{value}": must be a URL that starts with https:// or http://')
-
-
-class Between:
-    """An attrs validator for an integer from ``low`` to ``high``, inclusive."""
-
-    def __init__(self, low: int, high: int) -> None:
-        self.low = low
-        self.high = high
-
-    def __call__(self, _instance: object, attribute: attrs.Attribute[Any], value: int) -> None:
-        if not self.low <= value <= self.high:
-            raise ValueError(f"{attribute.name} = {value}: must be between {self.low:,} and {self.high:,}")
-
-
-def validate_name(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    if not value.strip() or len(value) > limits.NAME_CHARS_MAX:
-        raise ValueError(f'{attribute.name} = "{value}": must have 1 to {limits.NAME_CHARS_MAX} characters')
-
-
-def validate_directory(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    if not value.strip():
-        raise ValueError(f'{attribute.name} = "{value}": must be the path of a directory')
-
-
-def validate_address(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    parse_address(attribute.name, value)
-
-
-def validate_optional_address(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    if value:
-        parse_address(attribute.name, value)
-
-
-def validate_hosts(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    for name in split_commas(value):
-        if not _is_host(name):
-            raise ValueError(f"{attribute.name}: {describe_invalid_host(name)}")
-
-
-def validate_origins(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    for origin in split_commas(value):
-        if not re.fullmatch(r"https?://[^/\s?#@]+", origin):
-            raise ValueError(f"{attribute.name}: {describe_invalid_origin(origin)}")
-
-
-def describe_invalid_host(name: str) -> str | None:
-    """Explain why ``name`` can never be the host in a browser's request. Return None if it can."""
-    if _is_url_host(name):
-        return None
-    return (
-        f'"{name}" is not a valid host name. Use a name such as "tasks.example", without a scheme, port or path. '
-        f"Wildcards are not supported. {PUNYCODE_HINT}"
-    )
-
-
-def describe_invalid_origin(origin: str) -> str | None:
-    """Explain why ``origin`` can never match a browser's ``Origin`` header. Return None if it can."""
-    parts = _ORIGIN.fullmatch(origin)
-    if parts is None or not _is_url_host(parts["name"]) or origin != origin.lower():
-        return (
-            f'"{origin}" is not a valid origin. Use "https://name" or "http://name:port", in lower case and without a '
-            f"path. Wildcards are not supported. {PUNYCODE_HINT}"
-        )
-    port = parts["port"]
-    if port is not None and (not _is_port(port) or port == DEFAULT_PORTS[parts["scheme"]]):
-        return f'"{origin}" never matches, because browsers do not send this port in an origin. Remove ":{port}"'
-    return None
-
-
-PUNYCODE_HINT: Final = "Write non-ASCII names in Punycode, such as xn--mnchen-3ya.example"
-DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
-"""The ports that browsers omit from an origin."""
-_ORIGIN: Final = re.compile(r"(?P<scheme>https?)://(?P<name>\[[^\]]+\]|[^:]+)(:(?P<port>.*))?", re.IGNORECASE)
-
-
-def _is_url_host(name: str) -> bool:
-    return bool(re.fullmatch(r"\w([\w.-]*\w)?", name, re.ASCII)) or _is_ip(name.strip("[]"))
-
-
-def _is_ip(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
-
-
-def validate_networks(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    for network in split_commas(value):
-        try:
-            ipaddress.ip_network(network)
-        except ValueError as error:
-            raise ValueError(
-                f'{attribute.name}: {error}. Use IP addresses or networks, such as "10.0.0.7" or "10.0.0.0/8"'
-            ) from None
-
-
-def split_commas(text: str) -> list[str]:
-    """Split a comma-separated list, and drop whitespace and empty items."""
-    return [part.strip() for part in text.split(",") if part.strip()]
-
-
-def validate_http_address(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    if value not in ("", HTTP_AUTO):
-        parse_address(attribute.name, value)
-
-
-WILDCARD_HOSTS = ("0.0.0.0", "::")
-
-
-def is_loopback(address: str) -> bool:
-    """Return whether ``address`` is a loopback IP address or might resolve to one.
-
-    Host names are not resolved here, so the result is True for any host name. The broker checks the resolved address
-    later, when it opens the socket.
-    """
-    host, _port = parse_address("address", address)
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return True
-
-
-def is_strictly_local(address: str) -> bool:
-    """Return whether only this machine can reach the address. Among host names, only localhost qualifies."""
-    host, _port = parse_address("address", address)
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host.lower() == "localhost"
-
-
-def parse_address(field: str, value: str) -> tuple[str, int]:
-    """Split ``"127.0.0.1:7379"`` or ``"[::1]:7379"`` into host and port. Raises ValueError that names ``field``."""
-    host, _colon, port = value.strip().rpartition(":")
-    has_brackets = host.startswith("[") and host.endswith("]")
-    bare = host[1:-1] if has_brackets else host
-    is_unbracketed_ipv6 = ":" in host and not has_brackets
-    if not _is_host(bare) or is_unbracketed_ipv6 or not _is_port(port):
-        raise ValueError(
-            f'{field} = "{value}": must have the form "host:port", such as "127.0.0.1:{limits.PORT_CLIENT}"'
-        )
-    return bare, int(port)
-
-
-def _is_host(text: str) -> bool:
-    """Return whether the text is an IP address or a syntactically possible host name."""
-    try:
-        text.encode("idna")
-    except UnicodeError:
-        return False
-    return bool(text) and not any(character.isspace() for character in text)
-
-
-def _is_port(text: str) -> bool:
-    return text.isascii() and text.isdigit() and len(text) <= 5 and 0 < int(text) < 65_536
 
 
 @attrs.frozen
@@ -554,9 +385,6 @@ class AuthSection:
     )
 
 
-HTTP_AUTO = "auto"
-
-
 @attrs.frozen
 class HttpSection:
     """This node's web UI and [HTTP API](http.md)."""
@@ -677,7 +505,7 @@ class Config:
                 raise ValueError(
                     f'node.id = "{self.node.id}" is not in cluster.peers. Add this node to the list, or correct node.id'
                 )
-            if not _is_host(self.node.id):
+            if not is_host(self.node.id):
                 raise ValueError(
                     f'node.id = "{self.node.id}" is not a valid host name. A node that is not in cluster.peers must '
                     "use its host name as its ID, because the other nodes connect to that name"
@@ -746,67 +574,6 @@ class Config:
         return None if host in WILDCARD_HOSTS else self.client_address
 
 
-SECRET_BYTES_MIN = 16
-
-
-def read_secret(file: str) -> bytes:
-    """Read the cluster's shared secret, without surrounding whitespace.
-
-    Raises:
-        ConfigError: The file is missing, too short, or readable by other users.
-    """
-    secret = read_private_file("cluster.secret_file", file).strip()
-    if len(secret) < SECRET_BYTES_MIN:
-        raise ConfigError(
-            f'cluster.secret_file = "{file}" contains only {len(secret)} bytes. The secret must be at least '
-            f"{SECRET_BYTES_MIN} random bytes"
-        )
-    return secret
-
-
-def read_private_file(key: str, file: str) -> bytes:
-    """Read a file that other users must not be able to read. ``key`` is the setting that names it.
-
-    The file's group may read it, because Kubernetes mounts secrets that way.
-
-    Raises:
-        ConfigError: The file is missing, or is world-readable on a file system where that could be fixed.
-    """
-    path = Path(file)
-    try:
-        data = user_files.read(path)
-        exposed = describe_exposure(key, file)
-    except OSError as error:
-        raise ConfigError(f'{key} = "{path}" cannot be read: {error.strerror}') from error
-    if exposed:
-        raise ConfigError(exposed)
-    return data
-
-
-def describe_exposure(key: str, file: str) -> str | None:
-    """Return an error message if other users can read a private file, or else None. Raises OSError.
-
-    ``key`` is the setting that names the file. A file on a read-only file system, such as a Kubernetes secret mount, is
-    accepted, because its permissions cannot be changed.
-    """
-    path = Path(file)
-    if not portability.is_needlessly_exposed(path):
-        return None
-    return f'{key} = "{path}" can be read by other users. Run `{command("chmod 600 {}", path)}`'
-
-
-@attrs.frozen
-class LoadedConfig:
-    """A configuration and the source of each of its values.
-
-    Attributes:
-        origins: Maps a setting such as ``"node.listen"`` to ``"file"``, ``"flag"``, ``"default"`` or a variable's name.
-    """
-
-    config: Config
-    origins: dict[str, str]
-
-
 SECTIONS: dict[str, type] = {
     "node": NodeSection,
     "cluster": ClusterSection,
@@ -820,272 +587,6 @@ SECTIONS: dict[str, type] = {
     "grpc": GrpcSection,
     "log": LogSection,
 }
-
-
-def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any] | None = None) -> LoadedConfig:
-    """Merge the file, the environment and the command-line flags into a validated configuration.
-
-    A relative path in the file, or a default path when there is a file, is relative to the file's directory. A path
-    from the environment or a flag is relative to the working directory, as the user who typed it expects.
-
-    Args:
-        path: The TOML file, or None to use the defaults.
-        environ: Usually ``os.environ``. Only variables of the form ``TQ_SECTION__KEY`` are read.
-        flags: Values by setting, such as ``{"node.listen": value}``. None values are ignored.
-
-    Raises:
-        ConfigError: The message lists every invalid setting.
-    """
-    tree: dict[str, dict[str, Any]] = {name: {} for name in SECTIONS}
-    origins = {f"{name}.{field.name}": "default" for name, cls in SECTIONS.items() for field in attrs.fields(cls)}
-    problems: list[str] = []
-    if path is not None:
-        path = Path(expand_home(str(path), Path()))
-        _merge_file(path, tree, origins, problems)
-    _merge_environment(environ, tree, origins, problems)
-    for key, value in (flags or {}).items():
-        if value is not None:
-            section, _, name = key.partition(".")
-            tree[section][name] = value
-            origins[key] = "flag"
-    sections = {name: _build_section(name, cls, tree[name], origins, problems) for name, cls in SECTIONS.items()}
-    config = None
-    if not problems:
-        try:
-            config = Config(**sections)
-        except ValueError as error:  # A rule that spans several sections.
-            problems.append(str(error))
-    if config is None:
-        location = f" in {path}" if path else ""
-        raise ConfigError(f"invalid configuration{location}:\n  " + "\n  ".join(problems))
-    return LoadedConfig(_resolve_paths(path, config, origins), origins)
-
-
-PATH_SETTINGS = {
-    "auth.admin_key_file", "node.data_dir", "cluster.secret_file", "tls.ca_file", "tls.cert_file", "tls.key_file", "tls.client_cert_file",
-    "tls.client_key_file",
-}  # fmt: skip
-
-
-def _resolve_paths(file: Path | None, config: Config, origins: Mapping[str, str]) -> Config:
-    """Expand ``~`` in path settings, and resolve those from the file or the defaults against the file's directory."""
-    for key in sorted(PATH_SETTINGS):
-        section, _, name = key.partition(".")
-        record = getattr(config, section)
-        value = getattr(record, name)
-        directory = file.parent if file is not None and origins[key] in ("file", "default") else None
-        try:
-            path = expand_home(value, directory or Path())
-            if path and directory is not None:
-                path = str(directory.absolute() / path)  # Symlinks are not resolved, because Kubernetes repoints them.
-        except UnicodeEncodeError as error:
-            raise ConfigError(
-                f'{key} = "{value}": the locale of this process ({error.encoding}) does not allow these characters '
-                "in file names. Set LC_ALL=C.UTF-8"
-            ) from error
-        config = attrs.evolve(config, **{section: attrs.evolve(record, **{name: path})})
-    return config
-
-
-def expand_home(path: str, directory: Path) -> str:
-    """Expand ``~`` and variables such as ``$HOME`` like a shell, unless the literal name exists in ``directory``."""
-    if not path.startswith(("~", "$")) or os.path.exists(directory / path):
-        return path
-    return os.path.expanduser(os.path.expandvars(path))
-
-
-def _parse_toml(text: str) -> dict[str, Any]:
-    """Parse TOML 1.1. Raises ValueError, which names a confusable character if the invalid line has one."""
-    try:
-        return tomli.loads(text)
-    except tomli.TOMLDecodeError as error:
-        confusable = find_confusable(text.split("\n")[error.lineno - 1])
-        if not confusable:
-            raise
-        raise ValueError(
-            f"{error}: the line contains {confusable}. Replace it with the plain ASCII character"
-        ) from None
-
-
-def _merge_file(path: Path, tree: dict[str, dict[str, Any]], origins: dict[str, str], problems: list[str]) -> None:
-    """Add the file's values to ``tree`` and ``origins``, and its structural errors to ``problems``."""
-    try:
-        text = user_files.read_text(path)
-        document = _parse_toml(text.replace("\r\n", "\n").replace("\r", "\n"))
-    except FileNotFoundError:
-        raise ConfigError(f"the configuration file {path} does not exist. Create one with `tq config init`") from None
-    except OSError as error:
-        raise ConfigError(f"cannot read the configuration file {path}: {error.strerror}") from error
-    except (ValueError, RecursionError) as error:
-        raise ConfigError(f"cannot read the configuration file {path}: {error}") from error
-    for section, values in document.items():
-        # A top-level key may be a setting that the user wrote above its section's header.
-        section_with_setting = next((name for name, cls in SECTIONS.items() if section in attrs.fields_dict(cls)), None)
-        if section not in SECTIONS and section_with_setting is not None:
-            problems.append(f"{section} is not inside a section. Move it below [{section_with_setting}]")
-            continue
-        if section not in SECTIONS:
-            problems.append(f"[{section}] is not a section{_suggest(section, SECTIONS)}")
-            continue
-        if not isinstance(values, dict):
-            problems.append(f"{section} must be a section. Write [{section}] with its settings below it")
-            continue
-        for name, value in values.items():
-            tree[section][name] = value
-            origins[f"{section}.{name}"] = "file"
-
-
-def _merge_environment(
-    environ: Mapping[str, str], tree: dict[str, dict[str, Any]], origins: dict[str, str], problems: list[str]
-) -> None:
-    """Add the values of ``TQ_SECTION__KEY`` variables to ``tree`` and ``origins``, and their errors to ``problems``."""
-    for variable, text in environ.items():
-        if not variable.startswith("TQ_") or "__" not in variable:
-            continue
-        section, _, name = variable[3:].lower().partition("__")
-        if section not in SECTIONS:
-            problems.append(f"environment variable {variable}: {section} is not a section{_suggest(section, SECTIONS)}")
-        elif variable != variable.upper():
-            problems.append(f"environment variable {variable} must be upper case: {variable.upper()}")
-        else:
-            try:
-                # Python decodes the environment with the locale's encoding. That is correct for file paths, but other
-                # values are decoded again as UTF-8.
-                tree[section][name] = _EnvironmentValue(
-                    text if f"{section}.{name}" in PATH_SETTINGS else os.fsencode(text).decode()
-                )
-                origins[f"{section}.{name}"] = variable
-            except UnicodeDecodeError:
-                problems.append(f"environment variable {variable} is not valid UTF-8")
-
-
-def describe_ignored_variables(environ: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each variable that names a setting but has only one underscore after the section."""
-    settings_by_variable = {
-        f"TQ_{name}_{field.name}".upper(): (name, field.name)
-        for name, cls in SECTIONS.items()
-        for field in attrs.fields(cls)
-    }
-    for variable in environ:
-        if variable in settings_by_variable:
-            section, name = settings_by_variable[variable]
-            yield f"{variable} is ignored. Use TQ_{section.upper()}__{name.upper()}, with two underscores"
-
-
-INTEGER_DIGITS_MAX = 30
-"""No setting needs more digits. For thousands of digits, ``int()`` would raise a confusing error of its own."""
-
-
-class _EnvironmentValue(str):
-    """A value from the environment, which is the only source in which the string "300" may mean the integer 300."""
-
-
-def _build_section(
-    section: str, cls: type, values: dict[str, Any], origins: Mapping[str, str], problems: list[str]
-) -> Any:
-    """Convert and validate one section. If it is invalid, add each error and its source to ``problems`` and return
-    None.
-    """
-    earlier_count = len(problems)
-    fields = {field.name: field for field in attrs.fields(attrs.resolve_types(cls))}
-    converted: dict[str, Any] = {}
-    for name, value in values.items():
-        field = fields.get(name)
-        try:
-            if field is None:
-                raise ValueError(f"{name} is not a setting{_suggest(name, fields)}")
-            converted[name] = _convert_value(name, value, field.type)
-            if field.validator is not None:
-                field.validator(None, field, converted[name])
-        except ValueError as error:
-            origin = origins[f"{section}.{name}"]
-            source = (
-                "" if origin == "file" else " (from a command-line option)" if origin == "flag" else f" (from {origin})"
-            )
-            problems.append(f"{section}.{error}{source}")
-    if len(problems) > earlier_count:
-        return None
-    try:
-        return cls(**converted)
-    except ValueError as error:  # A rule that spans several settings of the section.
-        problems.append(f"{section}.{error}")
-    return None
-
-
-def _convert_value(name: str, value: Any, kind: Any) -> Any:
-    """Convert a value to the setting's type. The ValueError names the setting and its unit."""
-    try:
-        return _CONVERTER.structure(value, kind)
-    except ValueError as error:
-        unit = " (milliseconds)" if name.endswith("_ms") else " (bytes)" if "_bytes" in name else ""
-        raise ValueError(f"{name} = {error}{unit}") from None
-
-
-def _suggest(name: str, valid_names: Iterable[str]) -> str:
-    """Return a sentence to append to an error: the closest valid name, or else all valid names."""
-    close = find_closest(name, valid_names)
-    return f". Did you mean {close[0]}?" if close else f". The valid names are {', '.join(sorted(valid_names))}"
-
-
-def _convert_integer(value: Any, _type: type) -> int:
-    """Return an integer setting. Only an environment variable may give it as a string of digits."""
-    if isinstance(value, _EnvironmentValue):
-        digits = value.removeprefix("-")
-        if digits.isascii() and digits.isdigit() and len(digits) <= INTEGER_DIGITS_MAX:
-            return int(value)
-    if isinstance(value, bool) or not isinstance(value, int):
-        raise ValueError(f"{_format_value(value)}: must be an integer")
-    return value
-
-
-def _convert_string(value: Any, _type: type) -> str:
-    if not isinstance(value, str):
-        raise ValueError(f"{_format_value(value)}: must be a string in quotes")
-    if "\0" in value:
-        raise ValueError(f"{_format_value(value)}: must not contain a NUL character")
-    return str(value)
-
-
-def _convert_choice(value: Any, kind: Any) -> Any:
-    """Return the normalized value of a ``Literal`` setting. TOML booleans count as "true" and "false"."""
-    choices = kind.__args__
-    if isinstance(value, bool) and "true" in choices:
-        value = str(value).lower()
-    if not isinstance(value, str) or value.strip().lower() not in choices:
-        raise ValueError(f"{_format_value(value)}: must be one of {', '.join(choices)}")
-    return value.strip().lower()
-
-
-def _convert_peers(value: Any, _type: type) -> tuple[PeerEntry, ...]:
-    if not isinstance(value, list) or not all(isinstance(entry, dict) for entry in value):
-        raise ValueError(f"{_format_value(value)}: must be a list of nodes, for example [{PEERS_EXAMPLE}, ...]")
-    peers = []
-    keys = [field.name for field in attrs.fields(PeerEntry)]
-    for entry in value:
-        if sorted(entry) != sorted(keys) or not all(isinstance(text, str) for text in entry.values()):
-            raise ValueError(
-                f"{_format_value(entry)}: each node needs exactly the string fields {', '.join(keys)}, for example {PEERS_EXAMPLE}"
-            )
-        peers.append(PeerEntry(**entry))
-    return tuple(peers)
-
-
-def _format_value(value: Any) -> str:
-    """Format a value approximately as TOML, truncated to fit in a line."""
-    text = f'"{value}"' if isinstance(value, str) else str(value).lower() if isinstance(value, bool) else str(value)
-    return text if len(text) <= 60 else text[:57] + "..."
-
-
-def _create_converter() -> cattrs.Converter:
-    converter = cattrs.Converter()
-    converter.register_structure_hook(int, _convert_integer)
-    converter.register_structure_hook(str, _convert_string)
-    converter.register_structure_hook_func(lambda kind: kind == tuple[PeerEntry, ...], _convert_peers)
-    converter.register_structure_hook_func(lambda kind: getattr(kind, "__origin__", None) is Literal, _convert_choice)
-    return converter
-
-
-_CONVERTER = _create_converter()
 
 
 def as_tree(config: Config) -> dict[str, dict[str, Any]]:
