@@ -44,7 +44,7 @@ $(BIN)/python:
 	@$(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 11) or sys.exit("tq needs Python 3.11 or newer, this is %d.%d: make PYTHON=python3.12 ..." % v[:2])'
 	@$(PYTHON) -m venv $(VENV)
 
-# The development tools are ten times as large as tq, so the targets that only run tq do not install them.
+# The development tools are many times as large as tq, so the targets that only run tq do not install them.
 $(INSTALLED_TQ): pyproject.toml | $(BIN)/python
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
 	@touch $@
