@@ -48,14 +48,14 @@ LAYERS: dict[str, set[str]] = {
     "config": {"limits", "portability", "util", "errors"},
     "model": {"limits", "errors"},
     "auth": {"system", "errors"},
-    "observability": BASE | {"portability"},
+    "observability": BASE | {"portability", "runtime"},
     "protocol": BASE,
     "net": BASE | {"portability", "system", "auth", "protocol"},
     "store": BASE | {"portability", "system"},
     "raft": BASE | {"portability", "system", "protocol"},
     "statemachine": BASE | {"auth", "store"},
     "broker": BASE | {"portability", "version", "revision", "system", "config", "auth", "observability", "protocol", "store", "raft", "statemachine"},
-    "client": BASE | {"portability", "verdicts", "system", "auth", "protocol", "net"},
+    "client": BASE | {"portability", "runtime", "verdicts", "system", "auth", "protocol", "net"},
     "worker": BASE | {"runtime", "portability", "verdicts", "version", "revision", "system", "observability", "protocol", "net"},
     "app": BASE | {"runtime", "verdicts", "_compat", "system", "net", "client", "worker"},
     "tq": {"verdicts", "_compat", "errors", "client", "worker", "app"},
@@ -137,12 +137,11 @@ ALLOWED_IO: dict[str, set[str]] = {
         "builtins.open", "ctypes", "fcntl", "mmap", "os", "psutil", "resource", "select", "signal", "socket", "stat", "sys", "tempfile",
         "time.CLOCK_MONOTONIC", "time.clock_gettime_ns", "time.monotonic_ns", "time.tzset",
     },
-    "runtime": {"asyncio", "concurrent.futures", "contextvars", "ctypes", "dis", "gc", "importlib", "logging.__file__", "opcode", "sys", "threading", "trio", "warnings", "weakref"},
+    "runtime": {"_imp", "anyio", "asyncio", "concurrent.futures", "contextvars", "ctypes", "dis", "gc", "importlib", "logging", "queue", "sys", "threading", "trio", "warnings", "weakref"},
     "revision": {"pathlib", "subprocess", "threading"},
     "version": {"importlib.metadata"},
     "cli.commands.replay": {"builtins.open", "concurrent.futures.ThreadPoolExecutor"},
     "testing.replay": {"os.PathLike", "pathlib.Path"},
-    "util.discarded_result": {"opcode"},
     "util.event_loop": {"sys"},
     "_compat": {"builtins.open", "importlib", "os.path", "sys", "warnings"},
     "util.time_format": {"datetime"},
@@ -169,7 +168,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     },
     "client": {"_thread", "anyio", "asyncio", "contextvars", "datetime", "os", "queue", "select", "socket", "sys", "threading", "warnings", "weakref"},
     "worker": {
-        "annotationlib", "asyncio", "concurrent.futures", "contextvars", "ctypes", "dis", "gc", "importlib", "locale", "logging.__file__", "mmap", "os", "platform", "psutil", "queue", "resource", "signal", "socket",
+        "_thread", "annotationlib", "asyncio", "concurrent.futures", "contextvars", "ctypes", "dis", "gc", "importlib", "locale", "logging.__file__", "mmap", "os", "platform", "psutil", "queue", "resource", "signal", "socket",
         "structlog.get_logger", "subprocess", "sys", "sysconfig", "threading", "trio", "warnings", "weakref", "zlib",
     },
     "app": {"annotationlib", "anyio", "contextvars", "datetime", "os", "pathlib", "sys", "threading", "warnings"},
@@ -253,8 +252,6 @@ MAY_CATCH_EVERYTHING = [
 MAY_USE_PRIVATE_NAMES = [
     "tq/raft/pysyncobj_adapter.py",  # PySyncObj's internals, which the adapter checks at import
     "tq/sim/disk.py",  # another disk of the same class
-    "tq/worker/durable/loops.py",  # asyncio's queue of ready callbacks
-    "tq/worker/durable/expiry.py",  # the timeouts around a trio or asyncio task
     "tq/runtime/*",  # the internals of CPython and the event loops, which are probed at startup
     "tq/contrib/django/async_transactions.py",  # asgiref has no public way to find the thread in async_to_sync
     "tq/contrib/celery_transport/parent_checks.py",  # Celery has no public hook for its check of a result's parents

@@ -29,12 +29,15 @@ class Capability:
         fallback: What happens without the capability, as a sentence for the user.
         probe: Uses the private interface, and returns whether it had the expected effect. It may raise any exception.
             It runs in a new thread, so it can start an event loop. It must not ask for its own capability.
+        library: An optional module that the probe needs. Unless the app has imported it, the probe waits for the
+            capability's first use, which saves the import.
         result: Whether the probe passed, or None if it has not run yet.
     """
 
     purpose: str
     fallback: str
     probe: Callable[[], bool]
+    library: str | None = None
     result: bool | None = None
 
     def is_available(self, warn: Warn = warn_user) -> bool:

@@ -2,18 +2,48 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Final
 
-from tq.runtime import trio_order
+from tq.runtime import (
+    asyncio_loop,
+    asyncio_tasks,
+    asyncio_timers,
+    coroutine_stacks,
+    discarded_result,
+    frames,
+    log_formats,
+    trio_order,
+    trio_scopes,
+)
 from tq.runtime.capability import Warn
 
 CAPABILITIES: Final = (
+    frames.THREAD_STACKS,
+    frames.POOL_JOBS,
+    discarded_result.CALL_SITES,
+    log_formats.LOG_FORMATS,
+    coroutine_stacks.COROUTINE_STACKS,
+    coroutine_stacks.JOINS,
     trio_order.TASK_ORDER,
     trio_order.TIMER_ORDER,
+    trio_scopes.CANCEL_SCOPES,
+    asyncio_loop.READY_CALLBACKS,
+    asyncio_loop.LOOP_HIDING,
+    asyncio_tasks.ANYIO_SCOPES,
+    asyncio_tasks.WAITERS,
+    asyncio_tasks.AWAITED_FUTURES,
+    asyncio_tasks.TASK_VARIABLES,
+    asyncio_tasks.RETRIEVAL,
+    asyncio_timers.TIMER_HEAP,
+    asyncio_timers.SLEEPS,
+    asyncio_timers.TIMEOUT_TARGETS,
 )
+"""Every capability, after those that its probe uses."""
 
 
 def probe_capabilities(warn: Warn) -> None:
     """Run the probes that have not run yet, and call ``warn`` for each capability that is missing."""
     for capability in CAPABILITIES:
-        capability.is_available(warn)
+        if capability.library is None or capability.library in sys.modules:
+            capability.is_available(warn)

@@ -12,6 +12,7 @@ from tq.testing.loop_handoff import HandoffLoop
 from tq.testing.runtime import SimRuntime
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
+from tq.worker.durable.loop_timers import track_timeouts
 from tq.worker.executors.asyncio_loop import is_stopped_branch
 from tq.worker.executors.invoke import ainvoke
 
@@ -33,6 +34,7 @@ class AsyncioLoop(HandoffLoop):
     async def _serve(self) -> None:
         """Keep the event loop running until it is closed. Handlers run on it as separate asyncio tasks."""
         self._loop = asyncio.get_running_loop()
+        track_timeouts(self._loop)
         self._closed = asyncio.Event()
         await self._closed.wait()
 

@@ -10,3 +10,13 @@ def assert_probe_fails(monkeypatch, capability):
     monkeypatch.setattr(capability, "result", None)
     with pytest.warns(RuntimeWarning, match=capability.purpose):
         assert not capability.is_available()
+
+
+def remove(monkeypatch, capability):
+    """Make the capability's probe fail, as it would after an attribute was renamed."""
+
+    def probe():
+        raise AttributeError("renamed")
+
+    monkeypatch.setattr(capability, "probe", probe)
+    assert_probe_fails(monkeypatch, capability)

@@ -7,7 +7,7 @@ from types import FrameType
 from tq import limits
 from tq.client.validation import to_ms
 from tq.errors import InvalidState
-from tq.util.discarded_result import is_result_discarded
+from tq.runtime.discarded_result import Discarded, is_result_discarded
 from tq.worker.context import CURRENT, Context
 from tq.worker.durable.branches import CURRENT_STEP
 
@@ -41,7 +41,7 @@ def to_timeout_ms(timeout: float | None) -> int | None:
 
 def reject_forgotten_await(name: str, caller: FrameType) -> None:
     """Raise ``InvalidState`` if code on an event loop discards the awaitable that the function ``name`` returns."""
-    if is_result_discarded(caller):
+    if is_result_discarded(caller) is Discarded.YES:
         raise InvalidState(
             f"`{name}()` was called without `await` in {caller.f_code.co_qualname}, so the task would not wait. On an "
             f"event loop, write `await {name}(...)`."

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Awaitable, Generator
 from datetime import datetime, timedelta
 from functools import partial
@@ -17,6 +16,7 @@ from tq.app.effects import Effects, arun_effects, run_effects
 from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.model.step_record import Kind, StepRecord
+from tq.runtime.frames import caller_frame
 from tq.system import RealClock
 from tq.util.event_loop import current_loop_library
 from tq.worker.context import Context
@@ -61,7 +61,7 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
         return _CompletedAwaitable()
     if current_loop_library():
         # Raise if the caller discards the result, because the task would not sleep without `await`.
-        reject_forgotten_await("sleep", sys._getframe(1))
+        reject_forgotten_await("sleep", caller_frame())
         return arun_effects(_sleep_durably(context, for_ms, until_ms))
     run_effects(_sleep_durably(context, for_ms, until_ms))
     return _CompletedAwaitable()

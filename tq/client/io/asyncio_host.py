@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextvars import Context
 from typing import Any, Self
 
 import anyio
@@ -25,7 +26,8 @@ class AsyncioHost:
         This mirrors anyio's ``TaskGroup.start``. If the wait is cancelled, the new task is cancelled too.
         """
         started = asyncio.Event()
-        self._task = asyncio.create_task(self._run(function, started))
+        # With the caller's context variables, the connection's timers would count as timeouts of a durable task.
+        self._task = asyncio.create_task(self._run(function, started), context=Context())
         try:
             await started.wait()
         except asyncio.CancelledError:

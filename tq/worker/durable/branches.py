@@ -34,9 +34,10 @@ from typing import Any, Final, TypeVar
 
 import attrs
 
+from tq.runtime.asyncio_tasks import futures_waiting_for, has_unretrieved_exception
+from tq.runtime.frames import current_frames
 from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.verdicts import Stopped, parts_of
-from tq.worker.durable.asyncio_waiters import futures_waiting_for
 
 PREVIOUS_STEP_KEY: Final[ContextVar[bytes]] = ContextVar("tq_before", default=b"")
 """The key of this branch's previous step. A new branch inherits the value that its parent had when it started."""
@@ -179,14 +180,6 @@ def traceback_frames(error: BaseException) -> Iterator[FrameType]:
         trace = trace.tb_next
 
 
-def current_frames() -> Iterator[FrameType]:
-    """Yield the frames of the current call stack, innermost first."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
-
-
 def errors_seen_by(branch: Branch, pending: list[PendingError]) -> list[PendingError]:
     """Return the step errors in ``pending`` that have reached the coroutine or thread ``branch``.
 
@@ -220,8 +213,8 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
         if holder.task is None:
             if not was_reraised_elsewhere(pending):
                 break
-        elif getattr(holder.task, "_log_traceback", False):
-            return False  # Nothing has retrieved the asyncio task's exception yet.
+        elif has_unretrieved_exception(holder.task):
+            return False
         holder = holder.parent
     if holder is branch:
         return True

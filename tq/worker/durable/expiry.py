@@ -1,22 +1,22 @@
 """Expires the event loop timeout that cancelled a call in an earlier run, so that a replay does not wait for it.
 
-Neither trio nor asyncio offers a public way to list the timeouts around a task, so this module reads private state.
-If that state is missing, the timeout is reported as unknown, and the replay waits for it.
+If the timeout cannot be identified, the replay waits for it.
 """
 
 from __future__ import annotations
 
 import enum
-import math
 import sys
 from collections.abc import Callable
 from typing import Any, Final
 
 from tq.model.step_record import NOT_A_TIMEOUT, StepRecord
+from tq.runtime.asyncio_tasks import WAITERS, futures_waiting_for
+from tq.runtime.asyncio_timers import Timer
+from tq.runtime.trio_scopes import enclosing_timeouts
 from tq.util.event_loop import current_loop_library, current_loop_task
-from tq.worker.durable.asyncio_waiters import futures_waiting_for
 from tq.worker.durable.branches import PREVIOUS_STEP_KEY
-from tq.worker.durable.loops import attempt_context_of
+from tq.worker.durable.loop_timers import attempt_timers
 
 SLACK_S: Final = 1.0  # How much later than its deadline a timer may have cancelled a call.
 
@@ -36,7 +36,7 @@ def expired_timeout_depth() -> int | None:
     The depth is stored with a cancelled call, so that a replay can expire the same timeout without waiting for it.
     Return ``NOT_A_TIMEOUT`` if no timeout has expired. Return None if the timeouts cannot be inspected, as on asyncio.
     """
-    scopes = _trio_timeouts(current_loop_task()) if current_loop_library() == "trio" else None
+    scopes = enclosing_timeouts(current_loop_task()) if current_loop_library() == "trio" else None
     if scopes is None:
         return None
     now = sys.modules["trio"].current_time()
@@ -64,30 +64,13 @@ def expire_timeout(task: Any, context: object, cancellation: StepRecord, ended_s
     return _expire_on_asyncio(task, context, cancellation, ended_s)
 
 
-def _trio_timeouts(task: Any) -> list[Any] | None:
-    """Return the cancel scopes with a deadline that can cancel a trio task, innermost first.
-
-    The search ends at a shielded scope, because outer scopes cannot cancel through it. Return None if this version of
-    trio lacks the private attribute that leads to the scopes.
-    """
-    status = getattr(task, "_cancel_status", None)
-    if status is None:
-        return None
-    scopes = []
-    while status is not None:
-        if status._scope.deadline < math.inf:
-            scopes.append(status._scope)
-        status = None if status._scope.shield else status._parent
-    return scopes
-
-
 def _expire_on_trio(task: Any, depth: int | None) -> Expiry:
     """Expire the trio cancel scope that cancelled this task's call in an earlier run.
 
     ``depth`` is its recorded position among the enclosing timeouts, counted from the innermost. If that position is
     unknown or no longer exists, the scope with the earliest deadline is expired.
     """
-    scopes = _trio_timeouts(task)
+    scopes = enclosing_timeouts(task)
     if scopes is None:  # This version of trio cannot be inspected.
         return Expiry.UNKNOWN
     if not scopes:  # No timeout is left. Only a recorded depth proves that one caused the cancellation.
@@ -106,53 +89,34 @@ def _expire_on_asyncio(
     Asyncio does not list a task's timeouts, so this searches the loop's timers for those that would interrupt the task.
     The one that originally expired first is fired.
 
-    The task's code may instead have cancelled the call itself, with a sleep followed by ``cancel()``. Nothing is fired
-    if such a sleep fits the call's original duration, ``cancellation.ms``, and the timeout does not.
+    The task's code may instead have cancelled the call itself, after a sleep or from a timer of its own. Nothing is
+    fired if such a timer fits the call's original duration, ``cancellation.ms``, and the timeout does not.
     """
-    loop = task.get_loop()
-    # This private attribute lists the loop's timers. Other loop implementations may lack it.
-    scheduled = getattr(loop, "_scheduled", None)
-    if scheduled is None:
+    timers = attempt_timers(task.get_loop(), context)
+    if timers is None or not WAITERS.is_available():
         return Expiry.UNKNOWN
     # A timeout interrupts the task if it targets the task itself or a future that is waiting for the task.
-    waiting_futures, now = futures_waiting_for(task), loop.time()
-    # Other tq tasks can share the loop, so keep only the timers that this attempt (`context`) has set.
-    timers = [timer for timer in scheduled if not timer.cancelled() and attempt_context_of(timer._context) is context]
-    timeouts = [timer for timer in timers if _target_of(timer) in waiting_futures and not _is_sleep(timer)]
-    # Look for an ordinary sleep that is short enough to have ended before the original cancellation.
-    may_cancel_after_sleep = any(
-        _is_sleep(timer) and timer.when() - now <= cancellation.ms / 1000 + SLACK_S for timer in timers
-    )
+    waiting_futures, now = set(futures_waiting_for(task)), task.get_loop().time()
+
+    def fits(timer: Timer) -> bool:
+        """Return whether the timer is short enough to have expired before the original cancellation."""
+        return bool(timer.when - now <= cancellation.ms / 1000 + SLACK_S)
+
+    timeouts = [timer for timer in timers if not waiting_futures.isdisjoint(timer.interrupts())]
+    # The timer of `as_completed` stays set after the function has left the loop, so other timeouts take precedence.
+    if not any(map(fits, timeouts)):
+        timeouts += [timer for timer in timers if not waiting_futures.isdisjoint(timer.abandons())]
+    others = [timer for timer in timers if not timer.interrupts() and not timer.abandons()]
+    may_cancel_itself = any(map(fits, others))
     if not timeouts:
-        return Expiry.UNKNOWN if may_cancel_after_sleep else Expiry.REMOVED
+        # A timer that is not a sleep may be a timeout that was not recognized, and that started before the call.
+        is_removed = not may_cancel_itself and all(timer.is_sleep() for timer in others)
+        return Expiry.REMOVED if is_removed else Expiry.UNKNOWN
     # Estimate when each timeout originally expired. It was set when the previous step of its coroutine ended, and
-    # `ended_s` returns that time. A replay takes almost no time, so all timers were just set, and `timer.when()`
-    # differs between them only by their durations.
-    timer = min(timeouts, key=lambda timer: ended_s(timer._context.get(PREVIOUS_STEP_KEY, b"")) + timer.when())
-    # This timeout is longer than the call originally ran, so the sleep is the more likely cause.
-    if may_cancel_after_sleep and timer.when() - now > cancellation.ms / 1000 + SLACK_S:
+    # `ended_s` returns that time. A replay takes almost no time, so all timers were just set, and `timer.when` differs
+    # between them only by their durations.
+    timer = min(timeouts, key=lambda timer: ended_s(timer.variables.get(PREVIOUS_STEP_KEY, b"")) + timer.when)
+    if may_cancel_itself and not fits(timer):
         return Expiry.UNKNOWN
-    owner = getattr(timer._callback, "__self__", None)
-    if hasattr(owner, "_host_task"):  # An anyio cancel scope.
-        owner.deadline = now  # type: ignore[union-attr]
-    else:
-        # Run the timer's callback now, and keep the loop from running it again.
-        callback, args = timer._callback, timer._args
-        timer.cancel()
-        callback(*args)
+    timer.fire()
     return Expiry.EXPIRED
-
-
-def _is_sleep(timer: Any) -> bool:
-    """Return whether an asyncio timer belongs to ``asyncio.sleep``, judging by its private callback's name."""
-    return getattr(timer._callback, "__name__", "") == "_set_result_unless_cancelled"
-
-
-def _target_of(timer: Any) -> Any:
-    """Return the task or future that a timeout's timer interrupts, or None for other timers."""
-    if getattr(timer._callback, "__name__", "") == "_release_waiter":  # `wait`, and `wait_for` on Python 3.11.
-        return timer._args[0]
-    owner = getattr(timer._callback, "__self__", None)
-    if isinstance(owner, sys.modules["asyncio"].Timeout):
-        return owner._task
-    return getattr(owner, "_host_task", None)  # An anyio cancel scope stores its task there.

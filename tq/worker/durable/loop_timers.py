@@ -1,28 +1,42 @@
-"""Finds the event loop timeouts that apply to a durable wait.
+"""Finds the event loop timeouts of a durable task's function.
 
-A timeout such as ``asyncio.timeout`` would restart on every replay, so a task must not be suspended inside one. Trio
-and anyio report their deadlines. For asyncio's own timeouts, this module searches the loop's private timer heap. A loop
-that hides its timers, such as uvloop, is wrapped when the worker starts it, so that its timers can be searched too.
+A timeout such as ``asyncio.timeout`` would restart on every replay, so a task must not be suspended while it has one.
+Every timer that the function has set outside its steps counts as a timeout, unless it is known to be a plain sleep. A
+form of timeout that tq has never seen therefore costs a worker slot, but is not lost.
 """
 
 from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Iterable
-from contextlib import suppress
-from contextvars import Context as Variables
-from contextvars import copy_context
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
+from tq.runtime.asyncio_timers import Timer, list_timers, track_timers
+from tq.runtime.coroutine_stacks import coroutine_frames
+from tq.runtime.trio_scopes import enclosing_timeouts
 from tq.util.event_loop import current_loop_library
+from tq.worker.durable.busy_branches import trio_branches, user_frames, with_descendants
 from tq.worker.durable.loops import attempt_context_of
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
 
-_TRACKED: Final = "tq_tracked_timeouts"  # The attribute of a wrapped loop that holds its ``_TrackedTimeouts``.
-_PRUNE_AT_MIN: Final = 64
+# The places where `async def` handlers run. A wait in a thread searches them for a timeout around that thread.
+_handler_loops: Final[WeakSet[Any]] = WeakSet()
+_handler_nurseries: Final[WeakSet[Any]] = WeakSet()
+
+
+def track_timeouts(loop: Any) -> None:
+    """Register an asyncio loop on which handlers will run, so that their timeouts can be found."""
+    track_timers(loop)
+    _handler_loops.add(loop)
+
+
+def track_trio_timeouts(nursery: Any) -> None:
+    """Register a trio nursery in which handlers will run, so that their timeouts can be found."""
+    _handler_nurseries.add(nursery)
 
 
 def has_scope_deadline() -> bool:
@@ -32,84 +46,38 @@ def has_scope_deadline() -> bool:
     return scopes is not None and bool(scopes.current_effective_deadline() < math.inf)
 
 
-def has_asyncio_timeout(context: Context) -> bool:
-    """Return whether this attempt's function has an active asyncio timeout outside its steps.
+def has_loop_timeout(context: Context) -> bool:
+    """Return whether any branch of this attempt's function has an active timeout outside its steps.
 
-    Each timeout is attributed to an attempt by its context variables. If the loop's timers cannot be listed, the result
-    is True. That is safe, because it only prevents the task from being suspended.
+    If the running loop's timers cannot be listed, the result is True. That is safe, because it only prevents the task
+    from being suspended.
     """
-    if current_loop_library() != "asyncio":
-        return False
-    loop = sys.modules["asyncio"].get_running_loop()
-    timeouts: Iterable[Variables]
-    # The standard loop lists its timers in this private attribute.
-    if hasattr(loop, "_scheduled"):
-        timeouts = (
-            getattr(timer, "_context", Variables())
-            for timer in getattr(loop, "_scheduled", ())
-            if not timer.cancelled() and _is_timeout(getattr(timer, "_callback", None))
-        )
-    elif hasattr(loop, _TRACKED):
-        # `track_timeouts` has wrapped this loop, and `prune` returns the timeouts that are still active.
-        timeouts = getattr(loop, _TRACKED).prune()
-    else:
-        return True
-    return any(attempt_context_of(variables) is context for variables in timeouts)
+    library = current_loop_library()
+    if library == "trio":
+        return _has_trio_timeout(trio_branches(context), context)
+    if library == "asyncio":
+        timers = attempt_timers(sys.modules["asyncio"].get_running_loop(), context)
+        return timers is None or not all(timer.is_sleep() for timer in timers)
+    timers = [timer for loop in list(_handler_loops) for timer in attempt_timers(loop, context) or ()]
+    tasks = with_descendants(task for nursery in list(_handler_nurseries) for task in nursery.child_tasks)
+    return not all(timer.is_sleep() for timer in timers) or _has_trio_timeout(tasks, context)
 
 
-def track_timeouts(loop: Any) -> None:
-    """Patch an asyncio loop such as uvloop, so that it records each timeout that is set on it.
-
-    A durable task with an active timeout must not be suspended, so ``has_asyncio_timeout`` needs a list of the
-    timeouts. The standard loop needs no patch, because it lists its timers in ``_scheduled``.
-    """
-    if hasattr(loop, "_scheduled"):
-        return
-    tracked = _TrackedTimeouts(loop.time)
-    # If the loop cannot be patched, `has_asyncio_timeout` always assumes a timeout, so its tasks are never suspended.
-    with suppress(AttributeError):
-        loop.call_at = tracked.wrap(loop.call_at, is_relative=False)
-        loop.call_later = tracked.wrap(loop.call_later, is_relative=True)
-        setattr(loop, _TRACKED, tracked)
+def attempt_timers(loop: Any, context: object) -> list[Timer] | None:
+    """Return the asyncio timers that this attempt's function has set outside its steps, or None if they are unknown."""
+    timers = list_timers(loop)
+    return None if timers is None else [timer for timer in timers if attempt_context_of(timer.variables) is context]
 
 
-class _TrackedTimeouts:
-    """The timeouts that were set on one loop, with the loop time at which each expires and its context variables."""
-
-    def __init__(self, now_s: Callable[[], float]) -> None:
-        self._now_s = now_s
-        self._timeouts: list[tuple[Any, float, Variables]] = []  # (timer, expiry, context variables)
-        self._prune_at = _PRUNE_AT_MIN  # The length at which finished timeouts are removed from the list.
-
-    def wrap(self, schedule: Callable[..., Any], *, is_relative: bool) -> Callable[..., Any]:
-        """Return a replacement for the loop's ``call_at`` or ``call_later`` that notes timeouts."""
-
-        def call(when: float, callback: Any, *args: Any, context: Variables | None = None) -> Any:
-            timer = schedule(when, callback, *args, context=context)
-            if _is_timeout(callback):
-                expires_s = when + self._now_s() if is_relative else when
-                self._timeouts.append((timer, expires_s, copy_context() if context is None else context))
-                if len(self._timeouts) >= self._prune_at:
-                    self.prune()
-            return timer
-
-        return call
-
-    def prune(self) -> list[Variables]:
-        """Forget the timeouts that were cancelled or have expired, and return the context variables of the others."""
-        # Keep timeouts for one second after their expiry, because a timer that is due may not have run yet.
-        cutoff_s = self._now_s() - 1
-        self._timeouts = [
-            (timer, expires_s, variables)
-            for timer, expires_s, variables in self._timeouts
-            if not timer.cancelled() and expires_s > cutoff_s
-        ]
-        # Prune again when the list has doubled, which keeps the average cost per timeout constant.
-        self._prune_at = max(_PRUNE_AT_MIN, 2 * len(self._timeouts))
-        return [variables for _timer, _expires_s, variables in self._timeouts]
-
-
-def _is_timeout(callback: Any) -> bool:
-    """Return whether a timer's callback is one that asyncio uses for a timeout."""
-    # `asyncio.wait` uses `_release_waiter`, and so does `wait_for` on Python 3.11.
-    return getattr(callback, "__name__", "") in ("_release_waiter", "_on_timeout")
+def _has_trio_timeout(tasks: Iterable[Any], context: Context) -> bool:
+    for task in tasks:
+        if attempt_context_of(task.context) is context and (scopes := enclosing_timeouts(task)):
+            frames = coroutine_frames(task.coro)
+            # A task without user code, such as a client's connection, has no timeouts that the function set.
+            if frames and not user_frames(frames):
+                continue
+            # Trio implements a sleep with a cancel scope.
+            sleeps = sum(frame.f_code is sys.modules["trio"].sleep_until.__code__ for frame in frames)
+            if len(scopes) > sleeps:
+                return True
+    return False

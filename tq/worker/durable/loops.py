@@ -1,8 +1,8 @@
 """Detects when none of the coroutines of a durable task's function is ready to run on its event loop.
 
 A coroutine, or *branch*, belongs to an attempt if its context variables contain the attempt's ``Context``. Step bodies
-do not count, because they do not run on replay. Trio reports ready tasks to an instrument. Asyncio has a private ready
-queue. A loop that hides that queue is given a fixed number of iterations instead.
+do not count, because they do not run on replay. Trio reports ready tasks to an instrument. Asyncio's standard loop
+shows its ready callbacks. A loop that hides them is given a fixed number of iterations instead.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context as Variables
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from tq.runtime.asyncio_loop import ready_variables, running_loop, shows_ready_callbacks
 from tq.util.event_loop import current_loop_library
 from tq.worker.durable.branches import CURRENT_STEP
 
@@ -103,6 +104,7 @@ class _AsyncioLoop:
     def __init__(self, context: Context) -> None:
         self._asyncio: Any = sys.modules["asyncio"]
         self._loop = self._asyncio.get_running_loop()
+        self._shows_ready = shows_ready_callbacks(self._loop)
         self._context = context
         self._current = _current_variable()  # The context variable that holds the running attempt's `Context`.
         # This object's callbacks run with empty context variables, so they are not mistaken for the task's own.
@@ -110,19 +112,17 @@ class _AsyncioLoop:
         self._timer: Any = None  # The handle of the timer that `set_timer` set.
 
     def is_current(self) -> bool:
-        return self._asyncio._get_running_loop() is self._loop
+        return running_loop() is self._loop
 
     def is_alone(self) -> bool:
         """Return whether no other coroutine of this task function is ready to run, or False if that is unknown."""
-        # ``_ready`` is the standard loop's queue of callbacks that are about to run. Loops such as uvloop lack it.
-        ready = getattr(self._loop, "_ready", None)
-        if ready is None:
+        if not self._shows_ready:
             return False
         current_variable, context = self._current, self._context
-        for handle in list(ready):  # Copied, because other threads append to the queue.
+        for variables in ready_variables(self._loop):
             # A callback's context variables show which attempt it belongs to. Callbacks inside a step's body are
             # ignored, because a replay does not run that body.
-            if handle._context.get(current_variable) is context and handle._context.get(CURRENT_STEP) is None:
+            if variables.get(current_variable) is context and variables.get(CURRENT_STEP) is None:
                 return False
         return True
 
@@ -132,8 +132,7 @@ class _AsyncioLoop:
 
     def when_blocked(self, callback: Callback) -> None:
         """Call ``callback`` once no coroutine of the function is ready, or after a limited number of iterations."""
-        # Without `_ready`, asyncio's queue of ready callbacks, the only option is to wait a few iterations.
-        iterations = BUSY_TURNS_MAX if hasattr(self._loop, "_ready") else OPAQUE_TURNS
+        iterations = BUSY_TURNS_MAX if self._shows_ready else OPAQUE_TURNS
         self._loop.call_soon(self._check, callback, iterations, context=self._variables)
 
     def _check(self, callback: Callback, iterations_left: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from tq.util.discarded_result import is_result_discarded
+from tq.runtime.discarded_result import Discarded, is_result_discarded
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
 def check_awaited(context: Context, name: str, caller: FrameType) -> None:
     """Warn if ``caller`` discards the coroutine of the step with this name."""
-    if is_result_discarded(caller):
+    if is_result_discarded(caller) is not Discarded.NO:
         hint = f"{caller.f_code.co_qualname} calls it without `await`. Write `await {name}(...)`."
         _warn(context, "step was not awaited, so it did not run", step=name, hint=hint)
 
 
 def check_submitted(context: Context, name: str, caller: FrameType) -> None:
     """Warn if the stack frame ``caller`` discards the result of ``name.task(...)``, which by itself submits nothing."""
-    if is_result_discarded(caller):
+    if is_result_discarded(caller) is not Discarded.NO:
         hint = (
             f"{caller.f_code.co_qualname} discards the result of `.task(...)`, which only prepares the call. Await it, "
             "or call its `result()` or `submit()` method."

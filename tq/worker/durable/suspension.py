@@ -21,8 +21,8 @@ import attrs
 from tq import limits
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import parts_of
-from tq.worker.durable.busy_branches import AGENT_MODULES, find_busy_branch, is_handler_thread
-from tq.worker.durable.loop_timers import has_asyncio_timeout
+from tq.worker.durable.busy_branches import AGENT_MODULES, can_find_branches, find_busy_branch, is_handler_thread
+from tq.worker.durable.loop_timers import has_loop_timeout
 from tq.worker.durable.mistakes import warn_interrupted_branch
 
 if TYPE_CHECKING:
@@ -44,8 +44,8 @@ class ActiveWait:
     Attributes:
         ids: Maps each awaited task or group to whether the function submitted it itself.
         until_ms: The log time at which the wait ends, or None.
-        has_loop_timeout: Whether the wait is inside an event loop timeout, such as ``trio.move_on_after``. The
-            tracker finds asyncio's own timeouts by itself.
+        has_loop_timeout: Whether the wait started inside a trio or anyio timeout, such as ``trio.move_on_after``.
+            The tracker finds other timeouts by itself.
         signals: The names of the awaited signals.
     """
 
@@ -222,7 +222,7 @@ class WaitTracker:
         if not is_idle_long_enough and not self._gains_from_early_suspension(channel):
             return False
         # A suspended task resumes by replaying its function. That would restart the timeout, which might never expire.
-        if any(wait.has_loop_timeout for wait in self._active) or has_asyncio_timeout(context):
+        if any(wait.has_loop_timeout for wait in self._active) or has_loop_timeout(context):
             if not self._is_warned and self.idle_ms >= CANNOT_SUSPEND_WARNING_MS:
                 from tq.worker.log import warn_cannot_suspend  # Submit-only installations lack structlog.
 
@@ -239,7 +239,7 @@ class WaitTracker:
         # Suspend early only if that interrupts nothing. On an event loop, no other coroutine of the task may be
         # working.
         if current_loop_task() is not None:
-            return find_busy_branch(context, waiting) is None
+            return can_find_branches() and find_busy_branch(context, waiting) is None
         # For a `def` task, the caller must be its main thread, and its other threads must be waiting or finished.
         return is_handler_thread() and not any(thread.is_alive() for thread in self._threads - waiting)
 

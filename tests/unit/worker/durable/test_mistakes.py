@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from contextlib import suppress
 from typing import Any
 
@@ -81,3 +82,19 @@ def test_step_that_its_compensation_may_overtake_is_logged() -> None:
         times_out.submit()
         broker.advance(12)
         assert [fields["step"] for event, fields in worker.notes if event == STEP_OUTLIVED_EVENT] == ["stubborn"]
+
+
+@app.task(runtime="asyncio", retry=Retry(max_attempts=1))
+async def collects_its_awaitables() -> None:
+    waits: list[Any] = []
+    waits.extend(map(sleep, [1, 2]))
+    waits.extend(itertools.starmap(notify, [()]))
+    [waits][0].extend(map(sleep, [3]))
+    await asyncio.gather(*waits)
+
+
+def test_awaitables_that_a_builtin_collects_are_no_mistake() -> None:
+    with structlog.testing.capture_logs() as logs, memory_broker() as broker:
+        broker.run(app)
+        collects_its_awaitables.submit().result(timeout=10)
+    assert [entry for entry in logs if "step" in entry] == []

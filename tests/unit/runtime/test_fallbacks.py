@@ -1,0 +1,171 @@
+"""Tasks keep working without each capability. ``test_loop_timers.py`` covers those that concern timeouts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import anyio
+import pytest
+import structlog
+
+from tests.unit.runtime.removal import assert_probe_fails, remove
+from tq import App, Retry, sleep, step
+from tq.runtime import asyncio_loop, asyncio_tasks, coroutine_stacks, frames, log_formats, trio_scopes
+from tq.runtime.startup import CAPABILITIES, probe_capabilities
+from tq.testing import memory_broker
+from tq.worker.log import warn_missing_capability
+
+HOUR = 3600
+
+
+def fail():
+    raise AttributeError("renamed")
+
+
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+def test_durable_task_completes_without_any_capability(monkeypatch, runtime):
+    for capability in CAPABILITIES:
+        monkeypatch.setattr(capability, "probe", fail)
+        monkeypatch.setattr(capability, "result", None)
+    with structlog.testing.capture_logs() as logs:
+        probe_capabilities(warn_missing_capability)
+    assert [entry["cannot"] for entry in logs] == [capability.purpose for capability in CAPABILITIES]
+    app, calls = App(), []
+
+    @step(name="work")
+    async def work(name: str) -> None:
+        calls.append(name)
+        if name == "fails":
+            raise LookupError(name)
+
+    async def branch(name):
+        await work(name)
+        await sleep(HOUR)
+
+    @app.durable_task(name="order", runtime=runtime, retry=Retry(max_attempts=1))
+    async def order() -> None:
+        try:
+            async with anyio.create_task_group() as group:
+                group.start_soon(work, "fails")
+        except* LookupError:
+            await work("handled")
+        with anyio.move_on_after(8):
+            await sleep(HOUR)
+        async with anyio.create_task_group() as group:
+            group.start_soon(branch, "a")
+            group.start_soon(branch, "b")
+        await work("last")
+
+    with memory_broker(lease=HOUR) as broker, app.use(broker.client):
+        broker.worker(app)
+        handle = order.submit()
+        broker.advance(20)
+        assert handle.status().state == "waiting"
+        handle.result(timeout=2 * HOUR)
+    assert sorted(calls) == ["a", "b", "fails", "handled", "last"]
+
+
+async def in_gather():
+    await asyncio.gather(sleep(HOUR), sleep(HOUR))
+
+
+async def in_task_group():
+    async with anyio.create_task_group() as group:
+        group.start_soon(sleep, HOUR)
+
+
+@pytest.mark.parametrize(
+    ("capability", "runtime", "wait"),
+    [
+        (asyncio_tasks.AWAITED_FUTURES, "asyncio", in_gather),
+        (asyncio_tasks.TASK_VARIABLES, "asyncio", in_gather),
+        (coroutine_stacks.JOINS, "asyncio", in_task_group),
+        (coroutine_stacks.COROUTINE_STACKS, "trio", in_task_group),
+    ],
+)
+def test_task_is_suspended_later_if_its_branches_cannot_be_inspected(monkeypatch, capability, runtime, wait):
+    app = App()
+
+    @app.durable_task(name="nap", runtime=runtime)
+    async def nap() -> None:
+        await wait()
+
+    def states():
+        handle, found = nap.submit(), []
+        for seconds in (2, 5):
+            broker.advance(seconds)
+            found.append(handle.status().state)
+        return found
+
+    with memory_broker(lease=HOUR) as broker, app.use(broker.client):
+        broker.worker(app)
+        assert states() == ["waiting", "waiting"]
+        remove(monkeypatch, capability)
+        assert states() == ["running", "waiting"]
+
+
+def test_thread_stacks(monkeypatch):
+    assert frames.find_argument(frames.thread_frame(threading.get_ident()), test_thread_stacks, "monkeypatch")
+    monkeypatch.setattr(sys, "_current_frames", dict)
+    assert_probe_fails(monkeypatch, frames.THREAD_STACKS)
+    assert frames.thread_frame(threading.get_ident()) is None
+
+
+def test_pool_jobs(monkeypatch):
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(frames.running_pool_futures)
+        assert future.result() == [future]
+        remove(monkeypatch, frames.POOL_JOBS)
+        assert pool.submit(frames.running_pool_futures).result() == []
+
+
+def test_log_formats(monkeypatch):
+    assert log_formats.format_of(logging.Formatter("%(name)s")) == "%(name)s"
+    remove(monkeypatch, log_formats.LOG_FORMATS)
+    assert log_formats.format_of(logging.Formatter("%(name)s")) is None
+
+
+def test_loop_hiding(monkeypatch):
+    async def is_hidden():
+        with asyncio_loop.without_running_loop():
+            return asyncio_loop.running_loop() is None
+
+    assert asyncio.run(is_hidden())
+    monkeypatch.delattr(asyncio, "_leave_task")
+    assert_probe_fails(monkeypatch, asyncio_loop.LOOP_HIDING)
+    assert not asyncio.run(is_hidden())
+
+
+def test_ready_callbacks(monkeypatch):
+    async def does_run():
+        calls = []
+        asyncio.get_running_loop().call_soon(calls.append, 1)
+        asyncio_loop.drop_ready_callbacks(asyncio.get_running_loop())
+        await asyncio.sleep(0)
+        return bool(calls)
+
+    assert not asyncio.run(does_run())
+    remove(monkeypatch, asyncio_loop.READY_CALLBACKS)
+    assert asyncio.run(does_run())
+
+
+def test_retrieval(monkeypatch):
+    async def is_unretrieved():
+        future = asyncio.get_running_loop().create_future()
+        future.set_exception(LookupError())
+        result = asyncio_tasks.has_unretrieved_exception(future)
+        future.exception()
+        return result
+
+    assert asyncio.run(is_unretrieved())
+    remove(monkeypatch, asyncio_tasks.RETRIEVAL)
+    assert not asyncio.run(is_unretrieved())
+
+
+def test_probe_notices_an_attribute_that_has_changed_its_meaning(monkeypatch):
+    monkeypatch.setattr(trio_scopes, "_enclosing_timeouts", lambda task: [])
+    assert_probe_fails(monkeypatch, trio_scopes.CANCEL_SCOPES)

@@ -1,0 +1,104 @@
+"""Access to the callbacks that an asyncio loop is about to run, and to the thread's running loop."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import Context as Variables
+from typing import Any, Final
+
+from tq.runtime.capability import Capability
+
+
+def running_loop() -> Any:
+    """Return the asyncio loop that is running in this thread, or None."""
+    asyncio = sys.modules.get("asyncio")
+    try:
+        return None if asyncio is None else asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def shows_ready_callbacks(loop: Any) -> bool:
+    """Return whether ``ready_variables`` works for this loop. It does not for uvloop, for example."""
+    return hasattr(loop, "_ready") and READY_CALLBACKS.is_available()
+
+
+def ready_variables(loop: Any) -> list[Variables]:
+    """Return the context variables of each callback that is about to run. Ask ``shows_ready_callbacks`` first."""
+    return [handle._context for handle in list(loop._ready)]  # Copied, because other threads append to the queue.
+
+
+def drop_ready_callbacks(loop: Any) -> None:
+    """Keep the loop from running the callbacks that are ready, if it shows them.
+
+    This never runs a probe, because it is called directly after a fork.
+    """
+    if hasattr(loop, "_ready") and READY_CALLBACKS.result is not False:
+        loop._ready.clear()
+
+
+def without_running_loop() -> AbstractContextManager[None]:
+    """Hide this thread's asyncio loop during the block, so that the block can start another one."""
+    return _without_running_loop() if running_loop() is not None and LOOP_HIDING.is_available() else nullcontext()
+
+
+@contextmanager
+def _without_running_loop() -> Iterator[None]:
+    import asyncio
+
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    if task is not None:
+        asyncio._leave_task(loop, task)
+    asyncio._set_running_loop(None)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(loop)
+        if task is not None:
+            asyncio._enter_task(loop, task)
+
+
+# ---- Probes ------------------------------------------------------------------------------------------
+
+
+def asyncio_probe(probe: Callable[[], Coroutine[Any, Any, bool]]) -> Callable[[], bool]:
+    """Turn a coroutine function into a probe that runs on the standard loop, whichever loop the app has selected."""
+
+    def run() -> bool:
+        import asyncio
+
+        with asyncio.Runner(debug=False, loop_factory=asyncio.SelectorEventLoop) as runner:
+            return runner.run(probe())
+
+    return run
+
+
+@asyncio_probe
+async def _probe_ready_callbacks() -> bool:
+    loop, variables = running_loop(), Variables()
+    loop.call_soon(int, context=variables)
+    return [each is variables for each in ready_variables(loop)] == [True]
+
+
+@asyncio_probe
+async def _probe_loop_hiding() -> bool:
+    import asyncio
+
+    task = asyncio.current_task()
+    with _without_running_loop():
+        could_run = asyncio_probe(lambda: asyncio.sleep(0, True))()
+    return could_run and asyncio.current_task() is task
+
+
+READY_CALLBACKS: Final = Capability(
+    "list the ready callbacks of an asyncio loop",
+    "A durable task gets a fixed number of loop iterations between two outcomes, as on uvloop.",
+    _probe_ready_callbacks,
+)
+LOOP_HIDING: Final = Capability(
+    "hide a running asyncio loop",
+    "Under `tq.testing`, a `def` handler sees the loop of an async test, so it cannot call `asyncio.run`.",
+    _probe_loop_hiding,
+)

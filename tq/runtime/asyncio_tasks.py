@@ -1,0 +1,207 @@
+"""Finds out how asyncio tasks wait for each other, and what they have inherited."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from contextvars import Context as Variables
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, Final
+
+from tq.runtime.asyncio_loop import asyncio_probe
+from tq.runtime.capability import Capability
+from tq.runtime.coroutine_stacks import coroutine_frames
+from tq.runtime.frames import module_of
+
+
+def futures_waiting_for(task: Any) -> list[Any]:
+    """Return the task, followed by the futures and tasks that wait for it directly or indirectly, nearest first."""
+    return _futures_waiting_for(task) if WAITERS.is_available() else [task]
+
+
+def _futures_waiting_for(task: Any) -> list[Any]:
+    is_future = sys.modules["asyncio"].isfuture
+    found, visited = [task], {task}
+    for future in found:  # The list grows while it is traversed.
+        for callback, _variables in getattr(future, "_callbacks", None) or ():
+            for value in callback_referents(callback):
+                for waiter in (value, _task_group_host(value)):
+                    if is_future(waiter) and waiter not in visited:
+                        visited.add(waiter)
+                        found.append(waiter)
+    return found
+
+
+def callback_referents(callback: Any) -> Iterator[Any]:
+    """Yield the objects that a callback may act on: its owner, its bound arguments and its closure variables."""
+    yield getattr(callback, "__self__", None)
+    values = list(getattr(callback, "args", ()))
+    for cell in getattr(callback, "__closure__", None) or ():
+        with suppress(ValueError):  # The variable is not assigned.
+            values.append(cell.cell_contents)
+    # From Python 3.14, `gather` and `shield` refer to the task that called them, which need not be awaiting them.
+    ignored = sys.modules["asyncio"].Task if is_defined_by_asyncio(callback) else ()
+    yield from (value for value in values if not isinstance(value, ignored))
+
+
+def is_defined_by_asyncio(callback: Any) -> bool:
+    function = callback.func if isinstance(callback, partial) else callback
+    return str(getattr(function, "__module__", "")).startswith("asyncio.")
+
+
+def _task_group_host(value: object) -> Any:
+    """Return the task that entered ``value``, if that is a task group of asyncio or anyio."""
+    if isinstance(value, sys.modules["asyncio"].TaskGroup):
+        return value._parent_task
+    anyio_abc = sys.modules.get("anyio.abc")
+    is_anyio_group = anyio_abc is not None and anyio_abc.TaskGroup in type(value).__mro__
+    return anyio_scope_host(value.cancel_scope) if is_anyio_group else None  # type: ignore[attr-defined]
+
+
+def anyio_scope_host(scope: Any) -> Any:
+    """Return the asyncio task that entered an anyio cancel scope, or None if that is unknown."""
+    return scope._host_task if ANYIO_SCOPES.is_available() else None
+
+
+def awaited_futures(task: Any) -> list[Any] | None:
+    """Return the futures that a task awaits: directly, in ``gather`` or in ``asyncio.wait``. None means unknown."""
+    return _awaited_futures(task) if AWAITED_FUTURES.is_available() else None
+
+
+def _awaited_futures(task: Any) -> list[Any] | None:
+    if task._fut_waiter is None:  # The task is ready to run.
+        return None
+    remaining, found = [task._fut_waiter], []
+    # `asyncio.wait` blocks on a private future. The futures that it really awaits are in its variable `fs`.
+    frames = coroutine_frames(task.get_coro())
+    if frames and module_of(frames[-1]) == "asyncio.tasks" and frames[-1].f_code.co_name == "_wait":
+        remaining = list(frames[-1].f_locals["fs"])
+    while remaining:
+        future = remaining.pop()
+        if hasattr(future, "_children"):  # The future of `gather`.
+            remaining += future._children
+        else:
+            found.append(future)
+    return found
+
+
+def task_variables(task: Any) -> Variables | None:
+    """Return the context variables of a task that is blocked, or None if they are unknown."""
+    return _task_variables(task) if TASK_VARIABLES.is_available() else None
+
+
+def _task_variables(task: Any) -> Any:
+    if hasattr(task, "get_context"):
+        return task.get_context()
+    # On Python 3.11, a task's context is reachable only through the callback that will wake it.
+    callbacks = getattr(task._fut_waiter, "_callbacks", None) or ()
+    return next((variables for wake, variables in callbacks if getattr(wake, "__self__", None) is task), None)
+
+
+def has_unretrieved_exception(task: Any) -> bool:
+    """Return whether a finished task has an exception that nothing has retrieved yet, or False if that is unknown."""
+    return RETRIEVAL.is_available() and _has_unretrieved_exception(task)
+
+
+def _has_unretrieved_exception(task: Any) -> bool:
+    return bool(task._log_traceback)
+
+
+# ---- Probes ------------------------------------------------------------------------------------------
+
+
+@asyncio_probe
+async def _probe_waiters() -> bool:
+    import asyncio
+
+    async def wait_for(future: Any) -> None:
+        await future
+
+    gate = asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        inner = asyncio.create_task(gate.wait())
+        gathering = asyncio.create_task(wait_for(asyncio.gather(inner)))
+        waiting = group.create_task(asyncio.wait([gathering]))
+        await asyncio.sleep(0)
+        gate.set()
+        found = _futures_waiting_for(inner)
+    tasks = [future for future in found if isinstance(future, asyncio.Task)]
+    return tasks == [inner, gathering, waiting, asyncio.current_task()]
+
+
+@asyncio_probe
+async def _probe_anyio_scopes() -> bool:
+    import asyncio
+
+    import anyio
+
+    with anyio.CancelScope() as scope:
+        return scope._host_task is asyncio.current_task()  # type: ignore[attr-defined]
+
+
+@asyncio_probe
+async def _probe_awaited_futures() -> bool:
+    import asyncio
+
+    future = asyncio.get_running_loop().create_future()
+    task = asyncio.create_task(asyncio.wait([asyncio.gather(future)]))
+    await asyncio.sleep(0)
+    future.set_result(None)
+    return _awaited_futures(task) == [future]
+
+
+@asyncio_probe
+async def _probe_task_variables() -> bool:
+    import asyncio
+
+    variable, variables = ContextVar[bool]("tq_probe"), Variables()
+    variables.run(variable.set, True)
+    task = asyncio.create_task(asyncio.Event().wait(), context=variables)
+    await asyncio.sleep(0)
+    return bool(_task_variables(task)[variable])
+
+
+@asyncio_probe
+async def _probe_retrieval() -> bool:
+    import asyncio
+
+    async def fail() -> None:
+        raise LookupError
+
+    task = asyncio.create_task(fail())
+    await asyncio.sleep(0)
+    try:
+        was_unretrieved = _has_unretrieved_exception(task)
+    finally:
+        task.exception()
+    return was_unretrieved and not _has_unretrieved_exception(task)
+
+
+WAITERS: Final = Capability(
+    "find the asyncio tasks that wait for a task",
+    "A replay waits for an asyncio timeout again, and a step error that another task caught may be retried.",
+    _probe_waiters,
+)
+ANYIO_SCOPES: Final = Capability(
+    "find the asyncio task of an anyio cancel scope",
+    "A replay waits for an anyio timeout again, and a step error that left an anyio task group may be retried.",
+    _probe_anyio_scopes,
+    library="anyio",
+)
+AWAITED_FUTURES: Final = Capability(
+    "find the futures that an asyncio task awaits",
+    "A durable task with several asyncio branches is suspended only after the usual idle period.",
+    _probe_awaited_futures,
+)
+TASK_VARIABLES: Final = Capability(
+    "read the context variables of an asyncio task",
+    "A durable task on asyncio is suspended only after the usual idle period.",
+    _probe_task_variables,
+)
+RETRIEVAL: Final = Capability(
+    "tell whether the exception of an asyncio task was retrieved",
+    "A step error in an asyncio task that nothing has awaited yet may count as handled, and is then not retried.",
+    _probe_retrieval,
+)

@@ -1,0 +1,111 @@
+"""Finds out where a suspended coroutine is blocked."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import AsyncIterator, Generator
+from types import AsyncGeneratorType, FrameType, coroutine
+from typing import Any, Final
+
+from tq.runtime.asyncio_loop import asyncio_probe
+from tq.runtime.capability import Capability
+from tq.runtime.frames import module_of
+
+_JOINING_FUNCTIONS: Final[dict[str, tuple[str, ...]]] = {
+    "NurseryManager.__aexit__": ("trio.",),
+    "TaskGroup.__aexit__": ("asyncio.", "anyio."),
+}
+"""The functions in which a task waits for the tasks that it started, with the prefixes of their modules."""
+
+
+def coroutine_frames(awaitable: Any) -> list[FrameType]:
+    """Return the frames of a suspended coroutine, outermost first. The list is empty if they cannot be inspected."""
+    return _coroutine_frames(awaitable) if COROUTINE_STACKS.is_available() else []
+
+
+def _coroutine_frames(awaitable: Any) -> list[FrameType]:
+    frames = []
+    while awaitable is not None:
+        # Coroutines, generators and async generators use different names for their frame and for what they await.
+        frame = _first_attribute(awaitable, "cr_frame", "gi_frame", "ag_frame")
+        if frame is not None:
+            frames.append(frame)
+            awaitable = _first_attribute(awaitable, "cr_await", "gi_yieldfrom", "ag_await")
+        else:
+            # An async generator is awaited through a built-in helper object, which has no attribute for it.
+            referents = gc.get_referents(awaitable) if type(awaitable).__module__ == "builtins" else ()
+            awaitable = next((item for item in referents if isinstance(item, AsyncGeneratorType)), None)
+    return frames
+
+
+def _first_attribute(value: object, *names: str) -> Any:
+    """Return the first of the named attributes that ``value`` has, or None."""
+    return next((getattr(value, name) for name in names if hasattr(value, name)), None)
+
+
+def is_joining(frames: list[FrameType]) -> bool:
+    """Return whether a task with these frames is at the end of a nursery or task group, waiting for its children."""
+    return JOINS.is_available() and _is_joining(frames)
+
+
+def _is_joining(frames: list[FrameType]) -> bool:
+    return any(module_of(frame).startswith(_JOINING_FUNCTIONS.get(frame.f_code.co_qualname, ())) for frame in frames)
+
+
+# ---- Probes ------------------------------------------------------------------------------------------
+
+
+def _probe_coroutine_stacks() -> bool:
+    @coroutine
+    def block() -> Generator[None, None, None]:
+        yield
+
+    async def generate() -> AsyncIterator[None]:
+        await block()
+        yield
+
+    async def iterate() -> None:
+        async for _ in generate():
+            pass
+
+    running = iterate()
+    running.send(None)
+    try:
+        return [frame.f_code.co_name for frame in _coroutine_frames(running)] == ["iterate", "generate", "block"]
+    finally:
+        running.close()
+
+
+def _probe_joins() -> bool:
+    import asyncio
+
+    import trio
+
+    results = []
+
+    async def look_at(parent: Any) -> None:
+        results.append(_is_joining(_coroutine_frames(parent)))
+
+    async def on_trio() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(look_at, trio.lowlevel.current_task().coro)
+
+    async def on_asyncio() -> bool:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(look_at(asyncio.current_task().get_coro()))  # type: ignore[union-attr]
+        return results == [True, True]
+
+    trio.run(on_trio)
+    return asyncio_probe(on_asyncio)()
+
+
+COROUTINE_STACKS: Final = Capability(
+    "inspect the stacks of coroutines",
+    "A durable task with several branches is suspended later, or keeps its slot while a branch is in `trio.sleep`.",
+    _probe_coroutine_stacks,
+)
+JOINS: Final = Capability(
+    "recognize the end of a nursery or task group",
+    "A durable task that waits in a nursery or task group is suspended only after the usual idle period.",
+    _probe_joins,
+)

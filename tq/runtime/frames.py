@@ -1,0 +1,96 @@
+"""Access to the call stacks of the current thread and of other threads."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any, Final
+
+from tq.runtime.capability import Capability
+
+
+def caller_frame(depth: int = 1) -> FrameType:
+    """Return the frame that is ``depth`` calls above the function that asks, or the outermost frame."""
+    frame = inspect.currentframe()
+    assert frame is not None, "tq needs an interpreter with stack frames"
+    for _ in range(depth + 1):
+        frame = frame.f_back or frame
+    return frame
+
+
+def current_frames() -> Iterator[FrameType]:
+    """Return the frames of the current call stack, starting with the function that asks."""
+    return frames_from(caller_frame())
+
+
+def frames_from(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame and then its callers."""
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def module_of(frame: FrameType) -> str:
+    """Return the name of the module that defines the frame's function."""
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def thread_frames() -> dict[int, FrameType]:
+    """Return the innermost frame of every thread, by thread ID. It is empty if threads cannot be inspected."""
+    return sys._current_frames() if THREAD_STACKS.is_available() else {}
+
+
+def thread_frame(thread_id: int) -> FrameType | None:
+    """Return the innermost frame of a thread, or None if the thread has exited or cannot be inspected."""
+    return thread_frames().get(thread_id)
+
+
+def find_argument(frame: FrameType | None, function: Callable[..., Any], name: str) -> object:
+    """Return the argument ``name`` of the innermost call of ``function`` at or above ``frame``, or None."""
+    return next((each.f_locals.get(name) for each in frames_from(frame) if each.f_code is function.__code__), None)
+
+
+def running_pool_futures() -> list[Any]:
+    """Return the futures of the ``concurrent.futures`` jobs that the calling thread is running.
+
+    This never runs a probe, because it is called directly after a fork.
+    """
+    return _running_pool_futures() if POOL_JOBS.result is not False else []
+
+
+def _running_pool_futures() -> list[Any]:
+    from concurrent.futures import Future
+
+    # A pool's private work item has the future as an attribute, and calls the job from its `run` method.
+    owners = (frame.f_locals.get("self") for frame in current_frames() if frame.f_code.co_name == "run")
+    return [owner.future for owner in owners if isinstance(getattr(owner, "future", None), Future)]  # type: ignore[union-attr]
+
+
+# ---- Probes ------------------------------------------------------------------------------------------
+
+
+def _probe_thread_stacks() -> bool:
+    return caller_frame(0) in frames_from(sys._current_frames()[threading.get_ident()])
+
+
+def _probe_pool_jobs() -> bool:
+    from concurrent.futures import ThreadPoolExecutor
+
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(_running_pool_futures)
+        return future.result() == [future]
+
+
+THREAD_STACKS: Final = Capability(
+    "inspect the stacks of threads",
+    "Warnings about blocked handlers do not show where the handler is blocked.",
+    _probe_thread_stacks,
+)
+POOL_JOBS: Final = Capability(
+    "find the job of a pool thread",
+    "A process that a handler forks in a thread pool keeps running after its job, unless it calls `os._exit()`.",
+    _probe_pool_jobs,
+)
