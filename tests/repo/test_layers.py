@@ -6,6 +6,7 @@ uses from other libraries (``os.environ``, ``time.monotonic``). Imports under ``
 - ``LAYERS`` orders the packages and lists what each may import. ``ENTRY_POINTS`` narrows some of those imports.
 - ``BROKER_LAYERS`` orders the broker's subpackages.
 - ``PURE`` lists the library names that any module may use. All other names need an entry in ``ALLOWED_IO``.
+- Only ``tq/runtime/`` may use the internals of CPython and the event loops (``check_runtime_internals``).
 - The modules in ``CORE`` may use only pure names, and must behave identically on every node.
 
 The rules are allowlists, because a list of banned names permits whatever nobody thought of. Regular expressions would
@@ -257,7 +258,35 @@ MAY_USE_PRIVATE_NAMES = [
     "tq/contrib/celery_transport/parent_checks.py",  # Celery has no public hook for its check of a result's parents
 ]
 
-NAMED_TUPLE_MEMBERS = {"_replace", "_asdict", "_fields", "_make"}
+MAY_USE_RUNTIME_INTERNALS = [
+    "tq/runtime/*",
+    "tq/worker/executors/interrupt.py",
+    "tq/worker/executors/leaked_lock.py",
+]
+
+INTERNAL_NAMES = {
+    "ctypes.py_object", "ctypes.pythonapi", "dis", "gc.get_objects", "gc.get_referents", "gc.get_referrers", "opcode",
+    "inspect.getargvalues", "inspect.getcoroutinelocals", "inspect.getgeneratorlocals",
+}  # fmt: skip
+"""Names without an underscore that expose the interpreter's internals."""
+
+INTERNAL_ATTRIBUTE = re.compile(r"co_code|f_(lasti|locals|trace)|tb_lasti|(ag|cr|gi)_(await|code|frame|yieldfrom)")
+"""Attributes that expose bytecode, another function's variables, or the inside of a coroutine."""
+
+DOCUMENTED_UNDERSCORE_NAMES = {"_thread", "os._exit"}
+
+OTHER_LIBRARIES_PRIVATE_NAMES = {
+    "tq/app/durable/step.py": {"_from_testcase"},  # Django
+    "tq/contrib/celery_transport/main_process.py": {"_set_task_join_will_block", "_state"},  # Celery
+    "tq/contrib/celery_transport/parent_checks.py": {"_maybe_reraise_parent_error"},  # Celery
+    "tq/contrib/celery_transport/scheduled_runs.py": {"_get_monitor_config", "_instance"},  # Sentry and OpenTelemetry
+    "tq/observability/log_bridge/structlog_hooks.py": {"_file", "_logger"},  # structlog
+    "tq/raft/pysyncobj_adapter.py": {"_applyCommand"},  # PySyncObj
+    "tq/worker/metrics/scrape.py": {"_collector_to_names"},  # prometheus_client
+}
+"""The private names of other libraries that an integration imports or looks up by a string."""
+
+NAMED_TUPLE_MEMBERS = {"_replace", "_asdict", "_fields", "_field_defaults", "_make"}
 BROAD_EXCEPTIONS = {"Exception", "BaseException"}
 IMPURE_BUILTINS = {"open", "print", "input", "eval", "exec", "__import__", "breakpoint"}
 
@@ -479,6 +508,49 @@ def check_private_access(source: Source) -> Iterator[str]:
             yield f"{source.path}:{node.lineno}: {ast.unparse(node)} is private to its object"
 
 
+def check_runtime_internals(source: Source) -> Iterator[str]:
+    """Reject the uses of private interfaces that ``check_private_access`` does not see."""
+    if _matches(source.path, MAY_USE_RUNTIME_INTERNALS):
+        return
+    found = []
+    for line, name in source.uses:
+        if _is_under_any(name, INTERNAL_NAMES):
+            found.append((line, name))
+        elif not _is_under_any(name, DOCUMENTED_UNDERSCORE_NAMES):
+            found += [(line, part) for part in name.split(".") if _is_private(part)]
+    for node in ast.walk(source.tree):
+        if isinstance(node, ast.Attribute) and INTERNAL_ATTRIBUTE.fullmatch(node.attr):
+            found.append((node.lineno, node.attr))
+        elif isinstance(node, ast.expr):
+            names = _names_in_strings(node)
+            found += [(node.lineno, name) for name in names if _is_private(name) or INTERNAL_ATTRIBUTE.fullmatch(name)]
+    for line, name in found:
+        if name not in NAMED_TUPLE_MEMBERS | OTHER_LIBRARIES_PRIVATE_NAMES.get(source.path, set()):
+            yield f"{source.path}:{line}: {name} is an internal; use it in tq/runtime/, with a probe and a fallback"
+
+
+def _names_in_strings(node: ast.expr) -> list[str]:
+    """Return the strings by which an expression looks up another object's attribute, or recognizes a function."""
+    operands: list[ast.expr] = []
+    match node:
+        case ast.Call(ast.Name("getattr" | "hasattr" | "setattr" | "delattr"), [owner, name, *_]):
+            operands = [] if _last_name(owner) in ("self", "cls") else [name]
+        case ast.Subscript(mapping, name) | ast.Call(ast.Attribute(mapping, "get" | "pop"), [name, *_]):
+            is_namespace = _last_name(mapping.func if isinstance(mapping, ast.Call) else mapping) in (
+                "vars",
+                "__dict__",
+            )
+            operands = [name] if is_namespace else []
+        case ast.Compare(left, _, comparators) if re.search(r"__(qual)?name__|co_(qual)?name", ast.unparse(left)):
+            operands = comparators
+    items = [item for operand in operands for item in getattr(operand, "elts", [operand])]
+    return [str(item.value).rpartition(".")[2] for item in items if isinstance(item, ast.Constant)]
+
+
+def _is_private(name: str) -> bool:
+    return re.match(r"_[A-Za-z]", name) is not None
+
+
 RULES = (
     check_layers,
     check_broker_layers,
@@ -487,6 +559,7 @@ RULES = (
     check_broad_except,
     check_global_state,
     check_private_access,
+    check_runtime_internals,
 )
 
 
@@ -577,7 +650,7 @@ def test_architecture_page_lists_the_packages_in_order() -> None:
 def test_rules_name_only_existing_code() -> None:
     """An entry that matches no file protects nothing."""
     assert {source.package for source in sources()} == set(LAYERS)
-    for pattern in CORE + NOT_CORE + MAY_CATCH_EVERYTHING + MAY_USE_PRIVATE_NAMES:
+    for pattern in CORE + NOT_CORE + MAY_CATCH_EVERYTHING + MAY_USE_PRIVATE_NAMES + MAY_USE_RUNTIME_INTERNALS:
         assert any(fnmatch(path, pattern) for path in FILES), pattern
     for owner in ALLOWED_IO:
         assert any(_is_owner(owner, source) for source in sources()), owner
@@ -671,6 +744,17 @@ def test_rules_name_only_existing_code() -> None:
         # Private access
         ("tq/broker/x.py", "node._guard.tick()", "node._guard is private"),
         ("tq/broker/x.py", "self.node._guard", "self.node._guard is private"),
+        # Runtime internals
+        ("tq/worker/x.py", "import sys\nsys._getframe()", "_getframe is an internal"),
+        ("tq/worker/x.py", "from trio._core import run", "_core is an internal"),
+        ("tq/worker/x.py", "import gc\ngc.get_referents(x)", "gc.get_referents is an internal"),
+        ("tq/portability.py", "import ctypes\nctypes.pythonapi", "ctypes.pythonapi is an internal"),
+        ("tq/worker/x.py", "frame.f_locals['fs']", "f_locals is an internal"),
+        ("tq/worker/x.py", "getattr(task, 'cr_await', None)", "cr_await is an internal"),
+        ("tq/worker/x.py", "hasattr(self.loop, '_ready')", "_ready is an internal"),
+        ("tq/worker/x.py", "vars(loop).get('_ready')", "_ready is an internal"),
+        ("tq/worker/x.py", "loop.__dict__['_ready']", "_ready is an internal"),
+        ("tq/worker/x.py", "getattr(f, '__name__', '') in ('a', '_on_timeout')", "_on_timeout is an internal"),
         # Global state
         ("tq/broker/x.py", "def f():\n    global n\n    n = 1", "global variable n"),
     ],
@@ -695,6 +779,7 @@ def test_violation_is_reported(path: str, text: str, message: str) -> None:
         ("tq/broker/run.py", "import trio\nasync def f(): await trio.sleep(1)"),
         ("tq/client/io/sync_driver.py", "try: f()\nexcept BaseException:\n    undo()\n    raise"),
         ("tq/worker/executors/invoke.py", "try: f()\nexcept BaseException as e: g(e)"),
+        ("tq/runtime/x.py", "import sys\nsys._getframe().f_locals; loop._ready"),
         ("tq/worker/executors/child.py", "import os\nos._exit(1)"),
         ("tq/statemachine/x.py", "self._x; cls._y; spec._replace(a=1); x.__class__"),
     ],

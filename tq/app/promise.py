@@ -7,7 +7,6 @@ without access to the app's code.
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypedDict, TypeVar
 
@@ -26,6 +25,7 @@ from tq.client.name_hints import check_names
 from tq.client.operations.promises import Settled
 from tq.errors import InvalidState
 from tq.model.enums import PROMISE_KEY_HEADER, PROMISE_SCHEMA_HEADER
+from tq.runtime.frames import caller_frame
 from tq.worker.context import CURRENT
 from tq.worker.durable.mistakes import check_submitted
 
@@ -120,7 +120,7 @@ class Promise(CopiedByReference, Generic[R]):
         task = self.question(key)
         context = CURRENT.get(None)
         if context is not None:
-            check_submitted(context, self.name, sys._getframe(1))  # Warn if the caller discards the request.
+            check_submitted(context, self.name, caller_frame())  # Warn if the caller discards the request.
             is_in_worker = context.channel is not None
             # Without a key, the request belongs to the running task, so the broker cancels it when that task finishes.
             if key is None and is_in_worker:

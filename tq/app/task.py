@@ -6,7 +6,6 @@ A submission binds the arguments to parameter names, serializes them, and passes
 from __future__ import annotations
 
 import functools
-import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 
@@ -41,6 +40,7 @@ from tq.client.specs import SpecTemplate, TaskSpec, encode
 from tq.errors import BatchRefused, Conflict, InvalidRequest, PayloadTooLarge
 from tq.model.enums import RANDOMIZED_HEADER
 from tq.model.task_spec import parse
+from tq.runtime.frames import caller_frame
 from tq.worker.context import CURRENT
 from tq.worker.durable.mistakes import check_submitted
 
@@ -227,7 +227,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         """
         self.definition.encode_call(args, kwargs)  # Only to report invalid arguments now.
         if (context := CURRENT.get(None)) is not None:
-            check_submitted(context, self.name, sys._getframe(1))  # Warn if the caller discards the workflow.
+            check_submitted(context, self.name, caller_frame())  # Warn if the caller discards the workflow.
         return Workflow((TaskNode(self, args, kwargs),))
 
     def spec(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskSpec:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tq.errors import InvalidState
+from tq.runtime.frames import caller_frame
 from tq.util.event_loop import current_loop_library
 
 WAIT_ALTERNATIVES: Final = (
@@ -102,7 +103,7 @@ def report_blocking_wait(alternatives: str) -> None:
     message = f"this synchronous wait blocks the event loop and every coroutine on it. Use {alternatives}."
     if is_in_async_handler():
         raise InvalidState(message, detail={"instead": alternatives})
-    frame, level = sys._getframe(), 1
+    frame, level = caller_frame(0), 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("tq."):
         frame, level = frame.f_back, level + 1
     warnings.warn(message, RuntimeWarning, stacklevel=level)  # Attribute the warning to the first frame outside tq.

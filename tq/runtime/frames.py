@@ -48,9 +48,9 @@ def thread_frame(thread_id: int) -> FrameType | None:
     return thread_frames().get(thread_id)
 
 
-def find_argument(frame: FrameType | None, function: Callable[..., Any], name: str) -> object:
-    """Return the argument ``name`` of the innermost call of ``function`` at or above ``frame``, or None."""
-    return next((each.f_locals.get(name) for each in frames_from(frame) if each.f_code is function.__code__), None)
+def argument_of(frame: FrameType, function: Callable[..., Any], name: str) -> object:
+    """Return the argument ``name`` if the frame is a call of ``function``, and otherwise None."""
+    return frame.f_locals.get(name) if frame.f_code is function.__code__ else None
 
 
 def running_pool_futures() -> list[Any]:

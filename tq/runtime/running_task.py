@@ -6,11 +6,12 @@ Neither trio nor asyncio offers this to other threads, so the loop's own stack f
 from __future__ import annotations
 
 import contextvars
-import inspect
 from types import FrameType
 from typing import Final
 
+from tq.runtime.asyncio_loop import asyncio_probe
 from tq.runtime.capability import Capability
+from tq.runtime.frames import current_frames
 
 _PROBE_MARK: Final = contextvars.ContextVar[bool]("tq_probe")
 _FALLBACK: Final = "If a subtask of a handler blocks the loop, the worker restarts without failing that attempt."
@@ -28,12 +29,8 @@ def scheduled_variables(frame: FrameType) -> contextvars.Context | None:
 
 async def _finds_own_variables() -> bool:
     _PROBE_MARK.set(True)
-    frame = inspect.currentframe()
-    while frame is not None:
-        if (variables := scheduled_variables(frame)) is not None:
-            return _PROBE_MARK in variables
-        frame = frame.f_back
-    return False
+    found = (variables for frame in current_frames() if (variables := scheduled_variables(frame)) is not None)
+    return _PROBE_MARK in next(found, ())
 
 
 def _probe_trio() -> bool:
@@ -42,11 +39,7 @@ def _probe_trio() -> bool:
     return trio.run(_finds_own_variables)
 
 
-def _probe_asyncio() -> bool:
-    import asyncio
-
-    return asyncio.run(_finds_own_variables())
-
-
 TRIO_TASK: Final = Capability("find the task that blocks a trio event loop", _FALLBACK, _probe_trio)
-ASYNCIO_TASK: Final = Capability("find the task that blocks an asyncio event loop", _FALLBACK, _probe_asyncio)
+ASYNCIO_TASK: Final = Capability(
+    "find the task that blocks an asyncio event loop", _FALLBACK, asyncio_probe(_finds_own_variables)
+)

@@ -13,6 +13,7 @@ from tq.runtime import (
     discarded_result,
     frames,
     log_formats,
+    running_task,
     trio_order,
     trio_scopes,
 )
@@ -38,6 +39,8 @@ CAPABILITIES: Final = (
     asyncio_timers.TIMER_HEAP,
     asyncio_timers.SLEEPS,
     asyncio_timers.TIMEOUT_TARGETS,
+    running_task.TRIO_TASK,
+    running_task.ASYNCIO_TASK,
 )
 """Every capability, after those that its probe uses."""
 

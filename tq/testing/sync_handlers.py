@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import attrs
 
 from tq.errors import WaitTimeout
 from tq.protocol.outcomes import AttemptOutcome
+from tq.runtime.asyncio_loop import without_running_loop
 from tq.testing.progress import Drive, DrivingChannel
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
@@ -137,7 +137,8 @@ class SyncHandlers:
         frame = HandlerFrame(attempt, thread_id)
         self._stack.append(frame)
         try:
-            with self._let_other_threads_run(), _without_asyncio_loop():
+            # A real worker's threads have no loop, so handlers can call `asyncio.run` or use Django's database.
+            with self._let_other_threads_run(), without_running_loop():
                 outcome = run_in_new_branch(
                     lambda: invoke(self._with_error_recording(attempt), attempt.payload, attempt.context)
                 )
@@ -171,25 +172,3 @@ class SyncHandlers:
                 raise
 
         return attrs.evolve(attempt.handler, function=run)
-
-
-@contextmanager
-def _without_asyncio_loop() -> Iterator[None]:
-    """Hide the asyncio loop of an async test while a ``def`` handler runs in its thread.
-
-    A real worker's threads have no loop, so handlers can call ``asyncio.run`` or use Django's database.
-    """
-    loop = asyncio._get_running_loop()
-    if loop is None:
-        yield
-        return
-    task = asyncio.current_task(loop)
-    if task is not None:
-        asyncio._leave_task(loop, task)
-    asyncio._set_running_loop(None)
-    try:
-        yield
-    finally:
-        asyncio._set_running_loop(loop)
-        if task is not None:
-            asyncio._enter_task(loop, task)

@@ -109,7 +109,8 @@ def test_task_is_suspended_later_if_its_branches_cannot_be_inspected(monkeypatch
 
 
 def test_thread_stacks(monkeypatch):
-    assert frames.find_argument(frames.thread_frame(threading.get_ident()), test_thread_stacks, "monkeypatch")
+    stack = frames.frames_from(frames.thread_frame(threading.get_ident()))
+    assert monkeypatch in [frames.argument_of(frame, test_thread_stacks, "monkeypatch") for frame in stack]
     monkeypatch.setattr(sys, "_current_frames", dict)
     assert_probe_fails(monkeypatch, frames.THREAD_STACKS)
     assert frames.thread_frame(threading.get_ident()) is None

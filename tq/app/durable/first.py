@@ -8,7 +8,6 @@ so that it cannot also win a concurrent race.
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable, Generator, Sequence
 from datetime import datetime, timedelta
 from functools import partial
@@ -30,6 +29,7 @@ from tq.client.ids import to_bytes
 from tq.errors import InvalidRequest, InvalidState
 from tq.model import step_record
 from tq.model.step_record import Kind, StepRecord
+from tq.runtime.frames import caller_frame
 from tq.util.event_loop import current_loop_library
 from tq.worker.context import Context
 from tq.worker.durable.history import Entry
@@ -189,7 +189,7 @@ def first(*candidates: Candidate) -> First:
         raise InvalidState("cannot call `first()` outside a task. To wait for handles elsewhere, use `as_completed()`.")
     if not current_loop_library():
         return run_effects(_race(context, candidates, timers))
-    reject_forgotten_await("first", sys._getframe(1))
+    reject_forgotten_await("first", caller_frame())
     return arun_effects(_race(context, candidates, timers))  # type: ignore[return-value]  # See `First.__await__`.
 
 

@@ -23,6 +23,7 @@ from tq.app.effects import arun_effects, run_effects
 from tq.app.task import BoundTask
 from tq.client.task_records import Retry
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
+from tq.runtime.frames import caller_frame
 from tq.system import RealRandom
 from tq.util.event_loop import current_loop_library
 from tq.worker.context import CURRENT, Context, current, is_worker
@@ -114,7 +115,7 @@ class _BaseStep(Generic[P, R]):
     def _call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, R]:
         """Return the coroutine for an async step call, and warn if the calling code discards it without ``await``."""
         if (context := CURRENT.get(None)) is not None:
-            check_awaited(context, self.identity.name, sys._getframe(2))
+            check_awaited(context, self.identity.name, caller_frame(2))
             # tq tracks which coroutine started which, to know where a step's error is caught. The returned coroutine
             # may be run as a separate asyncio or trio task, so register the calling coroutine now as its parent.
             current_branch()

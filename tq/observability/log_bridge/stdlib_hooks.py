@@ -48,6 +48,7 @@ from tq.observability.log_format import (
     safe_str,
     values_of,
 )
+from tq.runtime.log_formats import format_of
 from tq.util.redact import mask_secrets
 from tq.util.shell_quote import COLOUR, escape_json_controls
 
@@ -406,9 +407,7 @@ def _has_own_colours(record: logging.LogRecord) -> bool:
 def _has_default_format(handler: logging.Handler) -> bool:
     """Return whether the application has left the handler's format at one of the defaults of ``logging``."""
     formatter = handler.formatter
-    is_default = formatter is None or (
-        type(formatter) is logging.Formatter and getattr(formatter, "_fmt", None) in DEFAULT_FORMATS
-    )
+    is_default = formatter is None or (type(formatter) is logging.Formatter and format_of(formatter) in DEFAULT_FORMATS)
     return is_default and type(handler).format is logging.Handler.format
 
 

@@ -34,6 +34,7 @@ from tq.worker.attempts.attempt import FinishCallback, RunningAttempt
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_error
 from tq.worker.context import CURRENT
 from tq.worker.durable.branches import enter_function
+from tq.worker.durable.loop_timers import track_trio_timeouts
 from tq.worker.executors.invoke import ainvoke
 from tq.worker.handlers import Handler
 from tq.worker.log import get_log
@@ -53,6 +54,7 @@ class TrioExecutor:
     def __init__(self, done: FinishCallback, nursery: trio.Nursery) -> None:
         self._done = done
         self._nursery = nursery
+        track_trio_timeouts(nursery)
         self._queue: deque[RunningAttempt] = deque()
         self._initial_variables = copy_context()  # The context variables that each runner starts with.
         # Set the variables that track durable steps to their initial values.

@@ -15,7 +15,6 @@ A signal handler only puts a command into a queue that is safe to use there.
 
 from __future__ import annotations
 
-import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -24,6 +23,7 @@ from typing import Final
 
 import attrs
 
+from tq.runtime.frames import argument_of, frames_from, thread_frame
 from tq.runtime.running_task import scheduled_variables
 from tq.system import Clock
 from tq.worker.context import CURRENT, Context
@@ -190,21 +190,20 @@ def describe_blocker(thread_id: int) -> dict[str, str]:
 
 def find_blocker(thread_id: int) -> Context | None:
     """Return the context of the attempt whose code an event loop's thread is executing, or None if there is none."""
-    frame = sys._current_frames().get(thread_id)
-    while frame is not None:
-        if frame.f_code is invoke.ainvoke.__code__:  # It runs every async handler.
-            context: Context = frame.f_locals["context"]
+    for frame in frames_from(thread_frame(thread_id)):
+        if isinstance(
+            context := argument_of(frame, invoke.ainvoke, "context"), Context
+        ):  # It runs every async handler.
             return context
         # A trio or asyncio task that the handler has started has no such frame, but has its context variables.
         if (variables := scheduled_variables(frame)) is not None:
             return variables.get(CURRENT)
-        frame = frame.f_back
     return None
 
 
 def user_code_location(thread_id: int) -> dict[str, str]:
     """Return the log field ``at`` with the line of user code that the thread is executing, or no fields."""
-    frame = sys._current_frames().get(thread_id)
+    frame = thread_frame(thread_id)
     # Skip the frames that belong to the standard library, installed packages and tq.
     while frame is not None and is_installed(frame.f_code.co_filename):
         frame = frame.f_back

@@ -19,11 +19,11 @@ import sys
 import threading
 import traceback
 import weakref
-from concurrent.futures import Future
-from types import FrameType
 from typing import Any, Final, Protocol
 
 from tq import portability
+from tq.runtime.asyncio_loop import drop_ready_callbacks
+from tq.runtime.frames import running_pool_futures
 
 SHUTDOWN_SIGNALS: Final = (
     signal.SIGTERM,
@@ -139,25 +139,19 @@ def _after_fork_in_child() -> None:
     loop = _State.loops.get(threading.get_ident())
     if loop is not None:
         # The scheduled callbacks belong to other tasks, and asyncio has no hook that runs before each of them.
-        ready_callbacks = vars(loop).get("_ready")
-        if ready_callbacks is not None:
-            ready_callbacks.clear()
+        drop_ready_callbacks(loop)
         loop.call_soon(_exit_from_loop)
 
 
 def _exit_after_pool_job() -> None:
     """Make a process that was forked from a ``concurrent.futures`` pool thread exit when that thread's job finishes.
 
-    The thread would otherwise wait forever for another job. The pool's ``run`` method is found on the stack, and the
-    methods with which it completes the job's future are replaced with ones that exit. This also covers
-    ``asyncio.to_thread``. Trio's threads exit on their own when they are idle.
+    The thread would otherwise wait forever for another job. The methods with which the pool completes the job's future
+    are replaced with ones that exit. This also covers ``asyncio.to_thread``. Trio's threads exit on their own when they
+    are idle.
     """
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        future = getattr(frame.f_locals.get("self"), "future", None) if frame.f_code.co_name == "run" else None
-        if isinstance(future, Future):
-            vars(future).update(set_result=lambda _result: exit_process(None), set_exception=exit_process)
-        frame = frame.f_back
+    for future in running_pool_futures():
+        vars(future).update(set_result=lambda _result: exit_process(None), set_exception=exit_process)
 
 
 def _exit_from_loop() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import weakref
 from contextlib import suppress
 
@@ -17,6 +18,7 @@ from tq.runtime.asyncio_timers import list_timers
 from tq.testing import memory_broker
 from tq.worker.context import CURRENT, Context
 from tq.worker.durable.loop_timers import has_loop_timeout, track_timeouts
+from tq.worker.executors.coroutines import TrioExecutor
 
 HOUR = 3600
 TIMEOUT_S = 8  # Longer than the idle period after which a task is suspended.
@@ -277,3 +279,21 @@ def test_loop_with_unknown_timers_prevents_a_suspension(monkeypatch):
     assert not asyncio.run(look())
     remove(monkeypatch, asyncio_timers.TIMER_HEAP)
     assert asyncio.run(look())
+
+
+def test_trio_timeout_around_a_thread_is_found_from_that_thread():
+    context, found = new_context(), []
+
+    async def handler():
+        CURRENT.set(context)
+        for seconds in (math.inf, HOUR):
+            with trio.move_on_after(seconds):
+                found.append(await trio.to_thread.run_sync(has_loop_timeout, context, abandon_on_cancel=True))
+
+    async def serve():
+        async with trio.open_nursery() as nursery:
+            TrioExecutor(print, nursery)
+            nursery.start_soon(handler)
+
+    trio.run(serve)
+    assert found == [False, True]
