@@ -35,7 +35,7 @@ from tq.statemachine.attempts import checkpoint, claim, feature_queues, report, 
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.decode import decode, encode
-from tq.statemachine.durable import pause, promises, run_again, signals, step_log
+from tq.statemachine.durable import pause, promises, run_again, signals, step_log, undo
 from tq.statemachine.format_version import check_format, required_format
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.limits.queue_limits import QueueLimits
@@ -303,6 +303,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.DependentsStep: dependencies.request_delivery,
     c.FormatRaise: lambda _ctx, _command: None,
     c.FormatUpgrade: lambda _ctx, _command: None,
+    c.UndosHold: undo.hold_all,
     c.FinishedBytesSet: retained_bytes.set_limit,
     c.Purge: retry_purge.purge,
     c.JobStart: bulk_jobs.start_job,

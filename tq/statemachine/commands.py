@@ -34,7 +34,7 @@ FORMAT = 6
 3. NAMES_FORGET, API keys, the audit log, schedules, task dependencies, groups and prefetching.
 4. (Release 0.3.0.) New workflow rules, ranked notes, payload filters, REMEMBER, SETTLE, RUN_AGAIN and WAIT outcomes.
 5. (Release 0.4.0.) FORMAT_RAISE, and the commands, outcomes and rules of durable tasks.
-6. (Release 0.5.0.) FORMAT_UPGRADE, FINISHED_BYTES_SET, compact tombstones, and smaller slices of work.
+6. (Release 0.5.0.) FORMAT_UPGRADE, FINISHED_BYTES_SET, UNDOS_HOLD, compact tombstones, and smaller slices of work.
 """
 RETENTION_FORMAT: Final = 6
 """Once the state has this format, tombstones are compact and record their queue, and slices of work are smaller."""
@@ -112,6 +112,7 @@ class Op(enum.IntEnum):
     FORMAT_UPGRADE = 86
     FINISHED_BYTES_SET = 87
     SIGNAL = 90
+    UNDOS_HOLD = 91
     NOTES_CHANGE = 60
     NOTES_EXPIRE = 61
 
@@ -359,6 +360,15 @@ class LeasesExpire(Command):
 
     OP = Op.LEASES_EXPIRE
     items: f.Leases  # [id, fence]
+
+
+@attrs.frozen
+class UndosHold(Command):
+    """Delay the tasks' compensation for one lease, because a step is still running. The response is None."""
+
+    OP = Op.UNDOS_HOLD
+    SINCE = RETENTION_FORMAT
+    ids: f.Ids
 
 
 @attrs.frozen

@@ -14,7 +14,6 @@ from typing import Any, Final, Literal
 
 import attrs
 
-from tq import limits
 from tq.errors import ConfigError, NotLeader, SessionLost, from_wire
 from tq.model.enums import COMPLETE, CONTINUE, FAIL
 from tq.protocol import messages as m
@@ -355,9 +354,8 @@ class Worker:
         self._heartbeat_due_ms = self._runtime.now_ms + core.registration.heartbeat_ms
         if self._unanswered_heartbeat_session is None:
             self._unanswered_heartbeat_session = session
-            tasks = [[attempt.id, attempt.fence] for attempt in core.attempts.leased.values()]
             self._heartbeat_connection.send(
-                [m.Heartbeat(HEARTBEAT_RID, session, tasks[: limits.SESSION_TASKS_MAX], {})]
+                [m.Heartbeat(HEARTBEAT_RID, session, core.attempts.list_for_heartbeat(), {})]
             )
         return True
 

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 import trio
 
-from tq import limits
 from tq.errors import InternalError, SessionLost, TqError
 from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
@@ -597,8 +596,6 @@ def _snapshot_session(core: WorkerCore) -> SessionSnapshot | None:
     session, registration = core.session, core.registration
     if session is None or registration is None:
         return None
-    # The heartbeat renews these leases, each identified by a task ID and a fencing token.
-    leases = [[attempt.id, attempt.fence] for attempt in list(core.attempts.leased.values())]
     running_types = sorted({attempt.handler.type for attempt in list(core.attempts.running.values())})
     running_steps = [
         (attempt.fence, *step) for attempt in list(core.attempts.running.values()) for step in attempt.running_steps()
@@ -607,7 +604,7 @@ def _snapshot_session(core: WorkerCore) -> SessionSnapshot | None:
         session,
         registration.lease_ms,
         registration.heartbeat_ms,
-        leases[: limits.SESSION_TASKS_MAX],
+        core.attempts.list_for_heartbeat(),
         running_types,
         running_steps,
     )

@@ -16,7 +16,7 @@ only ``+5s`` advances log time before the entry. ``|`` separates the items of on
     checkpoint NAME [data= | none] [number=N fence=N.M] | NAME ...     numbers count by themselves
     run-again NAME new=TASK [rows=0,2]
     remember NAME row= [undo=TASK further number=N fence=N.M] | NAME ...  numbers count by themselves
-    leases-expire NAME[@N.M] ...  ·  sessions-end SESSION ...
+    leases-expire NAME[@N.M] ...  ·  sessions-end SESSION ...  ·  undos-hold NAME ...
     cancel NAME ... [grace=10s]  ·  retry|retry-alone|purge NAME ... [op=OPERATION delay=]  ·  tell
     job retry|purge OPERATION [state= type= queue= tag= before=+5s limit= delay=]  ·  step OPERATION [limit=500]
     job-begin retry|purge|cancel OPERATION [as the last; as-of=+5s by=]  ·  job-stop OPERATION [by=]
@@ -208,6 +208,8 @@ class ScriptParser:
                 return self.claim(names[0], words)
             case "leases-expire":
                 return c.LeasesExpire([self.lease(name) for name in names])
+            case "undos-hold":
+                return c.UndosHold(ids)
             case "sessions-end":
                 return c.SessionsEnd(ids)
             case "cancel":

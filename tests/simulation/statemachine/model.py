@@ -121,6 +121,7 @@ class Task:
     undos_left: list[int] = field(default_factory=list)  # Compensations still to be submitted
     rejected_undos: set[int] = field(default_factory=set)  # Steps whose compensation was rejected
     undo_at: int | None = None
+    held_until: int = 0  # Compensation must not start earlier
     is_undone: bool = False
     successor: bytes | None = None  # The rerun that took over its steps
     timed_out: int | None = None  # The time of the last attempt timeout
@@ -249,6 +250,11 @@ class Model:
                     if item[4] is not None and not self._is_undo(item[4], item[0]):
                         return InvalidRequest("")
                 return [self.time, [self.append_step(*item) for item in command.items]]
+            case c.UndosHold():
+                for id in command.ids:
+                    if id in self.tasks:
+                        self.undos.hold(self.tasks[id])
+                return None
             case c.LeasesExpire():
                 return self.leases_expire(command)
             case c.SessionsEnd():
@@ -730,6 +736,7 @@ class Model:
         self.end_lease(task, what)
         if was_cut_off := what == "timed_out":
             task.timed_out = self.time
+            self.undos.hold(task)
         if task.cancelling:
             self.to_final(task, State.CANCELLED, was_interrupted=was_cut_off)
         elif permanent or task.attempt >= task.options.retry.attempts_max:
@@ -774,6 +781,7 @@ class Model:
             self.to_scheduled(task, self.time + delay)
 
     def crash(self, task: Task) -> None:
+        self.undos.hold(task)
         """Expire a lease, which counts as a crash but not as an attempt."""
         self.end_lease(task, "crashed")
         task.attempt -= 1

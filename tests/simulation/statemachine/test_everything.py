@@ -287,6 +287,9 @@ class CommandGenerator:
                 items.append([task.id, task.fence, number, b"row", self.pick(None, encode(undo)), self.one_in(3)])
         return c.Remember(items)
 
+    def hold_undos(self) -> c.Command:
+        return c.UndosHold(self.known()[-5:])
+
     def lose(self) -> c.Command:
         return self.pick(c.SessionClose(self.pick(*SESSIONS)), c.SessionsEnd([self.pick(*SESSIONS)]))  # type: ignore[no-any-return]
 
@@ -312,7 +315,7 @@ class CommandGenerator:
 
     def entry(self) -> None:
         wants: list[Callable[[], c.Command]] = [
-            *[self.submit, self.claim, self.report] * 3, self.append_step, self.run_again, self.submit_groups, self.act, self.complete_promise, self.set_queue, self.cron, self.lose
+            *[self.submit, self.claim, self.report] * 3, self.append_step, self.hold_undos, self.run_again, self.submit_groups, self.act, self.complete_promise, self.set_queue, self.cron, self.lose
         ]  # fmt: skip
         commands = [self.pick(*wants)() for _ in range(self.pick(1, 1, 2, 3))] + self.due(
             self.pick(1, 500), is_all=False

@@ -77,6 +77,7 @@ EXAMPLES: list[Command] = [
     c.FormatUpgrade(),
     c.FinishedBytesSet(1_000_000),
     c.Signal(OPERATION, "customer-1", "pay", "text/plain", b"yes", "q"),
+    c.UndosHold([id_of(1)]),
     c.NotesChange([[0, "a", b"value", 5], [1, "a", None, 0], [2, "a", None, 7], [3, "all", "one", 7]]),
     c.NotesExpire(500),
 ]

@@ -7,6 +7,7 @@ leader's memory.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import attrs
@@ -14,7 +15,13 @@ import attrs
 from tq import limits
 from tq.broker.authz import secret_scan
 from tq.broker.authz.auditing import Auditor
-from tq.broker.authz.queue_filter import find_hidden_leases, find_hidden_specs, merge_hidden, redact_outcomes
+from tq.broker.authz.queue_filter import (
+    find_hidden_leases,
+    find_hidden_specs,
+    is_task_visible,
+    merge_hidden,
+    redact_outcomes,
+)
 from tq.broker.core.deferred_replies import join_results, make_responder, run_or_send_error
 from tq.broker.core.request_limits import ITEM_BYTES, check_batch_bytes, check_range, text_bytes
 from tq.broker.core.requester import Requester
@@ -22,14 +29,14 @@ from tq.broker.leader.leadership import Leadership
 from tq.broker.leader.leases import WorkerSession, session_lost_error
 from tq.broker.replica.replica import Replica
 from tq.config import LeasesSection
-from tq.errors import BrokerUnavailable, NotFound, TqError
+from tq.errors import Backpressure, BrokerUnavailable, NotFound, NotLeader, TqError
 from tq.model import cbor
 from tq.model.divergence import Divergence
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, PAUSE, WAIT
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
 from tq.statemachine import commands
-from tq.statemachine.durable import continue_as_new
+from tq.statemachine.durable import continue_as_new, undo
 from tq.statemachine.views import last_log_lines
 from tq.store.txn import ReadTxn
 from tq.system import Random
@@ -111,6 +118,19 @@ class WorkerHandlers:
         cancel, lost = self._leadership.leases.heartbeat(message.session, message.tasks)
         self._leadership.leases.record_running_steps(message.session, message.tasks, message.steps or [])
         requester.send(m.HeartbeatReply(message.rid, cancel, lost, self._replica.machine.should_drain(message.session)))
+        if lost:
+            self._hold_undos(requester, lost)
+
+    def _hold_undos(self, requester: Requester, lost: list[list[Any]]) -> None:
+        """Delay the compensation of the tasks whose ended attempts a heartbeat lists as still running."""
+        if self._replica.machine.format < commands.UndosHold.SINCE:
+            return  # The command would prevent a downgrade of tq.
+        txn = self._replica.txn
+        ids = [id for id, _fence in lost if undo.can_hold(txn, id) and is_task_visible(txn, requester, id)]
+        if ids:
+            with suppress(Backpressure, NotLeader):  # The next heartbeat tries again.
+                size = len(ids) * ITEM_BYTES
+                self._leadership.propose(commands.UndosHold(ids), len(ids), size, lambda _result, _index: None)
 
     def drain(self, requester: Requester, message: m.DrainWorker) -> None:
         """Start the graceful shutdown of the workers with a given name or session ID, and reply with their sessions.

@@ -19,6 +19,8 @@ from typing import Any, ParamSpec, TypeVar
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
+from tq.worker.attempts.open_steps import StepTrackingPool
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -36,7 +38,7 @@ class QueryThreads:
         """Run the block's ``sync_to_async`` calls in a thread that no other block is using."""
         borrower = _Borrower(self._take, self._prepare)
         # `ThreadSensitiveContext(executor=...)` does this too, but only in newer versions of asgiref than Django needs.
-        context: Any = ThreadSensitiveContext()  # type: ignore[no-untyped-call]
+        context: Any = ThreadSensitiveContext()
         executors: Any = SyncToAsync.context_to_thread_executor
         executors[context] = borrower
         token = SyncToAsync.thread_sensitive_context.set(context)
@@ -52,7 +54,7 @@ class QueryThreads:
         try:
             return self._idle.pop()
         except IndexError:
-            return ThreadPoolExecutor(1, thread_name_prefix="tq-django")
+            return StepTrackingPool(1, thread_name_prefix="tq-django")
 
     def _give_back(self, thread: ThreadPoolExecutor) -> None:
         """Clean up in ``thread``, and return it to the pool. If the cleanup fails, the thread is discarded."""

@@ -14,6 +14,7 @@ from tq.model.task_spec import Retry
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
+from tq.statemachine.durable import undo
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import emit, read_spec, to_final, to_scheduled
@@ -53,6 +54,8 @@ def fail(
     error_type, message, _traceback = stored_text.reword_error(error, task.timeout_ms)
     emit(ctx, event_kind, task, [error_type[:EVENT_TEXT_CHARS_MAX], message[:EVENT_TEXT_CHARS_MAX]])
     is_timed_out = history_kind == history.TIMED_OUT
+    if is_timed_out:
+        undo.hold(ctx, task)
     if task.is_cancelling:
         to_final(ctx, task, Event.FAIL, State.CANCELLED, is_timed_out=is_timed_out)
     elif final_reason:

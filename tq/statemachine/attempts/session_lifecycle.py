@@ -17,6 +17,7 @@ from tq.statemachine.attempts import history
 from tq.statemachine.attempts.report import release
 from tq.statemachine.attempts.session_state import Session, read_leases
 from tq.statemachine.commands import KeySessionOpen, LeasesExpire, SessionClose, SessionDrain, SessionOpen, SessionsEnd
+from tq.statemachine.durable import undo
 from tq.statemachine.schedules import app_declared
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import emit, load, must_load, to_final, to_pending
@@ -98,6 +99,7 @@ def record_crash(ctx: ApplyContext, task: Task) -> None:
     task.attempt -= 1
     task.crashes += 1
     emit(ctx, EventKind.CRASHED, task, task.crashes)
+    undo.hold(ctx, task)  # The worker may only have lost contact.
     if task.is_cancelling:
         to_final(ctx, task, Event.CRASH, State.CANCELLED)
     elif task.crashes >= ctx.settings.crashes_max:

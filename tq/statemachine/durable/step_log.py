@@ -56,6 +56,7 @@ class Header(NamedTuple):
         is_undone: Whether compensation has started, or a successor has taken over the undos.
         successor: The ID of the task that took over the undos (``run_again.py``), or zeros.
         is_durable: Whether only workers with ``Feature.DURABLE`` can run the task. Older formats cannot set it.
+        held_until_ms: The log time before which compensation must not start, because a step may still be running.
     """
 
     record_count: int = 0
@@ -66,6 +67,7 @@ class Header(NamedTuple):
     is_undone: bool = False
     successor: bytes = bytes(limits.ID_BYTES)
     is_durable: bool = False
+    held_until_ms: int = 0
 
     @property
     def has_successor(self) -> bool:
@@ -80,6 +82,7 @@ class Header(NamedTuple):
 
 _HEADER: Final = struct.Struct(">IQHQI?16s")
 _DURABLE_MARK: Final = b"\x01"  # Follows the other fields, so that other headers keep the bytes of format 4.
+_HELD: Final = struct.Struct(">?Q")  # Replaces the mark if compensation has been held.
 _PAGE_ROWS: Final = 4  # Small, because each row can be large.
 # What copying or deleting one record costs against an entry's read budget.
 RECORD_COST_BYTES: Final = 4 * limits.KIB
@@ -139,7 +142,9 @@ def _append_step(
     # Older workers cannot replay some kinds of records (`is_durable_row`). After the first such record, `is_durable`
     # restricts the task to newer workers. Log entries in older formats never set it.
     is_durable = header.is_durable or (ctx.format >= DURABLE_FORMAT and is_durable_row(record))
-    write_header(txn, id, Header(number + 1, size_bytes, undo_count, is_durable=is_durable))
+    write_header(
+        txn, id, Header(number + 1, size_bytes, undo_count, is_durable=is_durable, held_until_ms=header.held_until_ms)
+    )
     # Delete any note that the task was paused because its code did not match its history. The new step shows that the
     # task has got past the mismatch.
     if header.is_durable:
@@ -215,22 +220,23 @@ def read_header(txn: ReadTxn, task: t.Task) -> Header:
 
 
 def read_header_of(txn: ReadTxn, id: bytes) -> Header:
-    """Return the summary of the step log of task ``id``, which is empty if the task has no records.
-
-    The last field, ``is_durable``, tells whether only workers that support the newer kinds of step records can run the
-    task. That field was added later, so it is stored as an extra byte after the packed fields, and only if it is true.
-    """
+    """Return the summary of the step log of task ``id``, which is empty if the task has no records."""
     raw = txn.get(Table.HISTORY, keys.step_log_head(id))
-    return _EMPTY_HEADER if raw is None else Header._make((*_HEADER.unpack_from(raw), len(raw) > _HEADER.size))
+    if raw is None:
+        return _EMPTY_HEADER
+    later = raw[_HEADER.size :]
+    return Header._make((*_HEADER.unpack_from(raw), later[:1] == _DURABLE_MARK, int.from_bytes(later[1:], "big")))
 
 
 def write_header(txn: Txn, id: bytes, header: Header) -> None:
     """Store the summary of the step log of task ``id``.
 
-    The last field, ``is_durable``, restricts the task to workers that support the newer kinds of step records. It is
-    stored as an extra byte only if it is true, so all other summaries keep the bytes that older versions wrote.
+    The last two fields were added later. They are stored only if they are set, so that all other summaries keep the
+    bytes that older versions wrote.
     """
-    txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*header[:-1]) + _DURABLE_MARK * header.is_durable)
+    *fields, is_durable, held_until_ms = header
+    later = _HELD.pack(is_durable, held_until_ms) if held_until_ms else _DURABLE_MARK * header.is_durable
+    txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*fields) + later)
 
 
 def mark_durable(txn: Txn, task: t.Task) -> None:

@@ -8,7 +8,8 @@ Compensation starts immediately if the failure is final: the handler reported a 
 or its deadline passed. After other failures, such as exhausted attempts, a failed child or a result that cannot be
 stored, an operator has time to fix the cause and retry the task. That time is ``undo_after``, which defaults to a day.
 An attempt that the broker interrupted may still be running a step, so compensation waits at least one lease for the
-worker to notice.
+worker to notice. If the step does not stop, the worker's heartbeats keep extending this *hold*. A hold also applies if
+a later attempt or a cancellation finishes the task.
 
 A task cannot be retried once compensation has started, and it cannot be purged until all its undos are submitted.
 
@@ -28,7 +29,7 @@ from tq.model.task_spec import parse
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.commands import Timer
+from tq.statemachine.commands import RETENTION_FORMAT, Timer, UndosHold
 from tq.statemachine.durable import step_log
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -58,7 +59,7 @@ def schedule(ctx: ApplyContext, task: Task, *, was_interrupted: bool) -> None:
     header = step_log.read_header(ctx.txn, task)
     if not header.undo_count or header.is_undone:
         return
-    wait_ms = ctx.settings.lease_ms if was_interrupted else 0
+    wait_ms = max(ctx.settings.lease_ms if was_interrupted else 0, header.held_until_ms - ctx.time_ms)
     if not _is_failure_final(task):
         undo_after_ms = parse(ctx.txn.get(Table.SPECS, task.id) or b"").undo_after_ms
         # One log entry may read only a limited amount of data, and the spec counts toward that limit.
@@ -81,11 +82,44 @@ def start_early(ctx: ApplyContext, task: Task) -> None:
     # which case compensation was not delayed for a retry.
     if not header.undo_ms or header.is_undone or _is_failure_final(task):
         return
-    lease_over_ms = task.ended_ms + ctx.settings.lease_ms
-    if lease_over_ms > ctx.time_ms and _was_timed_out(ctx.txn, task):
-        _save_header_and_timer(ctx, task.id, header, lease_over_ms)
+    start_ms, lease_over_ms = header.held_until_ms, task.ended_ms + ctx.settings.lease_ms
+    if lease_over_ms > max(start_ms, ctx.time_ms) and _was_timed_out(ctx.txn, task):
+        start_ms = lease_over_ms
+    if start_ms > ctx.time_ms:
+        _save_header_and_timer(ctx, task.id, header, start_ms)
     else:
         _start(ctx, task.id, header)
+
+
+def hold_all(ctx: ApplyContext, command: UndosHold) -> None:
+    """Hold the compensation of each of the command's tasks that exists."""
+    for id in command.ids:
+        if (task := _read_task(ctx.txn, id)) is not None:
+            hold(ctx, task)
+
+
+def hold(ctx: ApplyContext, task: Task) -> None:
+    """Keep a task's compensation from starting for one lease, because an ended attempt may still be running a step."""
+    header = step_log.read_header(ctx.txn, task)
+    if ctx.state_format >= RETENTION_FORMAT and _can_hold(task, header):
+        until_ms = ctx.time_ms + ctx.settings.lease_ms
+        timer_ms = max(header.undo_ms, until_ms) if header.undo_ms else 0
+        _save_header_and_timer(ctx, task.id, header._replace(held_until_ms=until_ms), timer_ms)
+
+
+def can_hold(txn: ReadTxn, id: bytes) -> bool:
+    """Return whether the task exists, and has a compensation that may still start."""
+    task = _read_task(txn, id)
+    return task is not None and _can_hold(task, step_log.read_header(txn, task))
+
+
+def _can_hold(task: Task, header: step_log.Header) -> bool:
+    return bool(header.undo_count) and not header.is_undone and task.state is not State.COMPLETED
+
+
+def _read_task(txn: ReadTxn, id: bytes) -> Task | None:
+    raw = txn.get(Table.TASKS, id)
+    return None if raw is None else t.unpack(id, raw)
 
 
 def on_timer(ctx: ApplyContext, task: Task) -> None:
@@ -212,10 +246,10 @@ def _find_last_successor(txn: ReadTxn, header: step_log.Header) -> Task | None:
     """
     successor = None
     for _ in range(SUCCESSORS_MAX):
-        raw = txn.get(Table.TASKS, header.successor) if header.has_successor else None
-        if raw is None:
+        found = _read_task(txn, header.successor) if header.has_successor else None
+        if found is None:
             break
-        successor = t.unpack(header.successor, raw)
+        successor = found
         header = step_log.read_header(txn, successor)
     return successor
 

@@ -16,6 +16,9 @@ Invariants:
 - The broker enforces timeouts and deadlines, at the same moment as the worker. The worker stops the handler and reports
   nothing, because its report would arrive second and be rejected as stale.
 - A handler is asked to stop once. After the grace period, a process is killed. Any other handler keeps its slot.
+- A compensation must not overtake its step. While a stopped attempt has open steps (``open_steps.py``), heartbeats
+  list it even without a lease, which makes the broker hold the compensation. Its cancellation is not reported
+  until the steps end, because that report would start the compensation.
 
 A crashed child process is not reported. The worker stops renewing that lease, and when the lease expires the broker
 counts a crash for that attempt only. Reporting it immediately would need a new outcome in the protocol, because the
@@ -34,6 +37,7 @@ from typing import Any, Final
 import attrs
 
 from tq.errors import TqError
+from tq.limits import SESSION_TASKS_MAX
 from tq.model.divergence import Divergence
 from tq.model.enums import CANCELLED, COMPLETE, FAIL, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT
 from tq.model.positions import (
@@ -53,6 +57,7 @@ from tq.worker.attempts.attempt import AttemptObserver, RunningAttempt, StopReas
 from tq.worker.attempts.failure import PAST_DEADLINE, TIMED_OUT, Failure, FailureCallback
 from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.last_log_lines import SEND_EARLY_MS, LastLinesSender
+from tq.worker.attempts.open_steps import find_open_steps
 from tq.worker.attempts.outcomes import CRASHED, MISMATCHED, STOPPED
 from tq.worker.attempts.prefetch import HOLD_MS_MAX, PrefetchQueue
 from tq.worker.attempts.state import Channel
@@ -71,15 +76,17 @@ TIMEOUT_TIMER: Final = 1
 DEADLINE_TIMER: Final = 2
 SUSPEND_TIMER: Final = 3
 LAST_LINES_TIMER: Final = 4
+OPEN_STEP_TIMER: Final = 5
+OPEN_STEP_POLL_MS: Final = 100
 SUSPEND_GRACE_MS: Final = 10_000  # How long a suspended task's function may take to unwind.
 RECORDED_BY_BROKER: Final = (
     StopReason.TIMEOUT,
     StopReason.DEADLINE,
     StopReason.LOST,
 )  # The worker reports no outcome for these.
-STEP_OUTLIVED_EVENT: Final = "step has outlived its attempt, so its compensation may run before it finishes"
+STEP_OUTLIVED_EVENT: Final = "step has outlived its attempt, so its compensation must wait for it"
 STEP_OUTLIVED_HINT: Final = (
-    "check that the step's effect was undone. Give the calls in the step a timeout that is shorter than the task's, or "
+    "give the calls in the step a timeout that is shorter than the task's, or "
     'use `executor="process"`, which lets the worker kill the step.'
 )
 
@@ -129,6 +136,9 @@ class AttemptTracker:
         self.last_lines = LastLinesSender()  # Sends the last log lines of attempts that time out or crash.
         self.on_failure: FailureCallback | None = None
         self.observer: AttemptObserver | None = None
+        # The stopped attempts that had open steps at the last check, by fence.
+        self._with_open_steps: dict[int, RunningAttempt] = {}
+        self._withheld: dict[int, OutcomeItem] = {}  # The cancellations of such attempts, which are not reported yet.
         self._handlers = handlers
         self._clock = clock
         self._reports = reports
@@ -180,8 +190,14 @@ class AttemptTracker:
         timers = self._timers
         while timers and timers[0][0] <= now_ms:
             _due_ms, fence, kind = heapq.heappop(timers)
+            if kind == OPEN_STEP_TIMER:
+                self._check_open_steps(fence, now_ms)
+                continue
             attempt = self.running.get(fence)
             if attempt is None:
+                # After the grace period, the broker finishes a cancellation itself.
+                if kind == GRACE_TIMER and self._withheld.pop(fence, None) is not None:
+                    self.forget_lease(fence)
                 continue
             if kind == GRACE_TIMER:
                 self._on_grace_expired(attempt)
@@ -230,7 +246,11 @@ class AttemptTracker:
             limits.append((monotonic_deadline_ms, attempt.fence, DEADLINE_TIMER))
         timers = self._timers
         if len(timers) > 4 * len(self.running) + 1_000:
-            timers[:] = [(due_ms, fence, kind) for due_ms, fence, kind in timers if fence in self.running]
+            timers[:] = [
+                (due_ms, fence, kind)
+                for due_ms, fence, kind in timers
+                if fence in self.running or fence in self._with_open_steps
+            ]
             heapq.heapify(timers)
         earliest = min(limits)
         heapq.heappush(timers, earliest)
@@ -401,6 +421,7 @@ class AttemptTracker:
             self.observer.on_finished(attempt, kind, now_ms - attempt.started_ms)
         if attempt.stop_reason is not None:
             self._notify_if_overdue(attempt)
+            self._watch_open_steps(attempt)
         # No outcome will carry this attempt's last log lines, so they are sent separately.
         if kind == CRASHED or attempt.stop_reason in RECORDED_BY_BROKER:
             self.last_lines.enqueue(attempt)
@@ -417,6 +438,9 @@ class AttemptTracker:
                 self.leased.pop(fence, None)
                 return
             kind, body = reported
+            if attempt.stop_reason is StopReason.CANCEL and fence in self._with_open_steps:
+                self._withheld[fence] = [attempt.id, fence, kind, body]
+                return
         # A broker without prefetching does not know the UNSTARTED outcome.
         elif kind == UNSTARTED and not self.supports_prefetch:
             kind, body = RELEASE, None
@@ -532,6 +556,11 @@ class AttemptTracker:
         """Stop renewing a lease, because its outcome was acknowledged or can never be reported."""
         self.leased.pop(fence, None)
 
+    def list_for_heartbeat(self) -> list[list[Any]]:
+        """Return ``[task ID, fence]`` for the leases, and then for the attempts with open steps. Thread-safe."""
+        attempts = {**self.leased, **self._with_open_steps}
+        return [[attempt.id, fence] for fence, attempt in attempts.items()][:SESSION_TASKS_MAX]
+
     # ---- stopping handlers -------------------------------------------------------------------------
 
     def cancel(self, tasks: list[list[Any]]) -> None:
@@ -594,6 +623,23 @@ class AttemptTracker:
                 heapq.heappush(self._timers, (self._clock.monotonic_ms() + grace_ms, attempt.fence, GRACE_TIMER))
             self._log_event("stopping handler", {"id": context.id, "type": context.type, "reason": reason.value})
 
+    def _watch_open_steps(self, attempt: RunningAttempt) -> list[str]:
+        """Return the open steps of a stopped attempt, and keep the attempt in heartbeats until they have ended."""
+        names = find_open_steps(attempt.context)
+        if names and attempt.fence not in self._with_open_steps:
+            self._with_open_steps[attempt.fence] = attempt
+            self._check_open_steps(attempt.fence, self._clock.monotonic_ms())
+        return names
+
+    def _check_open_steps(self, fence: int, now_ms: int) -> None:
+        """Forget a stopped attempt whose steps have ended, and report its cancellation. Otherwise check again later."""
+        if find_open_steps(self._with_open_steps[fence].context):
+            heapq.heappush(self._timers, (now_ms + OPEN_STEP_POLL_MS, fence, OPEN_STEP_TIMER))
+            return
+        del self._with_open_steps[fence]
+        if (item := self._withheld.pop(fence, None)) is not None:
+            self._reports.add(item)
+
     def _on_grace_expired(self, attempt: RunningAttempt) -> None:
         """Kill a handler that was asked to stop and is still running after its grace period.
 
@@ -609,8 +655,6 @@ class AttemptTracker:
         attempt.is_abandoned = True
         fields = {"id": attempt.context.id, "type": attempt.context.type, "executor": attempt.handler.executor}
         self._log_event("handler did not stop and still occupies its slot", fields)
-        step_log = attempt.context.step_log
-        # Warn about each running step that has a compensation, which could now run before the step finishes.
-        for name in sorted({call.name for call in list(step_log.running) if call.has_undo} if step_log else ()):
+        for name in self._watch_open_steps(attempt):
             self._log_event(STEP_OUTLIVED_EVENT, {**fields, "step": name, "hint": STEP_OUTLIVED_HINT})
         self._notify_if_overdue(attempt)

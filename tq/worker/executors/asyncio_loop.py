@@ -35,6 +35,7 @@ from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Stopped, parts_of
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, TakeSuccessor, no_successor
 from tq.worker.attempts.completions import CompletionQueue, Wake
+from tq.worker.attempts.open_steps import StepTrackingPool
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_error
 from tq.worker.durable.loop_timers import track_timeouts
 from tq.worker.executors.invoke import ainvoke
@@ -194,6 +195,7 @@ class AsyncioExecutor:
         """
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._log_unhandled_error)
+        loop.set_default_executor(StepTrackingPool(thread_name_prefix="asyncio"))
         # Tell the code that handles forks by handlers which loop runs in this thread.
         forks.register_asyncio_loop(loop)
         # A durable task must not be suspended inside an asyncio timeout, so the loop's timeouts must be recorded.

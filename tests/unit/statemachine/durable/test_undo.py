@@ -349,3 +349,27 @@ def test_undo_backs_off_while_queue_is_full() -> None:
     d.now_ms += 60_000
     d.advance(Timer.UNDO)
     assert run(d) == [10]
+
+
+@pytest.mark.parametrize("format_", [5, 6])
+def test_cancel_after_a_crash_delays_undo_from_format_6(format_: int) -> None:
+    d = Driver(format_=format_)
+    d.open_session(types=("echo", *Feature))
+    d.submit(1)
+    ((id, fence),) = d.claim()
+    d.execute(c.Remember([[id, fence, 0, b"row", encode(Spec(id_of(10), "echo", b"")), False]]))
+    d.execute(c.LeasesExpire([[id, fence]]))
+    d.execute(c.Cancel([id], 0))
+    assert there(d, 10) == ([10] if format_ == 5 else [])
+
+
+def test_hold_outlasts_a_cancellation_of_the_dead_task() -> None:
+    d, _fence = running(10, timeout_ms=5_000, retry=ONCE)
+    d.now_ms += 5_000
+    d.advance(Timer.TIMEOUT)
+    d.now_ms += 10 * d.settings.lease_ms
+    d.execute(c.UndosHold([id_of(1), id_of(99)]))
+    d.restart()
+    d.execute(c.Cancel([id_of(1)], 0))
+    assert queries.next_due_ms(d.txn, Timer.UNDO, d.settings) == d.now_ms + d.settings.lease_ms
+    assert there(d, 10) == []

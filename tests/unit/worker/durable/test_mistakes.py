@@ -76,7 +76,7 @@ async def times_out() -> Any:
     await stubborn()
 
 
-def test_step_that_its_compensation_may_overtake_is_logged() -> None:
+def test_step_that_outlives_its_attempt_is_logged() -> None:
     with memory_broker() as broker, app.use(broker.client):
         worker = broker.worker(app)
         times_out.submit()
