@@ -9,6 +9,8 @@ from typing import Any, Final
 
 import attrs
 
+from tq.app.serialization.numpy_scalars import from_numpy
+
 _NO_DEFAULT: Final = object()
 _PURE_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
 """The default factories that are called. Others may have side effects, or return a new value each time."""
@@ -33,7 +35,7 @@ def without_default_fields(value: Any, data: Any) -> Any:
     reduced = {}
     for key, item in data.items():
         attribute, default = fields.get(key, ("", _NO_DEFAULT))
-        field_value = getattr(value, attribute, None)
+        field_value = from_numpy(getattr(value, attribute, None))
         # `==` does not always return a bool. For example, NumPy arrays return an array.
         if type(field_value) is not type(default) or (field_value == default) is not True:
             reduced[key] = without_default_fields(field_value, item)

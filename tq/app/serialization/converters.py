@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from tq.app.serialization.error_text import JSON_TYPE_NAMES, format_location, json_type_name, short_repr, with_article
 from tq.app.serialization.json_values import SCALARS, ConversionError, find_problem
+from tq.app.serialization.numpy_scalars import from_numpy
 from tq.app.serialization.pydantic_models import iter_dumps, load_model
 from tq.app.serialization.roundtrip import find_difference
 
@@ -63,7 +64,8 @@ class UntypedConverter(Converter):
 class ScalarConverter(Converter):
     """The converter for ``str``, ``int``, ``float``, ``bool``, None, or a union of them.
 
-    As in Python's typing rules, an ``int`` is accepted for ``float``, and a ``bool`` for ``int``.
+    As in Python's typing rules, an ``int`` is accepted for ``float``, and a ``bool`` for ``int``. A NumPy scalar counts
+    as the Python value that equals it.
     """
 
     def __init__(self, declared: Iterable[type]) -> None:
@@ -84,6 +86,8 @@ class ScalarConverter(Converter):
     def to_json(self, value: Any) -> Any:
         if isinstance(value, self._accepted):
             return to_builtin_scalar(value)
+        if isinstance(builtin := from_numpy(value), self._accepted):
+            return to_builtin_scalar(builtin)
         raise ConversionError(f"must be {self._name}, not {with_article(value.__class__)} ({short_repr(value)})")
 
     def from_json(self, data: Any) -> Any:
@@ -188,7 +192,7 @@ class LiteralConverter(Converter):
         }
 
     def to_json(self, value: Any) -> Any:
-        return self._look_up(self._json_by_value, value)
+        return self._look_up(self._json_by_value, from_numpy(value))
 
     def from_json(self, data: Any) -> Any:
         return self._look_up(self._value_by_json, data)

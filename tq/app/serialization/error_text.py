@@ -26,7 +26,8 @@ def short_repr(value: object) -> str:
 
 def with_article(cls: type) -> str:
     """Return a class's name with an indefinite article, such as ``a set`` or ``an Order``."""
-    name = cls.__name__
+    # NumPy's `bool` would be mistaken for Python's.
+    name = f"NumPy {cls.__name__}" if cls.__module__ == "numpy" else cls.__name__
     return f"{'an' if name[:1].lower() in 'aeio' else 'a'} {name}"
 
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, Self
 
 from tq.app.serialization.error_text import format_location, short_repr
+from tq.app.serialization.numpy_scalars import from_numpy
 from tq.errors import RemoteError
 
 DEPTH_MAX: Final = 100
@@ -73,6 +74,9 @@ def find_problem(value: Any, depth: int = 0) -> Problem | None:
         return None
     if isinstance(value, float):
         return find_problem(float(value))
+    if (builtin := from_numpy(value)) is not value:
+        name = type(builtin).__name__
+        return Problem("", f"a NumPy {cls.__name__} needs a type hint. Declare it as `{name}`, or call its `.item()`")
     return Problem("", f"a value of type {cls.__name__} cannot be serialized as JSON. {_advice_for_value(value)}")
 
 
