@@ -270,6 +270,11 @@ def unpack(data: bytes) -> tuple[list[bytes], list[Any]]:
     return specs, groups
 
 
+def with_specs(data: bytes, specs: list[bytes]) -> bytes:
+    """Return an outbox row's data with its encoded tasks replaced by ``specs``."""
+    return dumps([specs, unpack(data)[1]]) if is_atomic_batch(data) else specs[0]
+
+
 def send(operations: SubmitOperations, rows: Sequence[tuple[bytes, int]], timeout: float) -> Operation[list[Submitted]]:
     """Submit outbox rows in one request, and return the outcomes of the tasks followed by those of the groups.
 

@@ -3,16 +3,62 @@ them."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
-from tq.client.operations.outbox import unpack
+from tq.client.models import Submitted
+from tq.client.operations.outbox import unpack, with_specs
 from tq.client.sync_client import Client
 from tq.errors import NotFound, PermissionDenied
-from tq.model.task_spec import Spec, parse
+from tq.model.enums import RANDOMIZED_HEADER, RUN_HEADER
+from tq.model.task_spec import Spec, encode, parse
 
 REVOKED_TYPE: Final = "tq.revoked"
 """The type of a placeholder that occupies the ID of a task that was revoked before it reached the brokers."""
 _PAYLOAD: Final = 1
+
+
+def with_existing_payloads(client: Client, data: bytes, items: Sequence[Submitted], timeout: float) -> bytes | None:
+    """Return a rejected row's data with the payloads of the tasks that it conflicts with, or None if nothing changes.
+
+    This applies to tasks whose codec gives different bytes for equal arguments. The relay has no codec with which to
+    compare them, so the ID or idempotency key alone decides. The brokers still compare the type and the options.
+    """
+    encoded_specs, _groups = unpack(data)
+    replaced = list(encoded_specs)
+    for index, (raw, item) in enumerate(zip(encoded_specs, items, strict=False)):
+        if not _is_randomized_conflict(raw, item):
+            continue
+        try:
+            task = client.get(item.id, parts=_PAYLOAD, linearizable=True, timeout=timeout)
+        except (NotFound, PermissionDenied):
+            continue
+        spec = parse(raw)
+        # A task that was submitted directly does not have the header.
+        headers = tuple(pair for pair in spec.headers if pair[0] != RANDOMIZED_HEADER or pair[0] in task.headers)
+        adopted = spec._replace(payload=task.payload or b"", content_type=task.content_type or "", headers=headers)
+        if adopted != spec:
+            replaced[index] = encode(adopted)
+    return None if replaced == encoded_specs else with_specs(data, replaced)
+
+
+def repeats_replaced_task(client: Client, data: bytes, items: Sequence[Submitted], timeout: float) -> bool:
+    """Return whether a row's only task has a randomized codec, and conflicts with a task whose payload is gone."""
+    encoded_specs, _groups = unpack(data)
+    if len(items) != 1 or not encoded_specs or not _is_randomized_conflict(encoded_specs[0], items[0]):
+        return False
+    try:
+        task = client.get(items[0].id, parts=0, linearizable=True, timeout=timeout)
+    except NotFound as error:
+        return bool(error.detail.get("purged"))
+    except PermissionDenied:
+        return True
+    return RUN_HEADER in task.headers and task.type == parse(encoded_specs[0]).type
+
+
+def _is_randomized_conflict(raw: bytes, item: Submitted) -> bool:
+    names_task = item.outcome == "conflict" and item.error is not None and "id" in item.error.detail
+    return names_task and RANDOMIZED_HEADER in dict(parse(raw).headers)
 
 
 def is_obsolete(client: Client, data: bytes, timeout: float) -> bool:

@@ -28,11 +28,13 @@ from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Final, Self
 
+import attrs
+
 from tq.client.models import Submitted
 from tq.client.operations.outbox import is_atomic_batch, memory_window_ms, send
 from tq.client.operations.submits import find_rejection_cause
 from tq.client.sync_client import Client, client_method
-from tq.contrib.outbox.conflicts import is_obsolete
+from tq.contrib.outbox.conflicts import is_obsolete, repeats_replaced_task, with_existing_payloads
 from tq.contrib.outbox.database import Database, is_missing_table, measure_backlog, use_database
 from tq.contrib.outbox.destinations import RECHECK_MS, Destinations, split_type
 from tq.contrib.outbox.postgresql import DROP_TRIGGER, has_notify_trigger
@@ -564,9 +566,14 @@ class Relay:
         error = items[find_rejection_cause(items)].error
         assert error is not None
         # A conflict is harmless if the row's tasks were revoked, or were already delivered by an earlier row.
-        if isinstance(error, Conflict) and is_obsolete(self._client, row.data, SEND_TIMEOUT_S):
-            self._delivered.append(row)
-            return
+        if isinstance(error, Conflict):
+            client, timeout = self._client, SEND_TIMEOUT_S
+            if is_obsolete(client, row.data, timeout) or repeats_replaced_task(client, row.data, items, timeout):
+                self._delivered.append(row)
+                return
+            if (data := with_existing_payloads(client, row.data, items, timeout)) is not None:
+                self._send_request([attrs.evolve(row, data=data)])
+                return
         # If the brokers rejected the row's only attempt, the row must not stay marked as possibly sent.
         if row.is_first_attempt:
             self._certainly_unsent.append(row)
