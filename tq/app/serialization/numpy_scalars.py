@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from typing import Any
 
@@ -9,7 +10,7 @@ from typing import Any
 def from_numpy(value: Any) -> Any:
     """Return the ``bool``, ``int`` or ``float`` that equals a NumPy scalar. Any other value is returned unchanged."""
     numpy = sys.modules.get("numpy")  # No NumPy value can exist before the module is imported.
-    if numpy is None or not isinstance(value, getattr(numpy, "generic", ())):
+    if not issubclass(type(value), getattr(numpy, "generic", ())):
         return value
     # The kind tells durations from integers, although they inherit from them.
     match value.dtype.kind:
@@ -17,7 +18,7 @@ def from_numpy(value: Any) -> Any:
             return bool(value)
         case "i" | "u":
             return int(value)
-        case "f" if float(value) == value or numpy.isnan(value):  # A long double may have more digits than a float.
+        case "f" if float(value) == value or math.isnan(value):  # A long double may have more digits than a float.
             return float(value)
         case _:
             return value
