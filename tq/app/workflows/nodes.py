@@ -13,6 +13,7 @@ import attrs
 
 from tq.app.identity import TaskCall
 from tq.client.specs import After, TaskSpec
+from tq.model.enums import PROMISE_KEY_HEADER
 
 if TYPE_CHECKING:
     from tq.app.task import BoundTask
@@ -62,6 +63,12 @@ class TaskNode:
         """The call without its options. A group marker is not part of the name of the parameter for a result."""
         result_parameter = (self.result_to or "").lstrip(GROUP_MARKERS) or None
         return TaskCall(self.task.definition, self.args, self.kwargs, result_parameter)
+
+    @property
+    def promise_key(self) -> str | None:
+        """The key of the promise that this node requests, or None if it has no key or is not a promise."""
+        options = self.task.chosen
+        return (options.get("headers") or {}).get(PROMISE_KEY_HEADER) if options.get("promise") else None
 
     @property
     def result_hint(self) -> Any:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 GROUP_OPEN_S: Final = 3_600
 """How long a partly submitted group waits for its next batch before the broker abandons it."""
 BATCH_BYTES_MAX: Final = 8 * limits.MIB
+PROMISES_SHOWN_MAX: Final = 5
 Memberships = dict[int, tuple[int, bool]]
 """Maps a node's index to its group's index, and to whether it is an intermediate step instead of a member."""
 DuplicateCheck = Callable[[Conflict, list[str]], Effects[bool]]
@@ -253,5 +254,24 @@ class _Batch:
             error.message = (
                 f"cannot submit the workflow because {self._all_nodes[index].name} was rejected: {error.message}"
             )
+            if isinstance(error, Conflict) and index in self.groups:
+                error.message += self._shared_promise_advice(index)
             error.args = (error.message,)
         return error
+
+    def _shared_promise_advice(self, group_index: int) -> str:
+        """Explain a group's conflict if some of its members are promises with keys, or else return an empty string."""
+        members = [
+            self._all_nodes[index] for index in self.specs if self._memberships.get(index, (None,))[0] == group_index
+        ]
+        promises = [
+            f"{node.name} (key {node.promise_key!r})"
+            for node in members
+            if isinstance(node, TaskNode) and node.promise_key is not None
+        ]
+        if not promises:
+            return ""
+        return (
+            f". A promise can belong to only one group, and this group contains {', '.join(promises[:PROMISES_SHOWN_MAX])}. "
+            "Wait for a shared promise outside the group, or use the same members in the same order."
+        )

@@ -141,11 +141,14 @@ class Workflow(AttributeHints, Generic[R_co]):
                 )
             if any(isinstance(node, GroupNode) and not node.members for node in step.nodes):
                 raise InvalidRequest(EMPTY_GROUP_MESSAGE)
+            for node in step.nodes:
+                if isinstance(node, TaskNode) and node.after is None:
+                    _reject_promise(node.task, f"follow {self.name} in a chain")
             # Append the other workflow's tasks and groups (nodes). Their references to each other move by `offset`, and
             # those without a dependency now wait for this workflow's last node to succeed.
             offset, after = len(self.nodes), (self.last, SUCCESS)
             return type(step)((*self.nodes, *[node.shift(offset, after) for node in step.nodes]))
-        task = _require_task(step, "then()")
+        task = _require_task(step, "then()", f"follow {self.name} in a chain")
         parameter = task.definition.parameters.find_result_parameter(args, kwargs, result_to)
         previous = self.nodes[self.last]
         mismatch = find_mismatch(previous.result_hint, task.definition.hints.get(parameter, Any))
@@ -178,7 +181,7 @@ class Workflow(AttributeHints, Generic[R_co]):
         Raises:
             InvalidRequest: ``step`` is not a task, or the arguments do not match its signature.
         """
-        task = _require_task(step, "on_failure()")
+        task = _require_task(step, "on_failure()", f"be the error handler of {self.name}")
         # Serialize the arguments now only to raise an error if they are invalid.
         task.definition.encode_call(args, kwargs)
         # The handler depends on the failure of the last task. The empty name means that no parameter gets the error.
@@ -466,6 +469,7 @@ def group(calls: Iterable[Workflow[Any]], *, name: str = "group", failed: Failur
 
     Args:
         calls: Up to one million calls prepared with ``task.task(...)``. A chain or another group counts as one member.
+            A member can also be a promise, prepared with ``promise.task(...)``.
         name: A human-readable name for the group.
         failed: How to treat members that do not complete. With ``"stop"`` (the default), the task after the group does
             not run, and ``results()`` raises the first member's error. ``"skip"`` omits those members from the results.
@@ -515,10 +519,24 @@ def build_group(prefix: Nodes, calls: Iterable[Workflow[T]], name: str, failed: 
             shifted_node = node.shift(offset, None, prefix_length)
             nodes.append(attrs.evolve(shifted_node, role=Role.MEMBER))
         types.append(call.nodes[last].result_hint)
+    _check_distinct_promises(nodes, name)
     if prefix and not members:
         raise InvalidRequest(EMPTY_GROUP_MESSAGE)
     result_hint = group_result_type(types, failed)
     return Group((*nodes, GroupNode(name, tuple(members), tuple(intermediate_tasks), result_hint, failed)))
+
+
+def _check_distinct_promises(nodes: list[TaskNode | GroupNode], group_name: str) -> None:
+    """Raise ``InvalidRequest`` if a group contains a promise with the same key twice."""
+    ids = set()
+    for node in nodes:
+        if isinstance(node, TaskNode) and (key := node.promise_key) is not None:
+            if node.task.chosen["id"] in ids:
+                raise InvalidRequest(
+                    f"the group {group_name!r} contains the promise {node.name} with the key {key!r} twice, but a "
+                    "promise can be a member only once. Remove one of the two."
+                )
+            ids.add(node.task.chosen["id"])
 
 
 def final_result_hint(hint: Any) -> Any:
@@ -535,10 +553,24 @@ def final_result_hint(hint: Any) -> Any:
     return hint
 
 
-def _require_task(step: Any, method: str) -> BoundTask[..., Any]:
-    """Return ``step`` if it is a task, and otherwise raise ``InvalidRequest``."""
+def _reject_promise(task: BoundTask[..., Any], use: str) -> None:
+    """Raise ``InvalidRequest`` if ``task`` represents a promise. ``use`` describes the position that it cannot have."""
+    if task.chosen.get("promise"):
+        raise InvalidRequest(
+            f"the promise {task.name} cannot {use}, because a promise is open as soon as it is submitted and cannot "
+            "wait for a task. Put the promise first or in a group, or await the two in turn in a durable task."
+        )
+
+
+def _require_task(step: Any, method: str, use: str) -> BoundTask[..., Any]:
+    """Return ``step`` if it is a task, and otherwise raise ``InvalidRequest``. ``use`` describes its position."""
+    from tq.app.promise import Promise
     from tq.app.task import BoundTask
 
+    if isinstance(step, Promise):
+        _reject_promise(step.question(None), use)
+    if isinstance(step, Workflow) and isinstance(node := step.nodes[0], TaskNode):
+        _reject_promise(node.task, use)
     if not isinstance(step, BoundTask):
         raise InvalidRequest.of(
             "step",

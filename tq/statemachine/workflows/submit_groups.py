@@ -22,7 +22,7 @@ from tq.model.enums import EventKind, State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_ERROR
 from tq.model.task_spec import Spec, check_name
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import WORKFLOW_RULES_FORMAT
+from tq.statemachine.commands import RETENTION_FORMAT, WORKFLOW_RULES_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.id_resolution import IdResolver
@@ -339,11 +339,25 @@ class GroupSubmission:
             or new
             or existing.name != request.name
             or existing.member_rows != len(set(resolved.values()))
+            or self._reorders_promises(request, resolved, existing)
         ):
             raise Conflict(
                 f"cannot submit group {request.id.hex()}: some of its members already belong to another group"
             )
         return SubmitOutcome.DUPLICATE, existing.state, existing.id
+
+    def _reorders_promises(self, request: GroupRequest, resolved: dict[bytes, bytes], existing: Group) -> bool:
+        """Return whether a request with promises lists the members of ``existing`` in another order.
+
+        The existing group's results would then give one promise's value in place of another's.
+        """
+        has_promises = any(id in self._specs and self._specs[id].promise for id in request.all_ids)
+        if not has_promises or self._ctx.state_format < RETENTION_FORMAT:
+            return False
+        prefix = keys.members(existing.id)
+        rows = self._ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), len(request.all_ids) + 1)
+        members = [row[: limits.ID_BYTES] for _key, row in rows if not row[limits.ID_BYTES] & group.STEP]
+        return members != [resolved[id] for id in request.members]
 
     def _check_addition(self, existing: Group, new: Iterable[bytes]) -> None:
         """Raise an error unless the ``new`` members may be added to an existing group without a risk of deadlock.
