@@ -37,6 +37,7 @@ nav:
       - docs/deployment.md
       - docs/sizing.md
       - docs/security.md
+      - docs/encryption.md
       - docs/monitoring.md
       - docs/backup.md
       - docs/troubleshooting.md

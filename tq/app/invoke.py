@@ -19,6 +19,7 @@ from tq.app.durable.undo import find_compensated_step, is_undo
 from tq.app.effects import arun_effects
 from tq.app.serialization.codecs import invalid_result_message
 from tq.app.serialization.compatibility import find_mismatch
+from tq.app.serialization.custom_codecs import ResultDecoder, codecs_of, guarded
 from tq.app.serialization.typed_json import materialize
 from tq.app.workflows.handles import GroupHandle, WorkflowHandle
 from tq.app.workflows.nodes import DELEGATED_MARKER, KEEP_FAILED_MARKER, SKIP_FAILED_MARKER, GroupNode, Role
@@ -253,7 +254,8 @@ class _TaskInvoker:
 
     @cached_property
     def _result_converter(self) -> ResultConverter:
-        return ResultConverter(self._definition.codec)
+        app_codecs = () if self._app is None else codecs_of(self._app)
+        return ResultConverter(ResultDecoder(self._definition.codec, app_codecs))
 
     @cached_property
     def _parent_results(self) -> ParentResults:
@@ -274,7 +276,7 @@ class _TaskInvoker:
             else self._definition.hints_except(result_parameters(context.inputs))
         )
         try:
-            bound: dict[str, Any] = self._definition.codec.decode(payload, context.content_type, hints)
+            bound: dict[str, Any] = guarded(self._definition.codec).decode(payload, context.content_type, hints)
             return self._definition.parameters.unbind(bound | parent_results if parent_results else bound)
         except InvalidRequest as error:
             # An error that names a field means that the payload is readable, but has other argument names or types than
@@ -288,7 +290,7 @@ class _TaskInvoker:
         if value is None and self._definition.result_hint in _NONE_HINTS:
             return None
         try:
-            return Result(*self._definition.codec.encode(value, self._definition.result_hint))
+            return Result(*guarded(self._definition.codec).encode(value, self._definition.result_hint))
         except InvalidRequest as error:
             raise BadResult(invalid_result_message(f"{self._definition.name}()", error)) from error
         except OSError:  # The codec may depend on a service, such as a key store, so a retry may help.
@@ -342,7 +344,7 @@ def _workflow_result(inputs: Inputs, converter: ResultConverter, hint: Any) -> A
     """Return the result of a workflow that a task's function returned, now that the workflow has finished.
 
     ``inputs`` holds the results of the workflow's last tasks, and must be fully fetched. If the workflow ends in a
-    single task, that task's result is returned still serialized. If it ends in a group, the members' results are
+    single task, that task's result is returned still serialized, unless it has another codec. Other results are
     converted to the type ``hint``.
 
     Raises ``WorkflowFailed`` if a required result is missing.
@@ -362,6 +364,8 @@ def _workflow_result(inputs: Inputs, converter: ResultConverter, hint: Any) -> A
     if marker == DELEGATED_MARKER:  # The workflow ends in a single task.
         (parent,) = inputs.parents()
         assert parent.result is not None, "a missing result raises WorkflowFailed above"
+        if parent.content_type and not converter.decoder.is_own(parent.content_type):
+            return converter.convert(parent, hint)
         # A result without a content type stands for None.
         return Result(parent.content_type, parent.result) if parent.content_type else None
     # A `GROUP` row only marks the start of a nested group, so it is always kept.

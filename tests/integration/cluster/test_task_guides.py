@@ -9,6 +9,6 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", ["tutorial", "tasks", "task-reference", "scheduling", "workflows"])
+@pytest.mark.parametrize("page", ["tutorial", "tasks", "task-reference", "scheduling", "workflows", "encryption"])
 def test_examples_work(sandbox: Sandbox, page: str) -> None:
     follow(sandbox, ROOT / "docs" / f"{page}.md")

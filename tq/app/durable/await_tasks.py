@@ -30,6 +30,7 @@ from tq.app.durable.submits import (
 from tq.app.durable.wait_timeout import has_failed_since, resume_deadline
 from tq.app.durable.watcher import watch
 from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
+from tq.app.serialization.custom_codecs import codecs_of, encrypts
 from tq.app.serialization.list_types import GroupResults, distinct
 from tq.app.workflows.handles import GroupHandle
 from tq.client.ids import to_bytes
@@ -311,9 +312,10 @@ def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: 
 
     The result itself cannot always be stored. The handle may have no declared result type (``is_typed`` is False), or
     serialization may raise ``StepFailed``, as it does for group results that contain errors. Only the end of the wait
-    is then recorded, and each replay fetches the result from the broker again.
+    is then recorded, and each replay fetches the result from the broker again. The same applies to an encrypted result
+    that the history would store unencrypted.
     """
-    if is_typed:
+    if is_typed and not _would_reveal_result(operation, handle):
         try:
             return operation.record_result(value)
         except StepFailed:
@@ -323,6 +325,12 @@ def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: 
         # This record names the awaited task but has no result. It only marks the wait as ended.
         operation.append(step_record.encode_tasks(operation.key, operation.name, [to_bytes("id", handle.id)]))
     return value
+
+
+def _would_reveal_result(operation: DurableOperation, handle: TaskHandle[Any]) -> bool:
+    """Return whether the awaited result may be encrypted, although the waiting task's own codec does not encrypt."""
+    codecs = codecs_of(handle.app) if handle.definition is None else [handle.definition.codec]
+    return not encrypts(operation.step_log.context.codec) and any(map(encrypts, codecs))
 
 
 def _is_definitive(error: TqError) -> bool:

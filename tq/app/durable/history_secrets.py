@@ -13,11 +13,13 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Final
 
+from tq.app.durable.step_keys import digest
 from tq.app.serialization.codecs import Codec
-from tq.app.serialization.custom_codecs import guarded
+from tq.app.serialization.custom_codecs import fail_attempt, guarded
 from tq.model import step_record
 from tq.system import RealRandom
 from tq.worker.durable.step_log import StepLog
+from tq.worker.durable.unreadable import pause_at_stored_outcome
 
 SECRET_BYTES: Final = 32
 STEPS: Final = ""
@@ -25,21 +27,35 @@ STEPS: Final = ""
 
 
 def get_secret(step_log: StepLog, name: str, codec: Codec) -> bytes:
-    """Return the history's secret with this name, and create it if necessary. The codec's errors propagate."""
-    history = step_log.history
+    """Return the history's secret with this name, and create it if necessary.
+
+    Raises the codec's error if it does not support a new secret, and ``Stopped`` if it cannot decode a stored one.
+    """
+    history, codec = step_log.history, guarded(codec)
     if name in history.secrets:
         return history.secrets[name]
     if name in history.encoded_secrets:
-        content_type, data = history.encoded_secrets[name]
-        return history.secrets.setdefault(name, bytes.fromhex(guarded(codec).decode(data, content_type, str)))
-    secret = RealRandom().bytes(SECRET_BYTES)
-    encoded = guarded(codec).encode(secret.hex(), str)
+        try:
+            return history.secrets.setdefault(name, _decode(codec, *history.encoded_secrets[name]))
+        except Exception as error:  # noqa: BLE001  # Without the secret, no call could find its record.
+            if step_log.requires_full_replay:
+                pause_at_stored_outcome(step_log, digest(b"secret\0", name.encode()), name or "steps", error)
+            fail_attempt(step_log, error)
+    encoded = codec.encode(RealRandom().bytes(SECRET_BYTES).hex(), str)
+    try:
+        secret = _decode(codec, *encoded)  # A secret that no replay can decode must not be stored.
+    except OSError as error:
+        fail_attempt(step_log, error)
     with step_log.writer.lock:  # Another thread of the task may be creating the same secret.
         if name not in history.secrets:
             step_log.check_open()
             step_log.append(step_record.encode_passed([]), continues=False, secret=[name, *encoded])
             history.secrets[name] = secret
         return history.secrets[name]
+
+
+def _decode(codec: Codec, content_type: str, data: bytes) -> bytes:
+    return bytes.fromhex(codec.decode(data, content_type, str))
 
 
 def seal(secret: bytes, key: bytes) -> bytes:

@@ -17,7 +17,7 @@ from typing import Any, Final, NoReturn
 from tq._compat import current_path, stored_path
 from tq.app.durable.validation_errors import dump_validation_error, is_validation_error, load_validation_error
 from tq.app.serialization.codecs import Codec
-from tq.app.serialization.custom_codecs import guarded
+from tq.app.serialization.custom_codecs import ResultDecoder, guarded
 from tq.errors import InvalidRequest, RemoteError
 from tq.limits import STEP_LOG_ROW_BYTES_MAX
 from tq.model.step_record import StepRecord
@@ -52,7 +52,7 @@ def encode(codec: Codec, value: Any, hint: Any = Any) -> tuple[str, bytes]:
         return f"{content_type}{_TYPE_MARKER}{class_path}", data
 
 
-def decode(codec: Codec, content_type: str, data: bytes, hint: Any = Any) -> Any:
+def decode(codec: Codec | ResultDecoder, content_type: str, data: bytes, hint: Any = Any) -> Any:
     """Deserialize a value that ``encode`` serialized. Raises ``InvalidRequest`` if its class cannot be found."""
     content_type, _marker, class_path = content_type.partition(_TYPE_MARKER)
     if class_path and hint is Any:
@@ -62,7 +62,7 @@ def decode(codec: Codec, content_type: str, data: bytes, hint: Any = Any) -> Any
                 f"cannot deserialize a stored step result: its class {class_path} no longer exists, or its module has not "
                 "been imported"
             )
-    return guarded(codec).decode(data, content_type, hint)
+    return (codec if isinstance(codec, ResultDecoder) else guarded(codec)).decode(data, content_type, hint)
 
 
 def find_class(class_path: str) -> Any:

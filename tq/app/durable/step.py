@@ -20,6 +20,7 @@ from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey
 from tq.app.durable.step_retry import TryPolicy, run_tries
 from tq.app.durable.undo import find_compensated_step, is_undo
 from tq.app.effects import arun_effects, run_effects
+from tq.app.serialization.custom_codecs import ResultDecoder, codecs_of
 from tq.app.task import BoundTask
 from tq.client.task_records import Retry
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
@@ -186,9 +187,9 @@ class _BaseStep(Generic[P, R]):
             return None
         step_info = context.compensated_steps[0]
         return_type = self.identity.definition.result_hint
-        value: R = decode(
-            context.codec or JSON_CODEC, step_info.result_content_type or "", step_info.result or b"", return_type
-        )
+        # The step's task may have another codec than its compensation.
+        decoder = ResultDecoder(context.codec or JSON_CODEC, codecs_of(self.undo.app))
+        value: R = decode(decoder, step_info.result_content_type or "", step_info.result or b"", return_type)
         return value
 
 

@@ -32,6 +32,9 @@ class Codec(Protocol):
 
     For a call's arguments, the value is a dict of the supplied arguments by parameter name, and ``hint`` is a dict of
     the parameters' types. For a result, ``hint`` is the declared return type. A codec may ignore ``hint``.
+
+    A codec that encrypts should have the attribute ``encrypts = True``. tq then also protects the hashes of step
+    arguments, and leaves values out of its own type errors. Raise ``OSError`` for a temporary failure.
     """
 
     def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:

@@ -1,4 +1,4 @@
-"""Properties of user-defined codecs, and the handling of their failures in a durable task.
+"""Properties of user-defined codecs, and the way in which workers call them.
 
 A codec may depend on a service, such as a key store. If a durable task's function saw that service's error, it could
 take a path that no replay repeats, or end in the middle of a replay and be paused although its code has not changed.
@@ -6,17 +6,23 @@ take a path that no replay repeats, or end in the middle of a replay and be paus
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final, TypeVar
+import re
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
-from tq.app.serialization.codecs import Codec, JsonCodec
+from tq.app.serialization.codecs import BYTES, JSON, RESULT, Codec, JsonCodec
 from tq.errors import InvalidRequest
 from tq.verdicts import Stopped
 from tq.worker.context import CURRENT
 from tq.worker.durable.step_log import StepLog
 
+if TYPE_CHECKING:
+    from tq.app.app import App
+
 T = TypeVar("T")
 TRIES_MAX: Final = 3
+_FIELD_START: Final = re.compile(rf"argument '\w+'|{RESULT}")
+_REDACTED_REASON: Final = "the value does not fit its declared type (details are omitted because the codec encrypts)"
 
 
 def is_default(codec: Codec) -> bool:
@@ -34,41 +40,105 @@ def is_randomized(codec: Codec, value: Any, hint: Any, data: bytes) -> bool:
     return not is_default(codec) and guarded(codec).encode(value, hint)[1] != data
 
 
+def codecs_of(app: App) -> list[Codec]:
+    """Return the app's codec and those of its tasks."""
+    return [app.codec, *(task.definition.codec for task in app.tasks.values())]
+
+
 def guarded(codec: Codec) -> Codec:
-    """Return a form of the codec that hides temporary failures from the running task, if that has a step history."""
+    """Return the codec in the form in which a running task calls it. Outside a worker, it is unchanged."""
     if codec.__class__ is JsonCodec:
         return codec
     context = CURRENT.get(None)
-    if context is None or context.channel is None or context.step_log is None or context.step_log.is_closed:
-        return codec
-    return _GuardedCodec(codec, context.step_log)
+    return codec if context is None or context.channel is None else _GuardedCodec(codec, context.step_log)
+
+
+def fail_attempt(step_log: StepLog, error: Exception) -> NoReturn:
+    """Stop the task function in a way that it cannot handle, and fail the attempt with ``error``."""
+    with step_log.writer.lock:
+        step_log.writer.fail_attempt(error)
+        step_log.sequencer.stop()
+    raise Stopped from error
 
 
 class _GuardedCodec:
-    """A codec that repeats a failed call, and fails the attempt if an ``OSError`` persists."""
+    """A codec that repeats a failed call, and keeps encrypted values out of its errors, which the brokers store."""
 
-    def __init__(self, codec: Codec, step_log: StepLog) -> None:
+    def __init__(self, codec: Codec, step_log: StepLog | None) -> None:
         self._codec = codec
         self._step_log = step_log
 
     def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
-        return self._call(self._codec.encode, value, hint)
+        try:
+            return self._call(self._codec.encode, value, hint)
+        except OSError as error:
+            if self._step_log is None or self._step_log.is_closed:
+                raise
+            fail_attempt(self._step_log, error)
 
     def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
         return self._call(self._codec.decode, data, content_type, hint)
 
     def _call(self, method: Callable[..., T], *args: Any) -> T:
-        for _try in range(TRIES_MAX - 1):
+        tries_left = TRIES_MAX
+        while True:
             try:
                 return method(*args)
-            except InvalidRequest:
+            except InvalidRequest as error:
+                # The rest of the field's location can contain dict keys, and the reason can quote the value.
+                field = _FIELD_START.match(str(error.detail.get("field")))
+                if field is None or not encrypts(self._codec):
+                    raise
+                detail = {"field": field[0], "why": _REDACTED_REASON}
+                raise InvalidRequest(f"{field[0]}: {_REDACTED_REASON}", detail=detail) from None
+            except Exception:
+                tries_left -= 1
+                if not tries_left:
+                    raise
+
+
+class ResultDecoder:
+    """Decodes the results of other tasks, which may have another codec than the task that receives them.
+
+    The brokers pass on a result without its task's type, so the codec is chosen by the content type.
+    """
+
+    def __init__(self, own_codec: Codec, app_codecs: Iterable[Codec]) -> None:
+        self._codecs = list({id(codec): codec for codec in (own_codec, *app_codecs)}.values())
+        self._content_types: dict[int, set[str]] = {}  # By the codec's `id`.
+
+    def is_own(self, content_type: str) -> bool:
+        """Return whether the receiver's own codec is the one that decodes this content type."""
+        return len(self._codecs) == 1 or self._writers_of(content_type)[:1] == self._codecs[:1]
+
+    def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
+        """Decode with the first suitable codec that succeeds, or raise the first one's error."""
+        codecs = self._codecs
+        if len(codecs) > 1:
+            # The default codec returns any data as it is if `hint` is bytes, so it is the last resort.
+            codecs = self._writers_of(content_type) or sorted(codecs, key=is_default)
+        errors = []
+        for codec in codecs:
+            try:
+                return guarded(codec).decode(data, content_type, hint)
+            except OSError:
                 raise
-            except Exception:  # noqa: BLE001, S112  # The last try reports a failure that persists.
-                continue
-        try:
-            return method(*args)
-        except OSError as error:
-            with self._step_log.writer.lock:
-                self._step_log.writer.fail_attempt(error)
-                self._step_log.sequencer.stop()
-            raise Stopped from error
+            except Exception as error:  # noqa: BLE001  # A custom codec can raise anything for another codec's data.
+                errors.append(error)
+        raise errors[0]
+
+    def _writers_of(self, content_type: str) -> list[Codec]:
+        return [codec for codec in self._codecs if content_type in self._content_types_of(codec)]
+
+    def _content_types_of(self, codec: Codec) -> set[str]:
+        if is_default(codec):
+            return {JSON, BYTES}
+        if id(codec) not in self._content_types:
+            try:
+                content_types = {guarded(codec).encode(sample, type(sample))[0] for sample in ("", b"")}
+            except OSError:
+                raise
+            except Exception:  # noqa: BLE001  # The codec supports only its own task's types.
+                content_types = set()
+            self._content_types[id(codec)] = content_types
+        return self._content_types[id(codec)]

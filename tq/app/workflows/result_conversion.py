@@ -1,8 +1,8 @@
 """Converts other tasks' results to the types that a function declares.
 
-This applies to arguments, and to the function's own result if it returned a workflow. The receiving task's codec
-deserializes each result. A group's results become a list or another declared collection (see
-``serialization/list_types``). A failed task is represented by its error if the declared type allows that.
+This applies to arguments, and to the function's own result if it returned a workflow. A group's results become a list
+or another declared collection (see ``serialization/list_types``). A failed task is represented by its error if the
+declared type allows that.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from tq.app.serialization.codecs import Codec
+from tq.app.serialization.custom_codecs import ResultDecoder
 from tq.app.serialization.list_types import ListShape, find_list_shapes, is_untyped
 from tq.app.serialization.typed_json import unwrap_hint
 from tq.app.serialization.unions import is_union, union_members
@@ -34,13 +34,13 @@ def iter_member_results(inputs: Inputs, pages: Iterable[Rows]) -> Iterator[Membe
 
 
 class ResultConverter:
-    """Deserializes other tasks' results with one codec, and converts them to the types that the receiver declares.
+    """Deserializes other tasks' results, and converts them to the types that the receiver declares.
 
     Its methods raise ``InvalidRequest`` with a message that continues the name of the receiving argument.
     """
 
-    def __init__(self, codec: Codec) -> None:
-        self._codec = codec
+    def __init__(self, decoder: ResultDecoder) -> None:
+        self.decoder = decoder
         # The cache of `list_shapes`, by the `id` of the type hint. Each value also holds the hint itself, so that
         # Python cannot reuse that `id` for another hint. The codecs' own caches rely on that too.
         self._list_shapes: dict[int, tuple[Any, list[ListShape]]] = {}
@@ -107,7 +107,7 @@ class ResultConverter:
         if not parent.result and not parent.content_type:
             return None
         try:
-            return self._codec.decode(parent.result, parent.content_type, hint)
+            return self.decoder.decode(parent.result, parent.content_type, hint)
         except InvalidRequest as error:
             raise InvalidRequest(f"{prefix}, which cannot be deserialized: {error.message}") from error
 
