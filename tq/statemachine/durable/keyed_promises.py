@@ -49,7 +49,7 @@ def add(ctx: ApplyContext, task: Task) -> None:
     _put_position(txn, task)
     # Tasks that requested a purged promise with this key also retain the new one.
     dependents = keys.dependent(task.id)
-    if txn.first(Table.KEYS, dependents, keys.prefix_end(dependents)) is not None:
+    if txn.scan(Table.KEYS, dependents, keys.prefix_end(dependents), 1):
         task.flags |= t.HAS_CHILDREN
     if (start := first_unlisted_id(txn)) != IDS_END:
         rows = txn.scan(Table.TASKS, start, IDS_END, _BACKFILL_ROWS)

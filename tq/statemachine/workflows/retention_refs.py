@@ -32,6 +32,7 @@ from tq import limits
 from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import parse
 from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.commands import RETENTION_FORMAT
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import load, retention_ms
@@ -40,7 +41,6 @@ from tq.statemachine.workflows.dependency_edges import read_skip_cause
 from tq.statemachine.workflows.group import Group
 from tq.store import keys
 from tq.store.tables import Table
-from tq.store.txn import ReadTxn
 
 VISITS_MAX: Final = 1_000
 VISIT_COST_BYTES: Final = 4_000
@@ -142,19 +142,20 @@ def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
     if item.member is not None:
         referrers.append(item.member.group)
     if isinstance(item, Group):
-        referrers += _group_owner(txn, item.id)
+        referrers += _group_owner(ctx, item.id)
     if item.state is State.SKIPPED and item.reason == Reason.UNMET:
         cause = read_skip_cause(txn, item.id)
         referrers += [] if cause is None else [cause.parent]
     return referrers
 
 
-def _group_owner(txn: ReadTxn, id: bytes) -> list[bytes]:
+def _group_owner(ctx: ApplyContext, id: bytes) -> list[bytes]:
     """Return the ID of the task that needs a group's results, as a list that is empty if there is no such task.
 
     A running task that submits other tasks puts its own ID in their ``kept_for`` option, so that they are not purged
     before it is. For a group, the option is read from the first member.
     """
+    txn = ctx.txn
     for _ in range(limits.GROUP_DEPTH_MAX):
         first = next(iter(group.read_members(txn, id, b"", 1)), None)
         if first is None:
@@ -162,7 +163,11 @@ def _group_owner(txn: ReadTxn, id: bytes) -> list[bytes]:
         raw = txn.get(Table.SPECS, first.id)
         if raw is not None:
             kept_for = parse(raw).kept_for
-            return [] if kept_for is None else [kept_for]
+            if kept_for is None:
+                return []
+            # A task that has continued as new releases the member by deleting this row.
+            is_released = txn.get(Table.KEYS, keys.dependent(first.id, kept_for)) is None
+            return [] if is_released and ctx.state_format >= RETENTION_FORMAT else [kept_for]
         # The first member is a nested group, so continue with that group's first member.
         id = first.id
     return []

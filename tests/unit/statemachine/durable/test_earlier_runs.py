@@ -55,7 +55,7 @@ class Loop(Driver):
 
     def wait(self, days: int = 2) -> None:
         self.now_ms += days * limits.DAY_MS
-        for kind in (Timer.REFERENCES, Timer.EXPIRES, Timer.RETENTION, Timer.KEPT):
+        for kind in (Timer.REFERENCES, Timer.EXPIRES, Timer.RETENTION, Timer.KEPT, Timer.GROUP_KEPT):
             while self.advance(kind):
                 self.now_ms += 1
 
@@ -83,6 +83,16 @@ def test_item_is_kept_for_one_more_run_or_while_it_is_passed_on(count: int) -> N
     loop.next_run()
     loop.wait()
     assert loop.stored(passed) == [None]
+
+
+def test_group_of_owned_promises_is_released_with_its_members() -> None:
+    loop, member = Loop(), Spec(id_of(2), "ask", b"", promise=True, kept_for=TASK)
+    loop.execute(c.SubmitGroups([encode(member)], [[id_of(3), "all", None, [member.id], []]], None))
+    loop.answer(member.id)
+    for expected in ("completed", None):
+        loop.next_run()
+        loop.wait()
+        assert loop.stored(member.id) == [expected]
 
 
 def test_owned_promise_stays_open_while_it_is_passed_on() -> None:
