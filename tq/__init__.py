@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from tq.app.as_completed import as_completed
     from tq.app.crons import CronOptions
     from tq.app.durable.first import First, first
-    from tq.app.durable.patches import patched
+    from tq.app.durable.history_size import HistorySize, history_size
+    from tq.app.durable.patches import deprecate_patch, patched
     from tq.app.durable.sleep import sleep
     from tq.app.durable.step import step
     from tq.app.handle import TaskHandle
@@ -152,6 +153,7 @@ __all__ = [
     "Handlers",
     "Heard",
     "History",
+    "HistorySize",
     "InvalidRequest",
     "InvalidState",
     "Job",
@@ -222,8 +224,10 @@ __all__ = [
     "WorkflowHandle",
     "as_completed",
     "current",
+    "deprecate_patch",
     "first",
     "group",
+    "history_size",
     "patched",
     "resource",
     "sleep",
@@ -235,7 +239,8 @@ _NAMES_BY_MODULE = {
     "tq.app.as_completed": ("as_completed",),
     "tq.app.crons": ("CronOptions",),
     "tq.app.durable.first": ("First", "first"),
-    "tq.app.durable.patches": ("patched",),
+    "tq.app.durable.history_size": ("HistorySize", "history_size"),
+    "tq.app.durable.patches": ("deprecate_patch", "patched"),
     "tq.app.durable.sleep": ("sleep",),
     "tq.app.durable.step": ("step",),
     "tq.app.handle": ("TaskHandle",),

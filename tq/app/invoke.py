@@ -14,7 +14,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from tq.app.definition import BadArguments, BadResult, Definition
-from tq.app.durable.continue_as_new import ContinueAsNew, find_continuation
+from tq.app.durable.continue_as_new import find_other_error
 from tq.app.durable.undo import find_compensated_step, is_undo
 from tq.app.effects import arun_effects
 from tq.app.serialization.codecs import invalid_result_message
@@ -38,8 +38,9 @@ from tq.worker.attempts.inputs import (
     afetch_all_inputs,
     fetch_all_inputs,
 )
-from tq.worker.attempts.outcomes import Delegation, Result
+from tq.worker.attempts.outcomes import Continuation, Delegation, Result
 from tq.worker.context import Context
+from tq.worker.durable.continuation import current_branch_id, end_function, finish_branches
 from tq.worker.durable.retry_check import acheck_failed_attempts, check_failed_attempts
 
 if TYPE_CHECKING:
@@ -118,8 +119,11 @@ class _TaskInvoker:
         args, kwargs = self._decode_arguments(payload, context, parent_results)
         # The function's steps and its ``current().stream`` calls take the codec and the publisher from the context.
         context.codec, context.stream_publisher = self._definition.codec, self._publisher
+        context.function_branch = current_branch_id()
         try:
             value = self._definition.function(*args, **kwargs, **resources)
+            if context.continue_request is not None:
+                return _continue(context)
             if inspect.iscoroutine(value):
                 value.close()
                 raise BadResult(
@@ -134,8 +138,12 @@ class _TaskInvoker:
             return self._encode_result(
                 materialize(value, self._definition.result_iterable_type)
             )  # A returned generator is consumed here.
-        except (ContinueAsNew, BaseExceptionGroup) as error:
-            return find_continuation(error)
+        except BaseException as error:
+            if (other := find_other_error(error, context)) is error:
+                raise
+            if other is not None:
+                raise other from None
+            return _continue(context)
         finally:
             if self._publisher is not None:
                 self._publisher.end(context)
@@ -184,10 +192,11 @@ class _TaskInvoker:
         # While the function runs, a blocking client wait raises an error, because it would stall the worker's event
         # loop.
         enter_async_handler()
+        context.function_branch = current_branch_id()
         try:
             value = await self._definition.function(*args, **kwargs, **resources)
-        except (ContinueAsNew, BaseExceptionGroup) as error:
-            return find_continuation(error)
+            if context.continue_request is not None:
+                return await _acontinue(context)
         except (RuntimeError, TypeError) as error:
             # These errors typically come from asyncio code that runs on trio, so explain the fix.
             if _ASYNCIO_ERROR_PATTERN.search(str(error)):
@@ -196,6 +205,12 @@ class _TaskInvoker:
                     '`@app.task(runtime="asyncio")`.'
                 )
             raise
+        except BaseException as error:
+            if (other := find_other_error(error, context)) is error:
+                raise
+            if other is not None:
+                raise other from None
+            return await _acontinue(context)
         finally:
             exit_async_handler()
             if self._publisher is not None:
@@ -299,6 +314,20 @@ class _TaskInvoker:
             raise BadResult(
                 f"cannot serialize the result of {self._definition.name}(): its codec raised {type(error).__name__}: {error}"
             ) from error
+
+
+def _continue(context: Context) -> Continuation:
+    """Return the next run's arguments, after a function that called ``continue_as_new`` has ended."""
+    request = context.continue_request
+    assert request is not None
+    end_function(context, request)
+    return request.continuation
+
+
+async def _acontinue(context: Context) -> Continuation:
+    continuation = _continue(context)
+    await finish_branches(context)
+    return continuation
 
 
 def _is_delegation_finished(inputs: Inputs | None) -> TypeGuard[Inputs]:

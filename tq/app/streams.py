@@ -15,10 +15,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import attrs
 
 from tq import limits
+from tq.app.durable.step_keys import digest
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.client.fork_safety import register_for_fork
 from tq.client.operations.streams import END, Part, StreamPage, check_offset, decode_entries, encode_part
 from tq.errors import PayloadTooLarge, TqError
+from tq.model.enums import RUN_HEADER
 from tq.model.stream_source import SOURCE_KEY_SUFFIX, Source
 from tq.worker.context import Context
 from tq.worker.durable.branches import CURRENT_STEP
@@ -77,7 +79,7 @@ class PartPublisher:
             return
         # Readers must notice when a task or step starts over. Label the part with the attempt's fencing token, the
         # number of failed tries of the running step, and that step's ID, which `step()` returns.
-        source = Source(context.fence, CURRENT_TRY.get(), None if step is None else step())
+        source = Source(context.fence, CURRENT_TRY.get(), _function_id(context) if step is None else step())
         if (simulated := _simulated_client(self._app)) is not None:
             # The client of `tq.testing` stores the part directly.
             simulated.hand_out(context.id_bytes, data, source)
@@ -143,6 +145,14 @@ class PartPublisher:
             return messages
 
 
+def _function_id(context: Context) -> bytes | None:
+    """Return the step ID for the parts that the task function sends itself, which is None in the task's first run.
+
+    After continue-as-new, each run has its own ID, so that neither its start nor its replays supersede earlier runs.
+    """
+    return digest(context.id_seed, b"function") if RUN_HEADER in context.headers else None
+
+
 def _with_sources(messages: list[Message]) -> list[tuple[str, str, bytes]]:
     """Return the messages of one request, inserting a source message wherever a task's source changes.
 
@@ -185,7 +195,8 @@ class StreamEvent:
         offset: The event's position in the stream. Pass it to ``stream(after=...)`` to resume after this event. It is
             None for a ``gap`` event, and for all events from a broker older than 0.4.0.
         value: The partial result, or None for a marker.
-        step_id: The ID of the step that sent the part or restarted, or None for the task function itself.
+        step_id: The ID of the step that sent the part or restarted, or None for the task function itself. After
+            ``continue_as_new``, the function has a step ID of its own in each run.
     """
 
     kind: Literal["part", "restart", "gap"]

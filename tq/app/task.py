@@ -421,12 +421,13 @@ class _DeclaredTask(BoundTask[P, R]):
     def continue_as_new(self, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
         """End the current run of this task, and run it again with these arguments and an empty step history.
 
-        Call it from time to time in a long loop, before the history reaches its limits. It does not return, and it is
-        not awaited in an ``async def`` function. It raises an exception that ``except Exception`` does not catch, so
-        ``finally`` blocks run and concurrent branches are cancelled.
+        Call it from time to time in a long loop, guided by ``history_size``. It does not return, and it is not awaited
+        in an ``async def`` function. It raises an exception that ``except Exception`` does not catch, so ``finally``
+        blocks run and the branches of a nursery or task group are cancelled.
 
         The task keeps its ID, options, unique key, deadline and unread signals, and its callers keep waiting for the
-        result of its last run. The compensations of the finished run are dropped. Steps get new ``step_id`` values.
+        result of its last run. The compensations of the finished run are dropped. Steps get new ``step_id`` values. To
+        wait for a child task, group or promise in a later run, pass its ID in the arguments.
 
         Raises:
             InvalidRequest: An argument does not match the function's signature or cannot be serialized.

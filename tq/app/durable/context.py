@@ -10,6 +10,7 @@ from tq.errors import InvalidState
 from tq.runtime.discarded_result import Discarded, is_result_discarded
 from tq.worker.context import CURRENT, Context
 from tq.worker.durable.branches import CURRENT_STEP
+from tq.worker.durable.step_log import StepLog
 
 
 def context_outside_step() -> Context | None:
@@ -32,6 +33,22 @@ def context_for_wait(action: str) -> Context | None:
             f"cannot {action} inside a step, because a step cannot be suspended. Move the wait into the task function."
         )
     return None if context is None or context.channel is None else context
+
+
+def step_log_for_marker(call: str) -> StepLog | None:
+    """Return the step log in which ``call`` stores its answer for replays, or None if no worker is running this code.
+
+    Raises ``InvalidState`` inside a step.
+    """
+    context = CURRENT.get(None)
+    if context is None or context.channel is None:
+        return None
+    if CURRENT_STEP.get() is not None:
+        raise InvalidState(
+            f"cannot call `{call}` inside a step, because a replay does not run the step's body. Call it in the task "
+            "function."
+        )
+    return context.ensure_step_log()
 
 
 def to_timeout_ms(timeout: float | None) -> int | None:

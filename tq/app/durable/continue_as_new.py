@@ -5,22 +5,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from tq import limits
+from tq.app.durable.early_submits import record_early_submissions
+from tq.app.durable.passed_ids import find_ids
 from tq.errors import InvalidState, NotInHandler, PayloadTooLarge
-from tq.verdicts import parts_of
+from tq.model.enums import RUN_HEADER
+from tq.util.event_loop import current_loop_task
 from tq.worker.attempts.outcomes import Continuation
-from tq.worker.context import CURRENT
-from tq.worker.durable.branches import CURRENT_STEP
+from tq.worker.context import CURRENT, Context
+from tq.worker.durable.branches import CURRENT_STEP, is_cancellation
+from tq.worker.durable.continuation import ContinueAsNew, request_continuation
+from tq.worker.durable.retry_check import CHECK
 
 if TYPE_CHECKING:
     from tq.app.definition import Definition
-
-
-class ContinueAsNew(BaseException):
-    """Unwinds the task function. It is not an ``Exception``, so that the function's error handlers ignore it."""
-
-    def __init__(self, continuation: Continuation) -> None:
-        super().__init__("the task continues as new")
-        self.continuation = continuation
 
 
 def continue_as_new(definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NoReturn:
@@ -38,23 +35,32 @@ def continue_as_new(definition: Definition, args: tuple[Any, ...], kwargs: dict[
     content_type, payload = definition.encode_call(args, kwargs)
     if len(payload) > limits.PAYLOAD_BYTES_MAX:
         raise PayloadTooLarge.of("payload", len(payload), limits.PAYLOAD_BYTES_MAX, "the arguments of the next run")
-    raise ContinueAsNew(Continuation(content_type, payload))
+    continuation = Continuation(content_type, payload)
+    if CHECK.get() is None:  # Otherwise the function only replays a failed attempt, and the retry follows.
+        passed_ids = find_ids((args, kwargs))
+        # A run without steps needs a history too, if it may be passing on a child of its own or of an earlier run.
+        early_count = len(context.early_submissions or ())
+        if passed_ids and (early_count or RUN_HEADER in context.headers) and early_count < limits.STEP_LOG_ROWS_MAX:
+            record_early_submissions(context)
+        request_continuation(context, continuation, passed_ids)
+    raise ContinueAsNew(continuation)
 
 
-def find_continuation(error: ContinueAsNew | BaseExceptionGroup[BaseException]) -> Continuation:
-    """Return the next run's arguments from the ``ContinueAsNew`` exception that ended the task function.
+def find_other_error(error: BaseException, context: Context) -> BaseException | None:
+    """Return what remains of the exception that ended the task function without the effects of ``continue_as_new``.
 
-    The exception may be inside an exception group. If the group has other errors too, those are raised, so that the
-    attempt fails. Continuing would discard the step history, and with it every trace of those errors.
+    Any other error in an exception group fails the attempt. Continuing would discard the step history, and with it
+    every trace of that error.
     """
-    if isinstance(error, ContinueAsNew):
-        return error.continuation
-    continuations, others = error.split(ContinueAsNew)
-    if continuations is None:
-        raise error
-    if others is not None:
-        raise others from None
-    return next(part.continuation for part in parts_of(continuations) if isinstance(part, ContinueAsNew))
+    request = context.continue_request
+    if request is None:
+        return error
+    if isinstance(error, BaseExceptionGroup):
+        continuations, others = error.split(ContinueAsNew)
+        return error if continuations is None else others
+    if request.has_cancelled_function and is_cancellation(error) and not context.cancelled:
+        return error if current_loop_task().uncancel() else None  # Something else may have cancelled the function too.
+    return None if isinstance(error, ContinueAsNew) else error
 
 
 def warn_if_self_duplicate(id: bytes) -> None:

@@ -33,6 +33,7 @@ from tq.errors import NotFound, TqError
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.util.event_loop import current_loop_library
 from tq.worker.context import waiting_for_tasks
+from tq.worker.durable.continuation import check_wait
 from tq.worker.durable.loop_timers import has_scope_deadline
 from tq.worker.durable.mistakes import check_not_dropped
 from tq.worker.durable.step_log import StepLog
@@ -189,6 +190,7 @@ class _Watcher:
         polling. Raises ``Stopped`` if the task is suspended meanwhile.
         """
         while True:
+            check_wait(self._step_log.context, awaits_signal=bool(wait.active.signals))
             # If the task function has already returned without awaiting this wait, log a warning and stop the caller.
             check_not_dropped(self._step_log.context, wait.operation.name)
             self._step_log.check_open()

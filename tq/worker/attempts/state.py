@@ -21,6 +21,7 @@ from tq.worker.handlers import GivesUp
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
+    from tq.worker.durable.continuation import ContinueRequest
 
 LAZY_INIT_LOCK: Final = threading.Lock()
 """Guards an attempt's early submissions and the creation of its step log. It is shared because few attempts need it."""
@@ -124,8 +125,9 @@ class AttemptState(OldContextNames):
     """The internal state of one attempt, shared by the worker, the executors and ``tq.app``."""
 
     __slots__ = (
-        "_cancel_event", "_side_state", "cancelled", "channel", "codec", "compensated_steps", "early_submissions",
-        "gives_up", "inputs", "lost", "step_log", "stream_publisher", "task_waits", "timeout_ms",
+        "_cancel_event", "_side_state", "cancelled", "channel", "codec", "compensated_steps", "continue_request",
+        "early_submissions", "function_branch", "gives_up", "inputs", "lost", "step_log", "stream_publisher",
+        "task_waits", "timeout_ms",
     )  # fmt: skip
 
     def __init__(self, channel: Channel | None, inputs: Inputs | None, gives_up: GivesUp | None) -> None:
@@ -145,6 +147,8 @@ class AttemptState(OldContextNames):
         # Used by a task that compensates (undoes) a step. The list holds that step, or is empty if the step has no
         # result. None means that the step has not been looked up yet.
         self.compensated_steps: list[Any] | None = None
+        self.function_branch: Any = None  # The trio or asyncio task, or the thread's ID, that runs the task's function.
+        self.continue_request: ContinueRequest | None = None  # Set by the first call of `continue_as_new`.
         self.task_waits = 0  # The number of calls that are currently waiting for other tasks.
         # The attempt's timeout, or None. Not set in a child process, where waits suspend immediately.
         self.timeout_ms: int | None = None

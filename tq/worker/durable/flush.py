@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tq.model import handover_record
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, WAIT
 from tq.model.positions import FAIL_IS_PERMANENT
 from tq.protocol.outcomes import AttemptOutcome
@@ -137,7 +138,7 @@ def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
     function failed, or if the task is being suspended or paused (``is_stopping``).
     """
     kind, _body = outcome
-    has_returned = kind in (COMPLETE, FOLLOW)  # FOLLOW means that the function returned a workflow.
+    has_returned = kind in (COMPLETE, CONTINUE, FOLLOW)  # FOLLOW means that the function returned a workflow.
     step_log.waits.reports_dropped_branch = has_returned and not step_log.is_stopping
     step_log.close()
 
@@ -158,6 +159,8 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
         recommend_durable_task(context)
     # ``is_stopping`` means that the task is being suspended or paused, so its function did not run to its end.
     step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
+    if kind == CONTINUE and not step_log.is_stopping and (request := context.continue_request) and request.passed_ids:
+        step_log.append_if_room(handover_record.encode(request.passed_ids))  # The broker reads only the last record.
     has_succeeded = kind in (COMPLETE, CONTINUE, FOLLOW)  # It returned a result or a workflow, or continues as new.
     if not has_succeeded and not step_log.is_stopping and not context.cancelled:
         step_log.record_failed_attempt(is_last=kind == FAIL and (body[FAIL_IS_PERMANENT] or is_last_attempt(context)))

@@ -9,6 +9,7 @@ from tq.runtime.discarded_result import Discarded, is_result_discarded
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
+    from tq.worker.durable.history_size import HistorySize
 
 
 def check_awaited(context: Context, name: str, caller: FrameType) -> None:
@@ -51,7 +52,20 @@ def warn_interrupted_branch(context: Context, function: str) -> None:
     _warn(context, "suspension interrupted a branch that was not in a durable wait", function=function, hint=hint)
 
 
-def _warn(context: Context, event: str, **fields: str) -> None:
+def warn_cut_off(context: Context, name: str) -> None:
+    """Warn that ``continue_as_new`` has interrupted the step or function ``name`` in another branch."""
+    hint = "the next run does not resume it. Let the task's branches finish before you call `continue_as_new()`."
+    _warn(context, "continue-as-new interrupted a branch", name=name, hint=hint)
+
+
+def warn_history_nearly_full(context: Context, size: HistorySize) -> None:
+    hint = (
+        "the task fails when its history is full. Call `continue_as_new()` in long loops, guided by `history_size()`."
+    )
+    _warn(context, "step history is nearly full", percent_full=size.percent_full, **size._asdict(), hint=hint)
+
+
+def _warn(context: Context, event: str, **fields: object) -> None:
     from tq.worker.log import get_log  # Submit-only installations lack structlog.
 
     get_log().warning(event, task_id=context.id, type=context.type, **fields)

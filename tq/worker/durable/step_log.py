@@ -19,10 +19,12 @@ The methods may be called from any thread: the handler's, threads that it starts
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
+from tq import limits
 from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.model.divergence import Cause, Divergence
@@ -32,7 +34,9 @@ from tq.verdicts import Stopped
 from tq.worker.durable.ambiguous_calls import AmbiguousCallDetector
 from tq.worker.durable.branches import Branch, create_stop_error
 from tq.worker.durable.history import FAILURE_KINDS, AttemptHistory, Entry, History
+from tq.worker.durable.history_size import HistorySize, add_row, decode_reading
 from tq.worker.durable.matching import Call, Matcher
+from tq.worker.durable.mistakes import warn_history_nearly_full
 from tq.worker.durable.sequencer import Sequencer
 from tq.worker.durable.step_errors import StepErrors, summarize
 from tq.worker.durable.suspension import WaitTracker
@@ -45,6 +49,7 @@ PATIENCE_MS: Final = 5_000  # How long a replay waits for the next record's call
 PATIENCE_DOUBLINGS_MAX: Final = 4  # A try occupies a slot while it waits.
 PATIENT_TRY_INTERVAL: Final = 8
 FAILURE_NOTES_MAX: Final = 20
+WARNING_PERCENTS: Final = (80, 90, 95)  # The worker logs a warning when a history becomes this full.
 
 
 class StepLog:
@@ -72,6 +77,8 @@ class StepLog:
         log_ms, _rows, self.cursor, *tries = fields or (0, None, None)
         self.history = History()  # The records of earlier runs.
         self.patches: dict[str, bool] = {}  # What `patched(name)` has returned in this run, by name.
+        self.size = HistorySize()  # This includes the records that are not stored yet.
+        self.size_readings: dict[bytes, HistorySize] = {}  # What the calls of `history_size()` have returned, by key.
         # How long a blocked replay waits for the next recorded call before it gives up the stored order.
         self.stall_timeout_ms = PATIENCE_MS << stall_timeout_doublings(tries[0] if tries else 0)
         # Whether the run only checks that the code matches the history. It starts and writes nothing.
@@ -127,6 +134,9 @@ class StepLog:
                 raise worker_too_old() from error
             self.history.add(self.writer.next_number, time_ms, step)
             self.writer.next_number += 1
+            self.size = add_row(self.size, row)
+            if step.kind is Kind.PASSED:
+                self.size_readings |= decode_reading(row)
         if self.cursor is None:  # That was the last page, so the replay can be prepared.
             self.begin_replay()
 
@@ -191,6 +201,7 @@ class StepLog:
         # The number of step calls so far with each key, which is a hash of the name and the arguments.
         self._call_counts: dict[bytes, int] = {}
         self._call_total = 0
+        self.size_call_counts: Counter[bytes] = Counter()  # The calls of `history_size()`, by the preceding step's key.
         # The function or bound object that first used each step key.
         self._owners: dict[bytes, object] = {}
         if self.is_durable:
@@ -341,6 +352,15 @@ class StepLog:
         return self.sequencer.is_verifying_code or bool(self.sequencer.matcher.unmatched)
 
     @property
+    def has_earlier_run_passed(self) -> bool:
+        """Whether an earlier run has got past this point, so that a call without a record was not in its code.
+
+        That is so during a replay, and while a failed attempt has completed steps that this run has not reused yet.
+        """
+        failed_attempt_entries = self.sequencer.matcher.unused_reusable.values()
+        return self.is_rerun or any(entry.has_completed_work for entry in failed_attempt_entries)
+
+    @property
     def unused_step_names(self) -> list[str]:
         """The names of the stored steps that this run has not replayed."""
         return sorted({step.name for step in self.sequencer.matcher.unused_records()})
@@ -386,6 +406,7 @@ class StepLog:
             if self._is_start_due:
                 self._is_start_due = False
                 self.writer.prepend(step_record.START_ROW)
+                self.size = add_row(self.size, step_record.START_ROW)
             if self._ended:
                 extras["ended"], self._ended = self._ended, []
             if extras:
@@ -401,6 +422,20 @@ class StepLog:
             self.has_progressed |= is_first_progress
             self.waits.last_active_ms = self.now_ms
             self.writer.write(record, undo, has_progressed=is_first_progress)
+            self._count_row(record)
+
+    def _count_row(self, row: bytes) -> None:
+        before, self.size = self.size, add_row(self.size, row)
+        percent = self.size.percent_full
+        if percent >= WARNING_PERCENTS[0] and any(before.percent_full < mark <= percent for mark in WARNING_PERCENTS):
+            warn_history_nearly_full(self.context, self.size)
+
+    def append_if_room(self, record: bytes) -> None:
+        """Append an optional record unless the history is full, so that the task can still continue as new."""
+        with self._lock:
+            size = add_row(self.size, record)
+            if size.records <= limits.STEP_LOG_ROWS_MAX and size.size_bytes <= limits.STEP_LOG_BYTES_MAX:
+                self.append(record, continues=False)
 
     def note_end_in_next_record(self, key: bytes, *, has_failed: bool = False) -> None:
         """Note that an operation has ended without a record of its own, as a sleep does.

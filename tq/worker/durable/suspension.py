@@ -192,12 +192,16 @@ class WaitTracker:
         """
         step_log, channel = self._step_log, self._step_log.context.channel
         with self._lock:
-            if channel is not None and self._is_only_waiting() and self._should_suspend(channel):
+            if channel is not None and self.is_only_waiting() and self._should_suspend(channel):
                 self.suspension = self._build_suspension()
                 channel.suspend(step_log.context)
         step_log.check_open()
 
-    def _is_only_waiting(self) -> bool:
+    def find_busy_branch(self) -> str | None:
+        """Return the name of a function in which another coroutine of the task is working, or None."""
+        return find_busy_branch(self._step_log.context, set(self._active.values()), AGENT_MODULES)
+
+    def is_only_waiting(self) -> bool:
         """Return whether this run of the task could be suspended now without losing anything.
 
         The run must not have ended or be stopping. No step or submission may be in progress, and the broker must have
@@ -233,7 +237,7 @@ class WaitTracker:
         # The warning ignores the coroutines that coordinate a Pydantic AI agent (`AGENT_MODULES`), because they only
         # wait for its tools.
         if is_idle_long_enough:
-            if (busy_branch := find_busy_branch(context, waiting, AGENT_MODULES)) is not None:
+            if (busy_branch := self.find_busy_branch()) is not None:
                 warn_interrupted_branch(context, busy_branch)
             return True
         # Suspend early only if that interrupts nothing. On an event loop, no other coroutine of the task may be

@@ -1,0 +1,143 @@
+"""Makes a call of ``continue_as_new`` end the whole run, whichever branch makes it, without losing work silently.
+
+The call raises an exception, which normally unwinds the task function. Branches that nothing awaits need more:
+
+- If such a branch makes the call, the exception ends only that branch. The function is therefore interrupted, and the
+  request takes the place of its result.
+- If the function ends while such a branch is handling a signal, the signal has already left the mailbox. Asyncio
+  branches may therefore finish their steps first, but receive no more signals.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+
+from tq.util.event_loop import current_loop_library, current_loop_task
+from tq.worker.attempts.outcomes import Continuation
+from tq.worker.durable.branches import PendingError, create_stop_error, waiting_asyncio_tasks
+from tq.worker.durable.flush import await_until
+from tq.worker.durable.mistakes import warn_cut_off
+
+if TYPE_CHECKING:
+    from tq.worker.context import Context
+
+FINISH_MS_MAX: Final = 30_000  # How long branches may go on after the function has ended.
+FINISH_IDLE_MS: Final = 250  # How long a branch may await something that is not durable between two steps.
+_SETTLE_S: Final = 0.002
+_POLL_S: Final = 0.05
+
+
+class ContinueAsNew(BaseException):
+    """Unwinds the task function. It is not an ``Exception``, so that the function's error handlers ignore it."""
+
+    def __init__(self, continuation: Continuation) -> None:
+        super().__init__("the task continues as new")
+        self.continuation = continuation
+
+
+@attrs.define
+class ContinueRequest:
+    """The first call of ``continue_as_new`` in a run.
+
+    Attributes:
+        passed_ids: The IDs that occur in the new arguments.
+        is_from_branch: Whether the caller was not the function's own thread or coroutine.
+        earlier_errors: The step errors and cancellations that were pending at the time of the call.
+        has_cancelled_function: Whether tq has cancelled the function's asyncio task because of the call.
+        has_function_ended: Whether the task function has ended.
+    """
+
+    continuation: Continuation
+    passed_ids: set[bytes]
+    is_from_branch: bool
+    earlier_errors: set[PendingError]
+    has_cancelled_function: bool = False
+    has_function_ended: bool = False
+
+
+def current_branch_id() -> object:
+    """Return the calling trio or asyncio task, or the ID of the calling thread."""
+    return current_loop_task() or threading.get_ident()
+
+
+def request_continuation(context: Context, continuation: Continuation, passed_ids: set[bytes]) -> None:
+    """Note a call of ``continue_as_new``. The caller then raises ``ContinueAsNew``."""
+    function_branch = context.function_branch
+    if context.continue_request is not None:
+        return
+    request = context.continue_request = ContinueRequest(
+        continuation,
+        passed_ids,
+        is_from_branch=current_branch_id() != function_branch,
+        earlier_errors=set(_list_pending_errors(context)),
+    )
+    # A thread has no ``cancel`` method. It is interrupted by ``check_wait`` instead.
+    if request.is_from_branch and current_loop_library() == "asyncio" and hasattr(function_branch, "cancel"):
+        unwound_tasks = [current_loop_task(), *waiting_asyncio_tasks()]
+        if function_branch not in unwound_tasks:
+            unwound_tasks[-1].add_done_callback(lambda task: _cancel_function(task, function_branch, request))
+
+
+def _cancel_function(ended_task: Any, function_task: Any, request: ContinueRequest) -> None:
+    """Cancel the task function, because the exception has ended a branch that the function does not await."""
+    if not ended_task.cancelled() and isinstance(ended_task.exception(), Exception):
+        # Retrieving the exception keeps asyncio from logging it, which is wanted only for ``ContinueAsNew``.
+        message = "a branch failed after it had called continue_as_new()"
+        ended_task.get_loop().call_exception_handler({"message": message, "exception": ended_task.exception()})
+    if not request.has_function_ended and function_task.get_loop() is ended_task.get_loop():
+        request.has_cancelled_function = function_task.cancel()
+
+
+def check_wait(context: Context, *, awaits_signal: bool) -> None:
+    """Interrupt a durable wait that must not continue because the task continues as new."""
+    request = context.continue_request
+    if request is None:
+        return
+    if request.has_function_ended:
+        if awaits_signal:
+            raise create_stop_error()  # The signal stays in the mailbox for the next run.
+        return
+    # The function may wait in a ``finally`` block while ``ContinueAsNew`` or a cancellation unwinds it.
+    is_unwinding = not isinstance(sys.exception(), Exception | None)
+    if request.is_from_branch and current_branch_id() == context.function_branch and not is_unwinding:
+        raise ContinueAsNew(request.continuation)
+
+
+def end_function(context: Context, request: ContinueRequest) -> None:
+    """Note that the function has ended, and warn if that cancelled a step in one of its branches."""
+    request.has_function_ended = True
+    for error in _list_pending_errors(context):
+        if error.is_step and error.is_cancelled and error not in request.earlier_errors:
+            warn_cut_off(context, error.name)
+            return
+
+
+def _list_pending_errors(context: Context) -> list[PendingError]:
+    if context.step_log is None:
+        return []
+    with context.step_log.writer.lock:
+        return list(context.step_log.errors.pending)
+
+
+async def finish_branches(context: Context) -> None:
+    """Wait until the asyncio branches that outlive the function have finished or are in a durable wait."""
+    step_log = context.step_log
+    if step_log is None or current_loop_library() != "asyncio":
+        return
+    waits, until_ms = step_log.waits, step_log.now_ms + FINISH_MS_MAX
+    while not step_log.is_stopping and not step_log.sequencer.is_stopped:
+        await await_until(step_log, step_log.writer.is_flushed)
+        # Let the branches that were just started or woken run until they block.
+        await sys.modules["asyncio"].sleep(_SETTLE_S)
+        busy_function, is_only_waiting = waits.find_busy_branch(), waits.is_only_waiting()
+        if is_only_waiting and busy_function is None:
+            return
+        if step_log.now_ms >= until_ms or (is_only_waiting and waits.idle_ms >= FINISH_IDLE_MS):
+            if busy_function is not None:
+                warn_cut_off(context, busy_function)
+            return
+        await sys.modules["asyncio"].sleep(_POLL_S)

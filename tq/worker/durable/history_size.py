@@ -1,0 +1,55 @@
+"""The size of a step history, and the record in which a run stores a reading of it for replays.
+
+That record is a PASSED row without keys (``tq/model/step_record.py``), followed by ``[key, *HistorySize]``. Earlier
+releases ignore it.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from tq import limits
+from tq.model import cbor
+from tq.model.step_record import Kind
+
+
+class HistorySize(NamedTuple):
+    """The size of a task's step history, as returned by ``history_size``.
+
+    Attributes:
+        records: The number of records. The limit is 10,000.
+        size_bytes: The total size of the records. The limit is 64 MiB, and also includes the arguments of
+            compensations, which are not counted here.
+        compensations: The number of registered compensations. The limit is 1,000.
+    """
+
+    records: int = 0
+    size_bytes: int = 0
+    compensations: int = 0
+
+    @property
+    def percent_full(self) -> int:
+        """How close the history is to the nearest of its three limits, from 0 to 100."""
+        return max(
+            100 * self.records // limits.STEP_LOG_ROWS_MAX,
+            100 * self.size_bytes // limits.STEP_LOG_BYTES_MAX,
+            100 * self.compensations // limits.UNDOS_MAX,
+        )
+
+
+def add_row(size: HistorySize, row: bytes) -> HistorySize:
+    """Return the size of a history after one more encoded record, whose second byte is its kind."""
+    return HistorySize(size.records + 1, size.size_bytes + len(row), size.compensations + (row[1] == Kind.BEGUN))
+
+
+def encode_reading(key: bytes, size: HistorySize) -> bytes:
+    return cbor.dumps([int(Kind.PASSED), b"", "", 0, [], [key, *size]])
+
+
+def decode_reading(row: bytes) -> dict[bytes, HistorySize]:
+    """Return the reading in a PASSED row by its key, or nothing if the row has none."""
+    match cbor.loads(row):
+        case [_kind, _key, _name, _ms, _keys, [bytes(key), int(records), int(size_bytes), int(compensations), *_], *_]:
+            return {key: HistorySize(records, size_bytes, compensations)}
+        case _:
+            return {}
