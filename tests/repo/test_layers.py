@@ -144,6 +144,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "cli.commands.replay": {"builtins.open", "concurrent.futures.ThreadPoolExecutor"},
     "testing.replay": {"os.PathLike", "pathlib.Path"},
     "util.event_loop": {"sys"},
+    "util.interrupt_safe": {"threading", "weakref"},
     "_compat": {"builtins.open", "importlib", "os.path", "sys", "warnings"},
     "util.time_format": {"datetime"},
     "net": {"builtins.open", "logging.getLogger", "os", "pathlib", "select", "socket", "ssl", "urllib.parse", "warnings"},
@@ -169,7 +170,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     },
     "client": {"_thread", "anyio", "asyncio", "contextvars", "datetime", "os", "queue", "select", "socket", "sys", "threading", "warnings", "weakref"},
     "worker": {
-        "_thread", "annotationlib", "asyncio", "concurrent.futures", "contextvars", "ctypes", "dis", "gc", "importlib", "locale", "logging.__file__", "mmap", "os", "platform", "psutil", "queue", "resource", "signal", "socket",
+        "annotationlib", "asyncio", "concurrent.futures", "contextvars", "gc", "importlib", "linecache", "locale", "mmap", "os", "platform", "psutil", "queue", "resource", "signal", "socket",
         "structlog.get_logger", "subprocess", "sys", "sysconfig", "threading", "trio", "warnings", "weakref", "zlib",
     },
     "app": {"annotationlib", "anyio", "contextvars", "datetime", "os", "pathlib", "sys", "threading", "warnings"},
@@ -260,8 +261,6 @@ MAY_USE_PRIVATE_NAMES = [
 
 MAY_USE_RUNTIME_INTERNALS = [
     "tq/runtime/*",
-    "tq/worker/executors/interrupt.py",
-    "tq/worker/executors/leaked_lock.py",
 ]
 
 INTERNAL_NAMES = {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import MappingProxyType, TracebackType
@@ -34,6 +33,7 @@ from tq.client.operations.schedules import CronSpec
 from tq.client.sync_client import TIMEOUT_DEFAULT, Client, brokers_default
 from tq.errors import ConfigError, InvalidRequest, InvalidState
 from tq.net.options import Key, Pins
+from tq.util.interrupt_safe import new_lock
 from tq.worker.handlers import Executor, Handlers, resource_decorator
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ class App(CopiedByReference):
         self._promises: dict[str, Promise[Any]] = {}
         self._handlers = Handlers()
         self._crons = CronRegistry()
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._client: Client | None = None
         self._client_pid = 0  # The process that created `_client`.
         self._open_blocks = 0  # The number of open `with app:` blocks across all threads.
@@ -558,7 +558,7 @@ class App(CopiedByReference):
 
     def begin_anew(self) -> None:
         """Reset the app in a forked child, which must not use the parent's lock, event loops or clients."""
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._async_clients = AsyncClients()
 
     def _connect(self) -> Client:

@@ -22,6 +22,7 @@ from tq.client.operations.streams import END, Part, StreamPage, check_offset, de
 from tq.errors import PayloadTooLarge, TqError
 from tq.model.enums import RUN_HEADER
 from tq.model.stream_source import SOURCE_KEY_SUFFIX, Source
+from tq.util.interrupt_safe import Event, new_lock
 from tq.worker.context import Context
 from tq.worker.durable.branches import CURRENT_STEP
 
@@ -52,11 +53,11 @@ class PartPublisher:
         """Create an empty buffer, without a sending thread. A forked child calls this again, because it has no such
         thread.
         """
-        self._changed = threading.Condition()
+        self._lock = new_lock()
+        self._has_messages = Event()
         self._buffer: deque[Message] = deque()
         self._buffered_bytes = 0
-        # Whether the sending thread is running.
-        self._is_running = False
+        self._sender: threading.Thread | None = None
         # The (task ID, fencing token) of each running attempt that has streamed something.
         self._streaming_attempts: set[tuple[bytes, int]] = set()
 
@@ -104,18 +105,18 @@ class PartPublisher:
         If the buffer is full, a partial result is dropped. The message that marks the end of a run (``END``) is always
         kept.
         """
-        with self._changed:
+        with self._lock:
             size = _message_size(message)
             _queue, _task_id, data, _source = message
             if self._buffered_bytes + size > BUFFER_BYTES_MAX and data is not END:
                 return
             self._buffered_bytes += size
             self._buffer.append(message)
-            if self._is_running:
-                self._changed.notify()
-            else:
-                self._is_running = True
-                threading.Thread(target=self._run, name="tq-stream", daemon=True).start()
+            self._has_messages.set()
+            if self._sender is None:
+                sender = threading.Thread(target=self._run, name="tq-stream", daemon=True)
+                sender.start()
+                self._sender = sender  # Last, because an interrupt may prevent the start.
 
     def _run(self) -> None:
         """Send batches of buffered partial results on the background thread, until none arrive for a while."""
@@ -128,9 +129,12 @@ class PartPublisher:
 
     def _take_batch(self) -> list[Message]:
         """Wait for messages and return as many as fit into one request. An empty list tells the thread to exit."""
-        with self._changed:
-            if not self._buffer and not self._changed.wait_for(lambda: self._buffer, THREAD_IDLE_S):
-                self._is_running = False
+        self._has_messages.wait(THREAD_IDLE_S)
+        with self._lock:
+            if self._sender is not threading.current_thread():
+                return []
+            if not self._buffer:
+                self._sender = None
                 return []
             messages: list[Message] = []
             size = 0
@@ -142,6 +146,9 @@ class PartPublisher:
                     break
                 messages.append(self._buffer.popleft())
                 self._buffered_bytes -= _message_size(messages[-1])
+            if not self._buffer:
+                self._has_messages.clear()
+                self._buffered_bytes = 0  # An interrupt may have counted a message without buffering it.
             return messages
 
 

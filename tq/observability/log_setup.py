@@ -39,6 +39,7 @@ from tq.observability.log_format import (
     values_of,
     with_fields,
 )
+from tq.util.interrupt_safe import release_if_owned
 from tq.util.redact import mask_secrets
 from tq.util.shell_quote import escape_json_controls
 
@@ -241,12 +242,20 @@ class LineWriter:
         One write may accept only part of the text. A lock for each stream keeps other threads from writing in between.
         """
         remaining = memoryview(mask_secrets(text).encode(errors="backslashreplace"))
-        with _WRITE_LOCKS.setdefault(id(self._raw), threading.RLock()):
-            while remaining:
-                written = self._raw.write(remaining)
-                if not written:
-                    raise BlockingIOError("the log stream is not accepting data")
-                remaining = remaining[written:]
+        lock = _WRITE_LOCKS.setdefault(id(self._raw), threading.RLock())
+        try:
+            with lock:
+                while remaining:
+                    written = self._raw.write(remaining)
+                    if not written:
+                        raise BlockingIOError("the log stream is not accepting data")
+                    remaining = remaining[written:]
+        except (OSError, ValueError):
+            raise
+        except BaseException:
+            # An interrupt may have skipped the lock's release. Every thread needs it, so release it immediately.
+            release_if_owned(lock)
+            raise
 
     def _format_loss_report(self) -> str:
         event = "log lines could not be written"

@@ -12,8 +12,11 @@ from tq.runtime import (
     coroutine_stacks,
     discarded_result,
     frames,
+    lock_waits,
     log_formats,
     running_task,
+    standard_locks,
+    thread_interrupt,
     trio_order,
     trio_scopes,
 )
@@ -22,6 +25,9 @@ from tq.runtime.capability import Warn
 CAPABILITIES: Final = (
     frames.THREAD_STACKS,
     frames.POOL_JOBS,
+    thread_interrupt.INJECTION,
+    standard_locks.STANDARD_LOCKS,
+    lock_waits.LOCK_WAITS,
     discarded_result.CALL_SITES,
     log_formats.LOG_FORMATS,
     coroutine_stacks.COROUTINE_STACKS,

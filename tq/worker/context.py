@@ -8,7 +8,6 @@ therefore works in every executor, in the trio and asyncio tasks that a handler 
 from __future__ import annotations
 
 import math
-import threading
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -20,6 +19,7 @@ from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.model.enums import CRON_TIME_HEADER, FAIL, RUN_HEADER, STEP_HEADER
 from tq.model.positions import FAIL_IS_PERMANENT
 from tq.protocol.outcomes import replace_surrogates
+from tq.util.interrupt_safe import Event
 from tq.worker.attempts import checkpoints, state
 from tq.worker.attempts.inputs import Inputs, Parent
 from tq.worker.attempts.old_names import Channel, Teller
@@ -168,7 +168,7 @@ class Context(AttemptState):
         """
         event = self._cancel_event
         if event is None:
-            event = self._cancel_event = threading.Event()
+            event = self._cancel_event = Event()
         # Check the flag after publishing the event. A concurrent ``cancel`` then either sees the event or has already
         # set the flag.
         if self.cancelled:

@@ -5,8 +5,9 @@ with code 0. Tasks that do not finish in time are returned to their queues. On a
 if it can do so immediately, and exits with code 130. If a handler still blocks the loop or ignores cancellation, the
 exit is forced.
 
-A worker that reaches its recycling limits, or whose code has changed, drains in the same way. Unless a signal arrived,
-``serve`` then returns ``RESTART``, and ``run.py`` restarts the program in the same process.
+A worker whose code has changed, or whose handlers are stuck, drains in the same way. One that reaches its recycling
+limits first waits until no task is running. Unless a signal arrived, ``serve`` then returns ``RESTART``, and ``run.py``
+restarts the program in the same process.
 """
 
 from __future__ import annotations
@@ -30,16 +31,26 @@ from tq.system import RealClock, RealRandom
 from tq.worker import resources
 from tq.worker.attempts.attempt import Executor, FinishCallback, RunningAttempt
 from tq.worker.attempts.completions import CompletionQueue
+from tq.worker.attempts.failure import Failure
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.attempts.prefetch import HOLD_MS_MAX
 from tq.worker.context import running_as_worker
 from tq.worker.core import WorkerCore, WorkerSettings, WorkerState
 from tq.worker.driver import WorkerDriver
 from tq.worker.executors.coroutines import TrioExecutor
+from tq.worker.executors.interrupt import interrupt_count
 from tq.worker.executors.processes import ForkServer, ProcessExecutor
-from tq.worker.executors.recycling import NO_RECYCLING, RecyclingBudget, RecyclingLimits
+from tq.worker.executors.recycling import (
+    NO_RECYCLING,
+    PendingRecycling,
+    RecyclingBudget,
+    RecyclingLimits,
+    RecyclingStep,
+)
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.handlers import LoadedApp
+from tq.worker.lifecycle.blocked_threads import BlockedThreadDetector
+from tq.worker.lifecycle.call_soon import CallSoon
 from tq.worker.lifecycle.health import WorkerHealth
 from tq.worker.lifecycle.reload import HAS_REGISTERED_VARIABLE, FileWatcher
 from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals, run_before_exit
@@ -115,7 +126,7 @@ class Worker:
         # Whether a shutdown signal has arrived.
         self._is_signalled = False
         self._client_name = f"tq-worker/{self._settings.name}"
-        self._call_soon = _CallSoon()
+        self._call_soon = CallSoon()
         self._watchdog = Watchdog(
             self._clock,
             self._run_periodic_checks,
@@ -135,6 +146,9 @@ class Worker:
         self._signals = ShutdownSignals(self._on_signal, self._on_second_signal)
         self._process_state = WorkerProcessState()
         self._stuck_slots = StuckSlotDetector(settings.concurrency, self._clock)
+        self._blocked_threads = BlockedThreadDetector(self._clock)
+        self._notify_middleware = create_failure_notifier(loaded.middleware)
+        self._pending_recycling: PendingRecycling | None = None  # Set once a recycling limit is reached.
 
     @property
     def _fork_server(self) -> ForkServer | None:
@@ -156,8 +170,7 @@ class Worker:
         """
         # Prepare for handlers that fork this process.
         forks.install_fork_hooks()
-        # The token lets other threads and signal handlers schedule calls on this event loop.
-        self._call_soon.token = trio.lowlevel.current_trio_token()
+        self._call_soon.start()
         # The watchdog is a thread that detects when a handler blocks an event loop.
         self._watchdog.loops.append(WatchedLoop("trio", threading.get_ident(), self._call_soon))
         self._watchdog.start()
@@ -227,8 +240,8 @@ class Worker:
         second.
 
         The checks restore process state that a handler has changed, such as the standard streams and signal handlers.
-        They also return prefetched tasks to the broker if the event loop is blocked, and restart the worker if every
-        slot holds a handler that does not stop.
+        They also return prefetched tasks to the broker if the event loop is blocked, and restart the worker if its
+        handlers are stuck.
 
         Return whether any async handler is running, because such a handler can block an event loop.
         """
@@ -243,6 +256,8 @@ class Worker:
             self._call_soon(self._reinstall_signals)
         self._release_stuck_prefetched()
         self._restart_if_stuck()
+        if self._pending_recycling is not None:
+            self._call_soon(self._continue_recycling)
         return self._core is not None and any(
             attempt.handler.is_async for attempt in list(self._core.attempts.running.values())
         )
@@ -262,9 +277,51 @@ class Worker:
                     attempts.forget_lease(fence)
 
     def _restart_if_stuck(self) -> None:
-        """Restart the worker if every slot is occupied by a handler that was asked to stop but is still running."""
-        if self._core is not None and self._stuck_slots.poll(list(self._core.attempts.running.values())):
+        """Restart the worker if an interrupt has left threads blocked, or if no slot's handler will ever stop.
+
+        The drain before a restart ends as soon as only such handlers are left.
+        """
+        core = self._core
+        if core is None:
+            return
+        running = list(core.attempts.running.values())
+        if self._stuck_slots.poll(running):
             self._call_soon(lambda: self._restart("all slots are occupied by handlers that did not stop"))
+        is_damaged = self._blocked_threads.poll(running, interrupt_count())
+        blocked = self._blocked_threads.blocked
+        if is_damaged and core.state is WorkerState.RUNNING and self._planned_exit_code != RESTART:
+            self._restart_damaged([thread.id for thread in blocked])
+        if self._planned_exit_code == RESTART and running:
+            blocked_attempts = {thread.attempt for thread in blocked}
+            if all(attempt.is_abandoned or attempt in blocked_attempts for attempt in running):
+                self._call_soon(self._end_drain)
+
+    def _restart_damaged(self, thread_ids: list[int]) -> None:
+        """Log the stacks of the threads that an interrupt has left blocked, and restart the worker."""
+        reason = "tasks are blocked on a lock or pool that an interrupted task may have broken"
+        hint = 'run tasks that can time out or be cancelled with executor="process"'
+        stacks = format_stacks(thread_ids)
+        run_before_exit(lambda: self._log.error("threads are blocked after an interrupt", hint=hint, exception=stacks))
+        if self._watchdog.loops[0].thread_id in thread_ids:
+            self.restart_now(reason)
+        else:
+            self._plan_restart()
+            self._watchdog.drain(
+                self._settings.drain_ms
+            )  # The event loop may need the same lock before it has drained.
+            self._call_soon(lambda: self._restart(reason))
+
+    def _end_drain(self) -> None:
+        """Release the running tasks without waiting for the rest of the drain period."""
+        assert self._core is not None and self._driver is not None  # noqa: PT018
+        self._core.end_drain()
+        self._driver.wake()
+
+    def _on_failure(self, failure: Failure) -> None:
+        """Pass a failed attempt to the detector of blocked threads, and to the error-reporting middleware."""
+        self._blocked_threads.on_failure(failure.context)
+        if self._notify_middleware is not None:
+            self._notify_middleware(failure)
 
     def _reinstall_signals(self) -> None:
         """Restore the worker's shutdown signal handlers if a task has replaced them with its own."""
@@ -431,9 +488,9 @@ class Worker:
         clock, random, call_soon = self._clock, self._random, self._call_soon
         handlers = prepare_handlers(self._loaded.handlers, self._loaded.middleware, resource_values, child=False)
         core = self._core = WorkerCore(self._settings, handlers, clock, random)
-        core.attempts.on_failure = create_failure_notifier(self._loaded.middleware)
         core.on_heartbeats_unavailable()  # The heartbeats have their own connection, which the broker may reject.
         self._watchdog.is_serving = True
+        core.attempts.on_failure = self._on_failure
         if self._metrics is not None:
             self._metrics.start(WorkerHealth(core, self._watchdog), handlers.types, self._loaded.app)
         driver = self._driver = WorkerDriver(core, self._access, self._client_name, clock, random)
@@ -558,7 +615,7 @@ class Worker:
             reason = budget.count_task()
             limit_prefetch()
             if reason is not None:
-                self._restart(reason)
+                self._recycle(reason)
 
         limit_prefetch()
         return report_and_count
@@ -569,24 +626,28 @@ class Worker:
             await trio.sleep(MEMORY_POLL_S)
             reason = budget.check_memory(rss_bytes())
             if reason is not None:
-                self._restart(reason)
+                self._recycle(reason)
 
+    def _recycle(self, reason: str) -> None:
+        """Restart the worker as soon as that interrupts no task, because it has reached a recycling limit."""
+        if self._pending_recycling is None:
+            self._pending_recycling = PendingRecycling(reason, self._settings.drain_ms, self._clock.monotonic_ms())
+        self._continue_recycling()
 
-class _CallSoon:
-    """Schedules a function on the event loop, from any thread or signal handler. Does nothing if the loop is not
-    running.
-    """
-
-    token: trio.lowlevel.TrioToken | None = None
-
-    def __call__(self, function: Callable[[], object]) -> None:
-        # ``token`` is trio's thread-safe handle to the event loop. It is None until the loop has started.
-        if self.token is None:
+    def _continue_recycling(self) -> None:
+        """Pause or resume claims on the way to a restart, or restart if no task is running."""
+        core, pending = self._core, self._pending_recycling
+        if core is None or self._driver is None or pending is None or core.state is not WorkerState.RUNNING:
             return
-        try:
-            self.token.run_sync_soon(function)
-        except trio.RunFinishedError:
-            return
+        running = core.attempts.running.values()
+        step = pending.next_step(running, self._clock.monotonic_ms())
+        if step is RecyclingStep.RESTART:
+            self._restart(pending.reason)
+        elif core.is_claiming_paused != (step is RecyclingStep.PAUSE):
+            core.is_claiming_paused = step is RecyclingStep.PAUSE
+            event = "claims paused for a restart" if core.is_claiming_paused else "restart postponed for long tasks"
+            self._log.info(event, reason=pending.reason, types=sorted({attempt.handler.type for attempt in running}))
+            self._driver.wake()
 
 
 def _snapshot_session(core: WorkerCore) -> SessionSnapshot | None:

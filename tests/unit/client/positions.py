@@ -1,6 +1,6 @@
 """Test support: injects an action at a chosen bytecode instruction of a call, using a trace function.
 
-Only instructions in tq count. An injected exception simulates one raised by another thread, a signal or a timeout.
+By default, only instructions in tq count. An injected exception simulates one from another thread or a signal.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ class Interrupted(BaseException):
     """An exception that tq does not know, like the one from Ctrl-C."""
 
 
-def inject_at(position: int, do: Callable[[], object], call: Callable[[], object]) -> int:
+def inject_at(
+    position: int, do: Callable[[], object], call: Callable[[], object], paths: tuple[str, ...] = (PACKAGE_DIR,)
+) -> int:
     """Call ``do`` at the given instruction of ``call``. Return the number of instructions that were traced."""
     seen = 0
 
@@ -34,7 +36,7 @@ def inject_at(position: int, do: Callable[[], object], call: Callable[[], object
         if event == "call":
             code = frame.f_code
             if (
-                not code.co_filename.startswith(PACKAGE_DIR) or code.co_name == "__del__"
+                not code.co_filename.startswith(paths) or code.co_name == "__del__"
             ):  # Exceptions in `__del__` are ignored.
                 return None
             frame.f_trace_opcodes = True

@@ -9,11 +9,13 @@ import re
 import resource
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -109,6 +111,33 @@ def spin(payload: bytes, ctx: Context) -> bytes:
     except Stopped:
         path.write_text(f"stopped cancelled={ctx.cancelled} lost={ctx.lost}")
         raise
+
+
+@HANDLERS.handler("spawns", executor="process")
+def spawns(payload: bytes, ctx: Context) -> None:
+    """Start a detached process, one that ignores SIGTERM, and an orphan. Write their IDs to a file, and spin."""
+    detached = subprocess.Popen(["sleep", "120"], start_new_session=True)
+    stubborn = subprocess.Popen(["sh", "-c", "trap '' TERM; echo; exec sleep 120"], stdout=subprocess.PIPE)
+    stubborn.stdout.readline()
+    orphan = subprocess.check_output(["sh", "-c", "sleep 120 >/dev/null & echo $!"], text=True)
+    draft = Path(f"{payload.decode()}.draft")
+    draft.write_text(f"{detached.pid} {stubborn.pid} {orphan}")
+    draft.rename(payload.decode())
+    while True:
+        pass
+
+
+@step(timeout=0.01)
+def endless() -> None:
+    while True:
+        pass
+
+
+@HANDLERS.handler("step-times-out", executor="process")
+def step_times_out(payload: bytes, ctx: Context) -> bytes:
+    with suppress(TimeoutError):
+        endless()
+    return pid(payload, ctx)
 
 
 @HANDLERS.handler("awaits", executor="process")

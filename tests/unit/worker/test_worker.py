@@ -25,7 +25,7 @@ from tq.worker.context import Context
 from tq.worker.core import WorkerSettings
 from tq.worker.executors.recycling import NO_RECYCLING, RecyclingLimits
 from tq.worker.handlers import Handlers, LoadedApp
-from tq.worker.lifecycle import stuck_slots
+from tq.worker.lifecycle import blocked_threads, stuck_slots
 from tq.worker.lifecycle.signals import ExitTimer
 
 
@@ -360,8 +360,72 @@ def test_stuck_slots_restart_the_worker(inside: Broker, monkeypatch: pytest.Monk
         is_over.set()
 
 
-def test_hung_handler_does_not_prevent_a_restart(inside: Broker) -> None:
+def test_lock_that_an_interrupt_left_locked_restarts_the_worker(
+    inside: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Other slots are free, and the drain period does not delay the restart."""
+    monkeypatch.setattr(blocked_threads, "RESTART_DELAYS_MS", (0,))
+    monkeypatch.setenv(blocked_threads.CAUSES_VARIABLE, "")
+    lock, is_locked = threading.Lock(), threading.Event()
+
+    def leaks(payload: bytes, ctx: Context) -> None:
+        lock.acquire()
+        is_locked.set()
+        while True:
+            ctx.wait_cancelled(1)
+
+    def needs_lock(payload: bytes, ctx: Context) -> None:
+        with lock:
+            pass
+
+    handlers = Handlers()
+    handlers.register("leaks", leaks)
+    handlers.register("needs-lock", needs_lock)
+    with FakeBroker(inside) as broker, Client(broker.address) as client:
+        ids = []
+
+        def beside() -> None:
+            while not is_locked.wait(0.5):  # On a busy machine, a task can time out before it starts.
+                client.submit("leaks", timeout=0.3, retry=Retry(max_attempts=1))
+            ids.append(submit(client, "needs-lock"))
+
+        assert Worker(broker, handlers, drain_ms=3_600_000).run(beside) == worker.RESTART
+        lock.release()
+        info = client.get(ids[0])
+        assert (info.state, info.attempt, info.crashes) == ("pending", 0, 0)
+
+
+def test_recycling_waits_for_a_long_task_while_others_keep_running(
+    inside: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tq.worker.executors.recycling.PAUSE_MS_MIN", 1)
+    started, go_on = threading.Event(), threading.Event()
+
+    def long(payload: bytes, ctx: Context) -> None:
+        started.set()
+        go_on.wait(60)
+
+    handlers = Handlers()
+    handlers.register("long", long)
+    handlers.register("quick", lambda payload, ctx: None)
+    with FakeBroker(inside) as broker, Client(broker.address) as client:
+        id = submit(client, "long")
+
+        def beside() -> None:
+            assert started.wait(20)
+            for _ in range(3):
+                until_ended(client, submit(client, "quick"))
+            go_on.set()
+
+        assert (
+            Worker(broker, handlers, drain_ms=0, recycling=RecyclingLimits(tasks_max=1)).run(beside) == worker.RESTART
+        )
+        assert client.get(id).state == "completed"
+
+
+def test_hung_handler_does_not_prevent_a_restart(inside: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     """The exit timer forces the restart."""
+    monkeypatch.setattr(tracker, "STOP_GRACE_MS", 0)
     started, is_over = threading.Event(), threading.Event()
     codes: list[int] = []
 
@@ -384,7 +448,7 @@ def test_hung_handler_does_not_prevent_a_restart(inside: Broker) -> None:
     handlers.register("hangs", hangs, executor="asyncio")
     handlers.register("quick", quick)
     with FakeBroker(inside) as broker, Client(broker.address) as client:
-        submit(client, "hangs")
+        client.submit("hangs", timeout=1, retry=Retry(max_attempts=1))
         submit(client, "quick")
         assert Worker(broker, handlers, drain_ms=0, recycling=RecyclingLimits(tasks_max=1), hangs=end).run(
             lambda: None

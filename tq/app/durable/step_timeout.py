@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from tq.system import RealClock
 from tq.util.event_loop import current_loop_library
+from tq.util.interrupt_safe import Event, new_lock
 from tq.verdicts import Stopped
 
 POLL_S: Final = 0.05  # The worker can interrupt the waiting thread only between two waits.
@@ -82,7 +83,7 @@ class _StepThread(threading.Thread):
 
     def __init__(self, function: Callable[[], Any], now_ms: Callable[[], int]) -> None:
         super().__init__(name="tq-step", daemon=True)
-        self.finished = threading.Event()
+        self.finished = Event()
         self.value: Any = None
         self.error: BaseException | None = None
         self.elapsed_ms = 0
@@ -91,8 +92,9 @@ class _StepThread(threading.Thread):
         self._variables = copy_context()
         # The thread must take this lock before it exits, and ``abandon`` holds it while interrupting the thread.
         # Otherwise the thread could exit first, and a new thread with the same ID could receive the interrupt.
-        self._exit_lock = threading.Lock()
+        self._exit_lock = new_lock()
         self._has_returned = False
+        self._clean_up: Callable[[], None] | None = None  # Set if the thread was interrupted.
 
     def run(self) -> None:
         """Call the function and signal its end, even if ``abandon`` raises ``Stopped`` in this thread at any point.
@@ -121,6 +123,8 @@ class _StepThread(threading.Thread):
             self._has_returned = True
             # If the thread had timed out, it stops counting toward the limit on abandoned threads.
             _abandoned.discard(self)
+        if self._clean_up is not None:
+            self._clean_up()
         self.finished.set()
 
     def abandon(self) -> bool:
@@ -129,12 +133,13 @@ class _StepThread(threading.Thread):
         The thread is listed in ``_abandoned`` until it exits, which limits the number of blocked threads. A thread that
         never started has no ``ident`` and needs no interrupt.
         """
-        from tq.worker.executors.interrupt import interrupt  # Only workers need ctypes.
+        from tq.worker.executors.interrupt import interrupt, release_leaked_locks  # Only workers need ctypes.
 
         with self._exit_lock:
             if self._has_returned:
                 return False
             if self.ident is not None:
                 _abandoned.add(self)
+                self._clean_up = release_leaked_locks
                 interrupt(self.ident)
             return True

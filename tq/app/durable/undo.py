@@ -5,7 +5,6 @@ That log no longer changes. Each compensation would have to read all of it, so l
 
 from __future__ import annotations
 
-import threading
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tq import limits
@@ -13,6 +12,7 @@ from tq.app.effects import Effects, client_call
 from tq.client.operations.steps import StepInfo
 from tq.errors import NotFound
 from tq.model.enums import RUN_AGAIN_HEADER, STEP_HEADER
+from tq.util.interrupt_safe import new_lock
 from tq.worker.context import Context
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class _CachedSteps(NamedTuple):
 
 
 _cached_steps: Final[dict[bytes, _CachedSteps]] = {}  # By task ID, oldest first.
-_lock: Final = threading.Lock()
+_lock: Final = new_lock()
 
 
 def is_undo(context: Context) -> bool:

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 from tq.errors import InvalidRequest, InvalidState, TqError
 from tq.protocol.outcomes import check_checkpoint
 from tq.util.event_loop import current_loop_library
+from tq.util.interrupt_safe import Event
+from tq.verdicts import Stopped
 from tq.worker.process_state import forks
 
 if TYPE_CHECKING:
@@ -33,7 +35,7 @@ class InterruptibleWait:
     """A handler thread's blocking wait for the broker's response, which the worker can still interrupt."""
 
     def __init__(self) -> None:
-        self._event = threading.Event()  # Set by a result, or by the attempt's cancellation.
+        self._event = Event()  # Set by a result, or by the attempt's cancellation.
         self.is_resolved = False
         self._error: TqError | None = None
 
@@ -47,21 +49,24 @@ class InterruptibleWait:
         """Make the waiting thread poll, so that it can be interrupted. Called when its context is cancelled."""
         self._event.set()
 
-    def wait(self) -> None:
+    def wait(self, is_abandoned: Callable[[], bool] = lambda: False) -> None:
         """Block until ``resolve`` is called, and raise the error that it was given, if any.
 
         To stop a cancelled handler, the worker raises the exception ``Stopped`` in the handler's thread. Python cannot
         deliver that exception while the thread is blocked, so the worker also wakes this wait without a result. The
         thread then polls for a while, which gives the exception a chance to arrive. If none arrives, the thread blocks
-        again.
+        again. Once ``is_abandoned`` returns True, this method raises ``Stopped`` itself.
         """
-        self._event.wait()
+        if not is_abandoned():
+            self._event.wait()
         if not self.is_resolved:
             self._event.clear()
             for _ in range(POLLS_MAX):
-                if self.is_resolved or self._event.wait(POLL_S):
+                if self.is_resolved or is_abandoned() or self._event.wait(POLL_S):
                     break
             while not self.is_resolved:
+                if is_abandoned():
+                    raise Stopped
                 self._event.wait()
                 self._event.clear()
         if self._error is not None:

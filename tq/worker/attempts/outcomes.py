@@ -255,6 +255,14 @@ def outcome_of_crash(type_: str, message: str) -> AttemptOutcome:
     return (CRASHED, build_error(type_, message, ""))
 
 
+def outcome_of_mismatch(type_: str, message: str, trace: str = "") -> AttemptOutcome:
+    """Return the outcome for a handler that cannot start in a child process, probably because of a deploy in progress.
+
+    The task is postponed without using an attempt. If the problem persists, the attempt fails with this error.
+    """
+    return (MISMATCHED, build_failure(type_, message, trace)[OUTCOME_BODY])
+
+
 def replace_rejected_outcome(kind: int, body: Any, error: TqError) -> AttemptOutcome | None:
     """Return a failure to report after the broker has rejected an attempt's outcome, so that the user learns why.
 

@@ -5,12 +5,12 @@ The public ``Context`` extends ``AttemptState`` instead of holding one, so that 
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tq import limits
 from tq.errors import TqError
+from tq.util.interrupt_safe import Event, new_lock
 from tq.worker.attempts import checkpoints
 from tq.worker.attempts.inputs import Inputs, PageCallback
 from tq.worker.attempts.log_capture import LogCapture
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tq.worker.context import Context
     from tq.worker.durable.continuation import ContinueRequest
 
-LAZY_INIT_LOCK: Final = threading.Lock()
+LAZY_INIT_LOCK: Final = new_lock()
 """Guards an attempt's early submissions and the creation of its step log. It is shared because few attempts need it."""
 
 CheckpointCallback = Callable[[TqError | None], None]
@@ -42,6 +42,7 @@ class SideState(OldSideStateNames):
     __slots__ = (
         "blocked_waits",
         "has_duplicated_itself",
+        "is_abandoned",
         "is_progress_queued",
         "log_capture",
         "observed_errors",
@@ -58,6 +59,7 @@ class SideState(OldSideStateNames):
         # The errors that middleware has already reported, as `(index of the middleware, error type)`, so that they are
         # not reported twice.
         self.observed_errors: list[tuple[int, str]] = []
+        self.is_abandoned = False  # Whether the worker has stopped waiting for the attempt's outcome.
         # The waits of handler threads for a broker response. A cancellation wakes them.
         self.blocked_waits: list[checkpoints.InterruptibleWait] = []
 
@@ -152,7 +154,7 @@ class AttemptState(OldContextNames):
         self.task_waits = 0  # The number of calls that are currently waiting for other tasks.
         # The attempt's timeout, or None. Not set in a child process, where waits suspend immediately.
         self.timeout_ms: int | None = None
-        self._cancel_event: threading.Event | None = None  # Created by the first `wait_cancelled`.
+        self._cancel_event: Event | None = None  # Created by the first `wait_cancelled`.
         self._side_state: SideState | None = None  # Rarely needed state, which is created on first use.
 
     @property
@@ -203,11 +205,19 @@ class AttemptState(OldContextNames):
             return submissions or []
 
     def use_cancel_event(self, event: Any) -> None:
-        """Make ``wait_cancelled`` wait on ``event`` instead of a ``threading.Event``.
+        """Make ``wait_cancelled`` wait on ``event`` instead of its own.
 
         Tests pass an event whose timeouts follow their virtual clock.
         """
         self._cancel_event = event
+
+    def abandon(self) -> None:
+        """Make the attempt's threads stop waiting for its steps and their records, because its outcome is not needed.
+
+        An interrupt can leave a step or a write marked as in progress, and such a wait would never end.
+        """
+        self.side_state.is_abandoned = True
+        self.cancel()
 
     def cancel(self, *, lost: bool = False) -> None:
         """Notify the running task function that it should stop. ``lost`` means that the attempt has lost its lease.

@@ -30,12 +30,13 @@ def wait_until(step_log: StepLog, condition: Condition) -> None:
     if condition():
         return
     # Cancelling the attempt wakes every wait in this list, so that the worker can stop the thread.
-    waits = step_log.context.side_state.blocked_waits
+    side_state = step_log.context.side_state
+    waits = side_state.blocked_waits
     waiter = InterruptibleWait()
     waits.append(waiter)
     try:
         step_log.writer.notify_when(condition, lambda: waiter.resolve(None))
-        waiter.wait()
+        waiter.wait(lambda: side_state.is_abandoned)
     finally:
         waits.remove(waiter)
 

@@ -25,7 +25,6 @@ from __future__ import annotations
 
 import heapq
 import sys
-import threading
 from collections import deque
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
@@ -33,6 +32,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tq.model.divergence import Cause
 from tq.model.step_record import Kind
 from tq.util.event_loop import current_loop_library, current_loop_task
+from tq.util.interrupt_safe import Event
 from tq.worker.durable.expiry import Expiry, expire_timeout
 from tq.worker.durable.loops import Loop, open_loop, shielded
 from tq.worker.durable.matching import Call, Matcher
@@ -217,7 +217,7 @@ class Sequencer:
         while unmatched and idle_polls < CATCH_UP_POLLS and not self.is_stopped:
             count_before = len(unmatched)
             # Nothing sets this event, so this is a sleep. Meanwhile, other threads remove entries from `unmatched`.
-            threading.Event().wait(CATCH_UP_POLL_S)
+            Event().wait(CATCH_UP_POLL_S)
             idle_polls = idle_polls + 1 if len(unmatched) == count_before else 0
 
     def note_match(self) -> None:
@@ -397,7 +397,7 @@ class Sequencer:
     def _create_waiter(self, call: Call, loop: Loop | None) -> Waiter:
         """Create the waiter for a call. The event loop ``loop`` wakes the caller, or the caller polls if it is None."""
         if loop is None:
-            waiter = Waiter(call, threading.Event(), None)
+            waiter = Waiter(call, Event(), None)
         else:
             waiter = Waiter(call, loop.create_event(), current_loop_task())
             self._waiting_coroutine_count += 1

@@ -6,13 +6,13 @@ written meanwhile form the next batch. The methods may be called from any thread
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from tq import limits
 from tq.errors import StaleFence, TqError, Unsupported
 from tq.model.enums import ReportOutcome
+from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Fatal, Snooze, Stopped
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class StepWriter:
         self.next_number = 0  # The number of the next record, counted across all runs of the task.
         # The exception to raise in the function because records could not be stored, or None.
         self.failure: BaseException | None = None
-        self.lock = threading.RLock()
+        self.lock = new_lock()
         self._context = context
         self._on_stored = on_stored
         self._unsent: list[Row] = []

@@ -28,20 +28,23 @@ from typing import Any
 from tq import limits, portability
 from tq.errors import BrokerUnavailable, TqError, from_wire
 from tq.model.positions import OUTCOME_BODY, OUTCOME_KIND
-from tq.protocol.outcomes import AttemptOutcome, build_error, build_failure, replace_surrogates
+from tq.protocol.outcomes import AttemptOutcome, build_error, replace_surrogates
 from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling
 from tq.system import RealClock
+from tq.util.interrupt_safe import Event, new_lock
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import list_running_steps
 from tq.worker.attempts.inputs import Inputs, PageCallback, Rows
-from tq.worker.attempts.outcomes import STOPPED, STOPPED_OUTCOME, outcome_of_error
+from tq.worker.attempts.outcomes import STOPPED, STOPPED_OUTCOME, outcome_of_error, outcome_of_mismatch
 from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context, running_as_worker
 from tq.worker.durable.writer import Row, WriteCallback
 from tq.worker.executors import pipe_protocol, shared_log_buffer
-from tq.worker.executors.interrupt import cancel_interrupt, interrupt
+from tq.worker.executors.interrupt import cancel_interrupt, interrupt, interrupt_count, release_leaked_locks
 from tq.worker.executors.invoke import invoke
+from tq.worker.executors.pipe_protocol import ChildCondition
+from tq.worker.executors.process_group import lead_new_group
 from tq.worker.handlers import Handler, Handlers, load
 from tq.worker.log import configure_logging, mirror_to, pinned_logger, warn_missing_capability
 from tq.worker.middleware import prepare_handlers
@@ -69,6 +72,7 @@ def main(
     that outlives this process, or -1. An empty ``log_level`` leaves logging unconfigured.
     """
     die_with_parent(parent_pid)
+    lead_new_group()
     forks.install_fork_hooks()
     for number in forks.SHUTDOWN_SIGNALS:
         # The worker decides when to stop. Unlike SIG_IGN, this is not inherited by subprocesses.
@@ -127,7 +131,7 @@ class WorkerPipe:
         # Identifies the pipe, in case its descriptor is closed and reused.
         self._inode = os.fstat(self._socket.fileno()).st_ino
         self._shared_memory_path = shared_memory_path
-        self._lock = threading.Lock()  # Keeps frames from interleaving.
+        self._lock = new_lock()  # Keeps frames from interleaving.
 
     @property
     def is_open(self) -> bool:
@@ -172,7 +176,7 @@ class ChildRunner:
         self._handlers = handlers
         self._inbox: SimpleQueue[tuple[Handler, bytes, Context] | None] = SimpleQueue()
         self._main_thread_id = threading.get_ident()
-        self._lock = threading.Lock()  # Guards the next three attributes.
+        self._lock = new_lock()  # Guards the next three attributes.
         self._context: Context | None = None  # The latest attempt's context.
         self._is_busy = False  # From an attempt's arrival until it finishes.
         self._is_in_handler = False
@@ -190,8 +194,8 @@ class ChildRunner:
         """Run attempts on the main thread until the worker closes the pipe while this process is idle.
 
         After each attempt, send its outcome, and restore any process-wide state that the handler changed. A lowered
-        hard resource limit and leaked threads or descriptors cannot be restored. The outcome therefore also tells the
-        worker whether it must replace this process.
+        hard resource limit, leaks and the damage from an interrupt cannot be undone. The outcome therefore also tells
+        the worker whether it must replace this process.
 
         If a handler closed the pipe, the outcome is written to shared memory instead, and this method returns.
         """
@@ -217,18 +221,24 @@ class ChildRunner:
                 # just after the handler had returned. It is raised only once per attempt, so it cannot interrupt this
                 # call.
                 self._leave_handler()
+            if context.cancelled:
+                release_leaked_locks()
             if outcome == STOPPED_OUTCOME and context.step_log is not None:
                 # The worker cannot see this process's step log, so tell it which child tasks to cancel.
                 outcome = (STOPPED, context.step_log.waits.children_to_cancel())
             # Restore the resource limits before sending the outcome, which must report whether that was possible.
             initial_state.limits.restore()
-            must_be_replaced = initial_state.limits.is_unrestorable or has_too_many_leaks(own_threads)
+            condition = ChildCondition.HEALTHY
+            if interrupt_count():
+                condition = ChildCondition.INTERRUPTED
+            elif initial_state.limits.is_unrestorable or has_too_many_leaks(own_threads):
+                condition = ChildCondition.LEAKING
             frame = [
                 pipe_protocol.OUTCOME,
                 context.fence,
                 outcome[OUTCOME_KIND],
                 outcome[OUTCOME_BODY],
-                must_be_replaced,
+                int(condition),
                 *context.side_state.observed_errors,  # Middleware has seen these, so they are not reported twice.
             ]
             try:
@@ -267,8 +277,7 @@ class ChildRunner:
         """
         with self._lock:
             if context is self._context and self._is_in_handler:
-                # The final True tells the worker not to reuse this process.
-                frame = [pipe_protocol.OUTCOME, context.fence, outcome[OUTCOME_KIND], outcome[OUTCOME_BODY], True]
+                frame = [pipe_protocol.OUTCOME, context.fence, *outcome, int(ChildCondition.INTERRUPTED)]
                 try:
                     self._pipe.send(frame)
                 except OSError:
@@ -339,7 +348,8 @@ class ChildRunner:
             # The first flag allows the handler to be interrupted. The second shows that an attempt is in progress.
             self._is_in_handler = self._is_busy = False
             # Withdraw a `Stopped` that was scheduled but has not been raised yet.
-            cancel_interrupt(self._main_thread_id)
+            if interrupt_count():
+                cancel_interrupt(self._main_thread_id)
 
     def _listen(self) -> None:
         """Read and dispatch the worker's frames until the pipe closes. Runs on its own thread."""
@@ -401,9 +411,8 @@ class ChildRunner:
                 f"the child process has no handler for {type_!r}. The module must register the same tasks every time "
                 "it is imported."
             )
-            outcome = build_failure("ConfigError", message, "")
-            # The final False tells the worker that it need not replace this process.
-            self._pipe.send([pipe_protocol.OUTCOME, fence, *outcome, False])
+            outcome = outcome_of_mismatch("ConfigError", message)
+            self._pipe.send([pipe_protocol.OUTCOME, fence, *outcome, int(ChildCondition.OUTDATED)])
             return
         context = Context(
             id, type_, queue, attempt, crashes, fence, deadline, headers, checkpoint, self, content_type,
@@ -427,8 +436,8 @@ class ProgressSender(threading.Thread):
         self._context: Context | None = None  # The attempt that last reported progress.
         self._watched: Context | None = None  # The current attempt, whose running steps are sent.
         self._sent_steps: list[tuple[str, int]] = []
-        self._has_progress = threading.Event()
-        self._stopped = threading.Event()
+        self._has_progress = Event()
+        self._stopped = Event()
 
     def report_progress(self, context: Context) -> None:
         """Wake the thread, so that it sends the latest progress report of the attempt ``context``."""

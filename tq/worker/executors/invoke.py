@@ -18,6 +18,7 @@ from tq.model.enums import COMPLETE, FAIL
 from tq.model.positions import FAIL_ERROR, FAIL_IS_PERMANENT, OUTCOME_KIND
 from tq.model.step_record import REPLAYED_ERROR
 from tq.protocol.outcomes import AttemptOutcome
+from tq.util.interrupt_safe import release_own_locks
 from tq.verdicts import Stopped, parts_of
 from tq.worker.attempts.inputs import afetch_all_inputs, fetch_all_inputs
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_error, outcome_of_result
@@ -57,6 +58,8 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
             forks.exit_process(None)
         outcome = outcome_of_result(handler.content_type, result)
     if context.step_log is not None:
+        if context.cancelled:
+            release_own_locks()  # The event loop needs the step log's lock to deliver the broker's responses.
         # Wait until the task's running steps have ended and their records are stored. That can change the outcome.
         outcome = finish_run(context.step_log, outcome)
         if outcome[OUTCOME_KIND] == COMPLETE:

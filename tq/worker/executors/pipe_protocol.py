@@ -16,12 +16,13 @@ From the child to the worker:
 - ``[PAGE, fence, number, cursor, is step log]`` requests the next page.
 - ``[APPEND_STEPS, fence, number, rows]``
 - ``[RUNNING_STEPS, fence, [[name, monotonic start time], ...]]``
-- ``[OUTCOME, fence, kind, body, is tainted, ...]`` ends an attempt. A tainted process must be replaced. The remaining
+- ``[OUTCOME, fence, kind, body, condition, ...]`` ends an attempt, and reports the ``ChildCondition``. The remaining
   items are ``[middleware position, error name]`` for each error that an observer saw.
 """
 
 from __future__ import annotations
 
+import enum
 import struct
 from typing import Any, Final
 
@@ -41,6 +42,15 @@ RUNNING_STEPS: Final = 9
 
 READ_BYTES: Final = limits.SOCKET_READ_BYTES
 _LENGTH: Final = struct.Struct(">I")
+
+
+class ChildCondition(enum.IntEnum):
+    """The condition of a child process after an attempt. Only a healthy one runs another attempt."""
+
+    HEALTHY = 0
+    LEAKING = 1  # Handlers leaked threads or descriptors, or lowered a hard limit.
+    INTERRUPTED = 2  # Any lock or connection may be broken, and subprocesses may still be working.
+    OUTDATED = 3  # It has imported another version of the app than the worker did.
 
 
 def pack(fields: list[Any]) -> bytes:

@@ -6,7 +6,10 @@ threads (but see ``ForkServer``). A child runs one attempt after another. If it 
 
 Importing the app does not use up a task's timeout. An attempt that has waited for the import for a quarter of its
 timeout is returned to the queue without being counted, and the child is kept for the next one. Otherwise a task whose
-timeout is shorter than the import could never start.
+timeout is shorter than the import could never start. If the import fails, as it can during a deploy, the task is
+postponed without being counted.
+
+A child whose handler was interrupted is never reused. Its subprocesses end with it (``process_group.py``).
 
 A child that has reached its recycling limits is retired between attempts. It closes its resources when its pipe closes,
 and has ``CLOSE_TIMEOUT_S`` to do so.
@@ -41,10 +44,12 @@ from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.system import Random
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, StopReason
 from tq.worker.attempts.inputs import Page
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_crash
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_crash, outcome_of_mismatch
 from tq.worker.durable.writer import Row, WriteResult
 from tq.worker.executors import pipe_protocol, shared_log_buffer
 from tq.worker.executors.forked_process import ForkedProcess
+from tq.worker.executors.pipe_protocol import ChildCondition
+from tq.worker.executors.process_group import end_group, signal_group
 from tq.worker.executors.recycling import RecyclingBudget, RecyclingLimits
 from tq.worker.log import get_log, report_dropped_lines
 from tq.worker.process_state import forks
@@ -59,6 +64,11 @@ CLOSE_TIMEOUT_S: Final = 10.0  # For a child to close its resources.
 EXIT_TIMEOUT_S: Final = 1.0  # For a child whose pipe has closed.
 EXIT_POLL_S: Final = 0.001  # The first interval when polling for an exit. It doubles each time.
 EXIT_POLL_S_MAX: Final = 0.2
+RETIRE_REASONS: Final = {
+    ChildCondition.LEAKING: "handlers leaked too many threads or file descriptors, or lowered a hard resource limit",
+    ChildCondition.INTERRUPTED: "a handler was interrupted",
+    ChildCondition.OUTDATED: "it has imported another version of the app",
+}
 
 
 class ForkServer(Protocol):
@@ -135,7 +145,7 @@ class ChildProcess:
     is_slow_import_logged: bool = False
     is_killed: bool = False
     is_retired: bool = False  # it is closing its resources and flushing telemetry
-    is_tainted: bool = False  # Handlers leaked threads or descriptors, or lowered a hard limit.
+    condition: ChildCondition = ChildCondition.HEALTHY
     is_pipe_closed: bool = False  # The process may still be running.
     send_queue: list[bytes] | None = None  # Frames queued behind a large one, or None if none is being sent.
 
@@ -143,6 +153,11 @@ class ChildProcess:
         """Kill the process. ``is_killed`` records that the worker did so, which distinguishes the exit from a crash."""
         self.is_killed = True
         self.process.kill()
+
+    def kill_subprocesses(self) -> None:
+        """Kill the process's subprocesses immediately, if it was killed or interrupted."""
+        if self.is_killed or self.condition == ChildCondition.INTERRUPTED:
+            signal_group(self.process.pid, signal.SIGKILL)
 
     def close_pipe(self) -> None:
         """Close the worker's end of the pipe, which tells the child to exit, and also close the shared memory file."""
@@ -219,6 +234,9 @@ class ProcessExecutor:
         if child is None:
             try:
                 child = self._spawn()
+            except FileNotFoundError as error:  # A deploy is replacing the virtual environment.
+                self._done(attempt, outcome_of_mismatch("OSError", f"cannot start a child process: {error}"))
+                return
             except OSError as error:
                 # Running out of memory, descriptors or processes fails the attempt, which is retried with backoff.
                 self._done(attempt, build_failure("OSError", f"cannot start a child process: {error.strerror}", ""))
@@ -274,6 +292,7 @@ class ProcessExecutor:
             except subprocess.TimeoutExpired:
                 child.kill()
                 child.process.wait()
+            child.kill_subprocesses()
         self._children.clear()
         self._idle.clear()
 
@@ -282,6 +301,7 @@ class ProcessExecutor:
         children = list(self._children)
         for child in children:
             child.kill()
+            child.kill_subprocesses()
         for child in children:
             child.process.wait()
 
@@ -310,12 +330,15 @@ class ProcessExecutor:
             self._forget(child)
             self._finish(attempt, outcome)
             return
+        if child.condition == ChildCondition.INTERRUPTED:
+            # The child ignores this signal, and may take a while to exit. The task's retry can start before then.
+            signal_group(child.process.pid, signal.SIGTERM)
         # Replace the child if it has reached its task or memory limit, or if handlers have left it in a bad state.
         retire_reason = child.budget.count_task()
         if retire_reason is None and child.budget.has_memory_limit:
             retire_reason = child.budget.check_memory(rss_bytes(child.process.pid))
-        if retire_reason is None and child.is_tainted:
-            retire_reason = "handlers leaked too many threads or file descriptors, or lowered a hard resource limit"
+        if retire_reason is None:
+            retire_reason = RETIRE_REASONS.get(child.condition)
         if retire_reason is None:
             self._idle.append(child)
         else:
@@ -328,7 +351,7 @@ class ProcessExecutor:
 
         If it cannot, this method finishes the attempt in one of three ways:
 
-        - If the import failed, the attempt fails.
+        - If the import failed, the task is postponed without using an attempt.
         - If the worker asked the attempt to stop, it is reported as stopped.
         - If the import takes over a quarter of the attempt's timeout, the task returns to its queue without using an
           attempt.
@@ -338,14 +361,20 @@ class ProcessExecutor:
         """
         frame: list[Any] | None = None
         wait_s = math.inf if attempt.timeout_ms is None else attempt.timeout_ms / 1000 * IMPORT_WAIT_SHARE
-        with child.import_scope, trio.move_on_after(wait_s):  # `stop` cancels `import_scope`.
-            frame = await self._receive(child)
-        error = None if frame is None else frame[1]  # The frame is `[READY, error or None]`.
+        try:
+            with child.import_scope, trio.move_on_after(wait_s):  # `stop` cancels `import_scope`.
+                frame = await self._receive(child)
+            error = None if frame is None else frame[1]  # The frame is `[READY, error or None]`.
+        except PipeClosed:
+            if attempt.stop_reason is not None:
+                raise
+            await _wait_or_kill(child.process, EXIT_TIMEOUT_S)
+            error = ["WorkerCrashed", _describe_exit(child.process.returncode), ""]
         if error is not None:
-            await self._reap(child, EXIT_TIMEOUT_S)
+            self._nursery.start_soon(self._reap, child, EXIT_TIMEOUT_S)
             error_type, message, trace = error
             self._finish(
-                attempt, build_failure(error_type, f"the child process could not load the app: {message}", trace)
+                attempt, outcome_of_mismatch(error_type, f"the child process could not load the app: {message}", trace)
             )
             return False
         child.is_ready = frame is not None
@@ -377,10 +406,7 @@ class ProcessExecutor:
             kind, fence, *fields = await self._receive(child)
             if kind == pipe_protocol.OUTCOME:
                 if fence == attempt.fence:
-                    # The fields start with the outcome's kind and body. The third field is true if handlers have left
-                    # the child in a bad state (tainted), so that it must be replaced.
-                    child.is_tainted = fields[2]
-                    return _unpack_outcome(attempt, fields)
+                    return _unpack_outcome(attempt, child, fields)
             elif kind == pipe_protocol.PROGRESS:
                 if fence == attempt.fence:
                     attempt.context.progress(*fields)
@@ -461,9 +487,11 @@ class ProcessExecutor:
         self._forget(child)
 
     def _forget(self, child: ChildProcess) -> None:
-        """Stop tracking a child process that has exited, and close its pipe and shared memory."""
+        """Stop tracking a child process that has exited, close its pipe, and end the work of an interrupted one."""
         self._children.discard(child)
         child.close_pipe()
+        if child.condition == ChildCondition.INTERRUPTED:
+            self._nursery.start_soon(end_group, child.process.pid)
 
     def _finish(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
         """Detach the attempt from its child process (``executor_handle``), and report its outcome to the worker."""
@@ -563,13 +591,13 @@ class ProcessExecutor:
         return child.frames.pop(0)
 
 
-def _unpack_outcome(attempt: RunningAttempt, fields: list[Any]) -> AttemptOutcome:
-    """Return the outcome in an OUTCOME frame's fields.
+def _unpack_outcome(attempt: RunningAttempt, child: ChildProcess, fields: list[Any]) -> AttemptOutcome:
+    """Return the outcome in an OUTCOME frame's fields, and store the child's condition.
 
     The frame also lists the errors that the child's error-reporting middleware has seen. They are copied to the
     attempt, so that the worker does not report them again.
     """
-    kind, body, _must_replace_child, *observed_errors = fields
+    kind, body, child.condition, *observed_errors = fields
     if observed_errors:
         attempt.context.side_state.observed_errors.extend(map(tuple, observed_errors))
     return kind, body
@@ -585,9 +613,10 @@ def _outcome_after_exit(child: ChildProcess, attempt: RunningAttempt) -> Attempt
     try:
         for frame in child.shared_memory.read_frames():
             if frame[:2] == [pipe_protocol.OUTCOME, attempt.fence]:
-                return _unpack_outcome(attempt, frame[2:])
+                return _unpack_outcome(attempt, child, frame[2:])
     except ValueError:  # The child was killed while writing.
         pass
+    child.condition = ChildCondition.INTERRUPTED
     if child.is_killed and attempt.stop_reason is not None:
         return STOPPED_OUTCOME
     return outcome_of_crash("WorkerCrashed", _describe_exit(child.process.returncode))

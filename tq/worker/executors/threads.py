@@ -10,7 +10,8 @@ handler:
 - A thread that leaves the region cancels any pending interrupt, under the lock.
 - The whole region is inside a ``try`` that catches ``Stopped``, so it never reaches the surrounding code.
 
-An attempt that is cancelled before its thread enters the region does not run.
+An attempt that is cancelled before its thread enters the region does not run. A thread that was interrupted releases
+tq's locks and exits, so that no later task inherits its thread-local state, such as a connection in mid-request.
 
 While tasks are prefetched, a thread takes the next one itself. Going through the loop costs two thread switches, which
 is more than many handlers take.
@@ -26,11 +27,12 @@ from queue import SimpleQueue
 from typing import Final
 
 from tq.protocol.outcomes import AttemptOutcome, build_failure
+from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, TakeSuccessor, no_successor
 from tq.worker.attempts.completions import CompletionQueue, Wake
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME
-from tq.worker.executors.interrupt import cancel_interrupt, interrupt
+from tq.worker.executors.interrupt import cancel_interrupt, interrupt, release_leaked_locks
 from tq.worker.executors.invoke import invoke
 
 THREAD: Final = "thread"
@@ -78,7 +80,8 @@ class ThreadExecutor:
             thread.interrupt(attempt)
 
     def kill(self, attempt: RunningAttempt) -> None:
-        """Do nothing, because a thread cannot be killed."""
+        """End the handler's waits for its step records. That is all that can be done, as threads cannot be killed."""
+        attempt.context.abandon()
 
     def close(self) -> None:
         """Stop the idle threads. Threads that are running a handler end with the process."""
@@ -89,10 +92,11 @@ class ThreadExecutor:
     def _on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
         """Report an attempt's outcome, and return its thread to the pool if the thread is idle.
 
-        The thread is not idle if it went straight on to a prefetched attempt (``successor``).
+        The thread is not idle if it went straight on to a prefetched attempt (``successor``), or has exited.
         """
         thread, attempt.executor_handle = attempt.executor_handle, None
-        if attempt.successor is None or not attempt.successor.is_started_by_executor:
+        is_busy = attempt.successor is not None and attempt.successor.is_started_by_executor
+        if not is_busy and not thread.is_retired:
             self._idle.append(thread)
         self._done(attempt, outcome)
 
@@ -105,7 +109,8 @@ class HandlerThread(threading.Thread):
         self.inbox: SimpleQueue[RunningAttempt | None] = SimpleQueue()
         self._on_finished = on_finished
         self._take_successor = take_successor  # Returns the prefetched attempt that gets a finished attempt's slot.
-        self._lock = threading.Lock()  # Guards the next two attributes.
+        self.is_retired = False  # Whether the thread exits instead of running another attempt.
+        self._lock = new_lock()  # Guards the next two attributes.
         # The attempt whose handler is running. The thread may be interrupted only while this is set.
         self._interruptible_attempt: RunningAttempt | None = None
         self._is_interrupted = False
@@ -124,9 +129,14 @@ class HandlerThread(threading.Thread):
                     outcome = invoke(attempt.handler, attempt.payload, attempt.context)
                 self._leave_handler()
             except Stopped:
-                # The interrupt arrived after the handler returned. An attempt is interrupted only once, so this call is
-                # safe.
+                # The interrupt arrived outside the handler's own code. An attempt is interrupted only once, so this
+                # call is safe.
                 self._leave_handler()
+            if self._is_interrupted:
+                release_leaked_locks()
+                self.is_retired = True
+                self._on_finished(attempt, outcome)
+                return
             successor = self._take_successor(attempt)
             if successor is not None and successor.handler.executor == THREAD:
                 # Record that this thread runs the next attempt, so that the worker does not hand it to another thread.
@@ -159,7 +169,6 @@ class HandlerThread(threading.Thread):
             if self._is_interrupted:
                 assert self.ident is not None
                 cancel_interrupt(self.ident)
-                self._is_interrupted = False
 
     def interrupt(self, attempt: RunningAttempt) -> None:
         """Raise ``Stopped`` in this thread if it is still running that attempt. Called from the event loop."""

@@ -37,53 +37,6 @@ def test_thread_in_python_code_is_interrupted() -> None:
     assert len(seen) == 1
 
 
-class LockHolder:
-    __slots__ = ("lock",)
-
-    def __init__(self, lock: Any) -> None:
-        self.lock = lock
-
-
-def enter_variable(holder: LockHolder) -> None:
-    lock = holder.lock
-    with lock:
-        holder.lock = len("a call, after which Python checks for interrupts")
-
-
-def enter_attribute(holder: LockHolder) -> None:
-    with holder.lock:
-        holder.lock = len("a call, after which Python checks for interrupts")
-
-
-@pytest.mark.parametrize("create_lock", [threading.Lock, threading.RLock])
-@pytest.mark.parametrize("enter", [enter_variable, enter_attribute])
-def test_thread_that_waits_for_a_lock_does_not_keep_it(create_lock: Any, enter: Any) -> None:
-    lock, raised = create_lock(), []
-
-    def run() -> None:
-        try:
-            enter(LockHolder(lock))
-        except Stopped as stopped:
-            raised.append(type(stopped))
-
-    thread = threading.Thread(target=run)
-    with lock:
-        thread.start()
-        assert thread.ident is not None
-        # The thread can go no further than the lock, and offset 0 is the start of the function.
-        while (frame := sys._current_frames()[thread.ident]).f_code is not enter.__code__ or frame.f_lasti < 4:
-            thread.join(0.001)
-        interrupt(thread.ident)
-    thread.join(20)
-    assert raised == [Stopped]
-    acquired = []
-    other = threading.Thread(target=lambda: acquired.append(lock.acquire(blocking=False)))
-    other.start()
-    other.join(20)
-    assert acquired == [True]
-    assert "count=2" not in repr(lock)  # A new thread can get the ID of the old one, and so its reentrant lock.
-
-
 def test_pending_interrupt_can_be_cancelled() -> None:
     entered, go_on = threading.Event(), threading.Lock()
     go_on.acquire()
@@ -166,9 +119,8 @@ def test_interrupt_does_not_leak_the_logging_lock() -> None:
 
 
 def test_interrupt_does_not_hang_thread_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "tq.worker.executors.interrupt.POLLS_MAX", 100_000
-    )  # A busy machine may need longer than the default.
+    for limit in ("POLLS_MAX", "DELAY_MS_MAX"):  # A busy machine may need longer than the default.
+        monkeypatch.setattr(f"tq.worker.executors.interrupt.{limit}", 100_000)
     threads = []
     for _ in range(100):
         started = threading.Event()

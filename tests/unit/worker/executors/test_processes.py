@@ -10,6 +10,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import trio
 
@@ -20,7 +21,7 @@ from tq.model.enums import COMPLETE, FAIL, UNSTARTED
 from tq.sim.random import SeededRandom
 from tq.worker.attempts.attempt import RunningAttempt, StopReason
 from tq.worker.attempts.inputs import Inputs, PageCallback
-from tq.worker.attempts.outcomes import CRASHED, STOPPED, STOPPED_OUTCOME
+from tq.worker.attempts.outcomes import CRASHED, MISMATCHED, STOPPED, STOPPED_OUTCOME
 from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context
 from tq.worker.durable.step_log import StepLog
@@ -261,7 +262,7 @@ async def test_idle_child_death_costs_no_attempt() -> None:
         assert int(await rig.result("pid", number=2)) != pid
 
 
-async def test_stopped_handler_leaves_its_child_alive(tmp_path: Path) -> None:
+async def test_interrupted_child_is_replaced(tmp_path: Path) -> None:
     path = tmp_path / "spin"
     async with a_rig() as rig:
         pid = int(await rig.result("pid"))
@@ -272,7 +273,39 @@ async def test_stopped_handler_leaves_its_child_alive(tmp_path: Path) -> None:
         await rig.until_ended(2)
         assert rig.ends.outcome_of(2) == STOPPED_OUTCOME
         assert path.read_text() == "stopped cancelled=True lost=True"
-        assert int(await rig.result("pid", number=3)) == pid
+        assert int(await rig.result("pid", number=3)) != pid
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+@pytest.mark.parametrize("ending", ["stop", "kill", "crash", "close"])
+async def test_subprocesses_end_with_an_interrupted_child_unless_detached(ending: str, tmp_path: Path) -> None:
+    path = tmp_path / "pids"
+    async with a_rig() as rig:
+        attempt = rig.start("spawns", str(path).encode())
+        await until(path.exists)
+        detached, *attached = map(int, path.read_text().split())
+        assert all(map(is_running, attached))
+        if ending == "crash":
+            os.kill(rig.processes.pids[0], signal.SIGKILL)
+        elif ending != "close":
+            request_stop(attempt)
+            getattr(rig.processes, ending)(attempt)
+        if ending != "close":
+            await until(lambda: not any(map(is_running, attached)))
+    await until(lambda: not any(map(is_running, attached)))
+    assert is_running(detached)
+    os.kill(detached, signal.SIGKILL)
+
+
+async def test_child_is_replaced_after_a_step_timeout() -> None:
+    async with a_rig() as rig:
+        assert await rig.result("step-times-out") != await rig.result("pid", number=2)
 
 
 async def test_stopped_handler_reports_its_child_tasks(tmp_path: Path) -> None:
@@ -383,14 +416,24 @@ async def test_child_ignores_terminal_signals() -> None:
         assert await rig.result("signals") == b"lives"
 
 
-async def test_import_error_in_the_child_fails_the_attempt() -> None:
+async def test_import_error_in_the_child_postpones_the_task() -> None:
     async with a_rig("tests.unit.worker.broken_handlers") as rig:
         rig.start("pid")
         await rig.until_ended(1)
         outcome, (error, _permanent, _after) = rig.ends.outcome_of(1)
-        assert outcome == FAIL
+        assert outcome == MISMATCHED
         assert "only the first process may import this" in error[1]
-        assert rig.processes.pids == []
+        await until(lambda: not rig.processes.pids)
+
+
+async def test_exit_during_the_import_postpones_the_task() -> None:
+    async with a_rig() as rig:
+        rig.start("pid")
+        os.kill(rig.processes.pids[0], signal.SIGKILL)
+        await rig.until_ended(1)
+        outcome, (error, _permanent, _after) = rig.ends.outcome_of(1)
+        assert outcome == MISMATCHED
+        assert "SIGKILL" in error[1]
 
 
 async def test_missing_handler_in_the_child_is_reported() -> None:
@@ -398,6 +441,8 @@ async def test_missing_handler_in_the_child_is_reported() -> None:
         rig.start("pid")
         await rig.until_ended(1)
         assert "no handler for 'pid'" in rig.ends.outcome_of(1)[1][0][1]
+        assert rig.ends.outcome_of(1)[0] == MISMATCHED
+        await until(lambda: not rig.processes.pids)
 
 
 async def test_close_stops_idle_and_busy_children() -> None:
@@ -439,12 +484,13 @@ async def test_prestart_reports_a_startup_error() -> None:
         assert rig.processes.pids == []
 
 
-async def test_spawn_failure_is_a_retryable_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sys.executable", "/nowhere/python")
+@pytest.mark.parametrize(("executable", "expected"), [("/dev/null", FAIL), ("/nowhere/python", MISMATCHED)])
+async def test_spawn_failure_is_retryable(executable: str, expected: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.executable", executable)
     async with a_rig() as rig:
         rig.start("pid")
         await rig.until_ended(1)
         outcome, (error, permanent, _after) = rig.ends.outcome_of(1)
-        assert (outcome, permanent) == (FAIL, False)
+        assert (outcome, permanent) == (expected, False)
         assert error[0] == "OSError"
         assert "child process" in error[1]

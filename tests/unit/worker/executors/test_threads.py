@@ -119,7 +119,7 @@ def test_exception_becomes_the_outcome(rig: Rig) -> None:
         assert "test_threads.py" in error[2]
 
 
-def test_interrupted_thread_is_reused(rig: Rig) -> None:
+def test_interrupted_thread_is_replaced(rig: Rig) -> None:
     rig.handlers.register("t", spin(rig))
     attempt = create_attempt(rig.handlers, "t")
     rig.threads.start(attempt)
@@ -132,7 +132,7 @@ def test_interrupted_thread_is_reused(rig: Rig) -> None:
     rig.threads.start(create_attempt(rig.handlers, "t", number=2))
     rig.until_ended(2)
     assert rig.ends.outcome_of(2)[0] == COMPLETE
-    assert rig.threads._thread_count == 1
+    assert rig.threads._thread_count == 2
 
 
 def test_stopped_handler_can_clean_up(rig: Rig) -> None:
@@ -203,10 +203,7 @@ def test_late_stop_affects_nothing(rig: Rig) -> None:
 
 
 def test_stop_at_any_moment_loses_no_attempt_or_thread(rig: Rig) -> None:
-    """Short handlers are interrupted at about the time they return.
-
-    Each finishes once, and one thread runs them all.
-    """
+    """Short handlers are interrupted at about the time they return. Each finishes once."""
 
     def handler(payload: bytes, ctx: Context) -> bytes:
         for _ in range(20):
@@ -231,7 +228,7 @@ def test_stop_at_any_moment_loses_no_attempt_or_thread(rig: Rig) -> None:
     outcomes = Counter(outcome[0] for _, outcome in rig.ends.outcomes)
     assert outcomes.keys() == {COMPLETE, STOPPED_OUTCOME[0]}, "the moments were not mixed"
     assert outcomes.total() == count
-    assert rig.threads._thread_count == 1
+    assert len(rig.threads._idle) <= 1
     assert all(thread.is_alive() for thread in rig.threads._idle)
 
 

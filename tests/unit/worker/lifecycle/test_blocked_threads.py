@@ -1,0 +1,178 @@
+"""Detecting waits that an interrupt has orphaned, with real threads and a manual clock."""
+
+from __future__ import annotations
+
+import logging
+import queue
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from tests.unit.worker.jobs import create_attempt
+from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.executors.threads import ThreadExecutor
+from tq.worker.handlers import Handlers
+from tq.worker.lifecycle import blocked_threads
+from tq.worker.lifecycle.blocked_threads import HELD_MS_MAX, RESTART_DELAYS_MS, BlockedThreadDetector
+
+
+class Rig:
+    def __init__(self) -> None:
+        self.now_ms = 0
+        self.running: list[RunningAttempt] = []
+        self.finish = threading.Event()
+        self.threads = ThreadExecutor(lambda attempt, outcome: None, lambda deliver: deliver())
+        self.restart()
+
+    def restart(self) -> None:
+        self.detector = BlockedThreadDetector(SimpleNamespace(monotonic_ms=lambda: self.now_ms))
+
+    def start(self, function: Callable[[], object]) -> RunningAttempt:
+        """Run a function as a handler, and return when its thread is asleep."""
+        handlers, entered = Handlers(), queue.SimpleQueue()
+        handlers.register("t", lambda payload, ctx: (entered.put(None), function(), None)[-1])
+        attempt = create_attempt(handlers, "t", number=len(self.running) + 1)
+        attempt.started_ms = self.now_ms
+        self.running.append(attempt)
+        self.threads.start(attempt)
+        entered.get(timeout=20)
+        status = f"/proc/self/task/{attempt.executor_handle.native_id}/status"
+        seen: list[object] = []
+        while len(seen) < 5 or len(set(seen[-5:])) > 1:
+            attempt.executor_handle.join(0.002)
+            with open(status) as file:
+                lines = tuple(line for line in file if "ctxt" in line or line.startswith("State"))
+            seen.append(lines if "sleeping" in lines[0] else object())
+        return attempt
+
+    def poll_after(self, duration_ms: int, interrupt_count: int = 1) -> bool:
+        for _ in range(3):
+            self.detector.poll(self.running, interrupt_count)
+        self.now_ms += duration_ms
+        return self.detector.poll(self.running, interrupt_count)
+
+
+@pytest.fixture
+def rig(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
+    monkeypatch.setenv(blocked_threads.CAUSES_VARIABLE, "")
+    rig = Rig()
+    earlier = set(sys._current_frames())  # Other tests leave threads behind.
+    frames = sys._current_frames
+    monkeypatch.setattr(sys, "_current_frames", lambda: {id: at for id, at in frames().items() if id not in earlier})
+    yield rig
+    rig.finish.set()
+    rig.threads.close()
+
+
+def enter(lock: Any) -> None:
+    with lock:
+        pass
+
+
+def broken_objects() -> dict[str, tuple[Callable[[], object], Callable[[], object]]]:
+    """Return pairs of a call that blocks on a broken object, and a call that repairs it."""
+    lock, semaphore, pool, simple, shared = (
+        threading.Lock(), threading.Semaphore(0), queue.Queue(), queue.SimpleQueue(), queue.Queue(),
+    )  # fmt: skip
+    handler, reentrant = logging.StreamHandler(), threading.RLock()
+    for held in (lock, shared.mutex, handler.lock, reentrant):
+        held.acquire()
+    handler.release, repair_handler = lambda: None, handler.lock.release
+    return {
+        "with": (lambda: enter(lock), lock.release),
+        "acquire": (lambda: lock.acquire(timeout=int("60")), lock.release),
+        "reentrant": (lambda: enter(reentrant), reentrant.release),
+        "semaphore": (lambda: enter(semaphore), semaphore.release),
+        "empty pool": (lambda: pool.get(timeout=60), lambda: pool.put(1)),
+        "empty simple queue": (lambda: simple.get(), lambda: simple.put(1)),
+        "queue's lock": (lambda: shared.put(1), shared.mutex.release),
+        "log handler": (lambda: (handler.acquire(), handler.lock.release()), repair_handler),
+    }
+
+
+@pytest.mark.parametrize("kind", ["with", "acquire", "reentrant", "semaphore", "empty pool", "empty simple queue", "queue's lock", "log handler"])  # fmt: skip
+def test_orphaned_wait_restarts_the_worker_only_after_an_interrupt(kind: str, rig: Rig) -> None:
+    blocks, repair = broken_objects()[kind]
+    attempt = rig.start(blocks)
+    assert not rig.poll_after(HELD_MS_MAX, interrupt_count=0)
+    assert not rig.poll_after(RESTART_DELAYS_MS[0] - 1)
+    assert rig.poll_after(1)
+    assert [thread.attempt for thread in rig.detector.blocked] == [attempt]
+    repair()
+
+
+def test_long_tasks_cause_no_restart(rig: Rig) -> None:
+    future, thread = Future(), threading.Thread(target=rig.finish.wait)
+    thread.start()
+    for wait in (rig.finish.wait, future.result, thread.join):
+        rig.start(wait)
+    assert not rig.poll_after(2 * HELD_MS_MAX)
+    future.set_result(None)
+
+
+def test_waiting_for_a_long_tasks_lock_causes_no_restart_until_that_task_is_abandoned(rig: Rig) -> None:
+    mutex = threading.Lock()
+
+    @contextmanager
+    def exclusively() -> Iterator[None]:
+        with mutex:
+            yield
+
+    def holds() -> None:
+        with exclusively():
+            rig.finish.wait()
+
+    def waits() -> None:
+        with exclusively():
+            pass
+
+    holder = rig.start(holds)
+    rig.start(waits)
+    assert not rig.poll_after(HELD_MS_MAX // 2)
+    holder.is_abandoned = True
+    assert rig.poll_after(RESTART_DELAYS_MS[0])
+
+
+def test_newer_tasks_of_the_same_type_do_not_hide_a_blocked_one(rig: Rig) -> None:
+    locks = {"ada": threading.Lock(), "bob": threading.Lock()}
+
+    def bill(customer: str) -> None:
+        with locks[customer]:
+            rig.finish.wait()
+
+    locks["ada"].acquire()
+    blocked = rig.start(lambda: bill("ada"))
+    assert not rig.poll_after(1)
+    rig.start(lambda: bill("bob"))
+    assert rig.poll_after(RESTART_DELAYS_MS[0])
+    assert [thread.attempt for thread in rig.detector.blocked] == [blocked]
+    locks["ada"].release()
+
+
+def test_task_that_always_hangs_causes_only_a_few_restarts(rig: Rig) -> None:
+    blocks, repair = broken_objects()["with"]
+    rig.start(blocks)
+    for delay_ms in RESTART_DELAYS_MS:
+        assert not rig.poll_after(delay_ms - 1)
+        assert rig.poll_after(1)
+        rig.restart()
+    assert not rig.poll_after(2 * HELD_MS_MAX)
+    repair()
+
+
+def test_tasks_that_fail_while_waiting_for_a_drained_pool_restart_the_worker(rig: Rig) -> None:
+    blocks, repair = broken_objects()["empty pool"]
+    waiting, other = rig.start(blocks), rig.start(rig.finish.wait)
+    assert not rig.poll_after(1)
+    for _ in range(blocked_threads.FAILURES_MAX):
+        rig.detector.on_failure(other.context)
+        assert not rig.poll_after(1)
+        rig.detector.on_failure(waiting.context)
+    assert rig.poll_after(1)
+    repair()
