@@ -138,7 +138,8 @@ async def _probe_anyio_scopes() -> bool:
     import anyio
 
     with anyio.CancelScope() as scope:
-        return scope._host_task is asyncio.current_task()  # type: ignore[attr-defined]
+        host = scope._host_task  # type: ignore[attr-defined]
+    return host is asyncio.current_task()
 
 
 @asyncio_probe

@@ -10,13 +10,17 @@ from __future__ import annotations
 import dis
 import enum
 import inspect
+import weakref
+from collections.abc import Callable
 from functools import lru_cache, partial
 from types import CodeType, FrameType, FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
 from typing import Final
 
 from tq.runtime.capability import Capability
-from tq.runtime.frames import caller_frame
+from tq.runtime.frames import caller_frame, current_frames
 
+_CACHE: Final = dis.opmap.get("CACHE")
+_POP_TOP: Final = dis.opmap.get("POP_TOP")
 _INSTRUCTION_BYTES: Final = 2
 _CALL_SITES_MAX: Final = 256
 _LOAD_VARIABLE: Final = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "LOAD_NAME")  # Prefixes of instruction names.
@@ -38,19 +42,38 @@ def is_result_discarded(caller: FrameType) -> Discarded:
     return _is_result_discarded(caller) if CALL_SITES.is_available() else Discarded.NO
 
 
+def notify_if_dropped(caller: FrameType, result: object, callback: Callable[[], None]) -> None:
+    """Call ``callback`` if ``result`` is freed by the instruction with which ``caller`` discards its current call.
+
+    This settles a ``Discarded.PERHAPS``, but only after the call has returned.
+    """
+    location = caller.f_code, _next_offset(caller)  # The frame itself would keep `result` alive.
+
+    def on_freed() -> None:
+        if any((frame.f_code, frame.f_lasti) == location for frame in current_frames()):
+            callback()
+
+    weakref.finalize(result, on_freed).atexit = False
+
+
+def _next_offset(frame: FrameType) -> int:
+    """Return the offset of the frame's next instruction, which follows the current one's inline caches."""
+    code, offset = frame.f_code.co_code, frame.f_lasti + _INSTRUCTION_BYTES
+    while offset < len(code) and code[offset] == _CACHE:
+        offset += _INSTRUCTION_BYTES
+    return offset
+
+
 def _is_result_discarded(caller: FrameType) -> Discarded:
-    code, cache = caller.f_code.co_code, dis.opmap["CACHE"]
-    position = caller.f_lasti + _INSTRUCTION_BYTES
-    while position < len(code) and code[position] == cache:
-        position += _INSTRUCTION_BYTES
-    if position >= len(code) or code[position] != dis.opmap["POP_TOP"]:
+    code, offset = caller.f_code.co_code, _next_offset(caller)
+    if offset >= len(code) or code[offset] != _POP_TOP:
         return Discarded.NO
     callee = _look_up(caller, _called_names(caller.f_code, caller.f_lasti))
     while type(callee) in (partial, MethodType, staticmethod, classmethod):  # These return their function's result.
         callee = callee.func if type(callee) is partial else callee.__func__  # type: ignore[attr-defined]
     if callee is _UNKNOWN or not callable(callee):  # A property, for example, is not what the frame called.
         return Discarded.PERHAPS
-    is_python = type(callee) is FunctionType or type(type(callee).__call__) is FunctionType
+    is_python = FunctionType in (type(callee), type(type(callee).__call__))
     return Discarded.YES if is_python else Discarded.NO
 
 
@@ -102,17 +125,22 @@ def _look_up(frame: FrameType, names: tuple[str, ...]) -> object:
 
 
 def _probe_call_sites() -> bool:
-    results = []
+    results: list[object] = []
 
-    def report(_argument: object = None) -> None:
+    def report(_argument: object = None) -> object:
         results.append(_is_result_discarded(caller_frame()))
+        result = {1}
+        if results[-1] is Discarded.PERHAPS:
+            notify_if_dropped(caller_frame(), result, lambda: results.append("dropped"))
+        return result
 
     module, kept = SimpleNamespace(report=report), []
     report()
     module.report(_argument=1)
     kept.append(module.report())
     kept.extend(map(report, [1]))
-    return results == [Discarded.YES, Discarded.YES, Discarded.NO, Discarded.NO]
+    partial(report)()
+    return results == [Discarded.YES, Discarded.YES, Discarded.NO, Discarded.NO, Discarded.PERHAPS, "dropped"]
 
 
 CALL_SITES: Final = Capability(

@@ -36,7 +36,8 @@ def _probe_cancel_scopes() -> bool:
             trio.CancelScope(),
             trio.move_on_after(hour_s) as inner,
         ):
-            return _enclosing_timeouts(trio.lowlevel.current_task()) == [inner, outer]
+            found = _enclosing_timeouts(trio.lowlevel.current_task())
+        return found == [inner, outer]
 
     return trio.run(main)
 

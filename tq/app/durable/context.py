@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Coroutine
+from functools import partial
 from types import FrameType
+from typing import Any, TypeVar
 
 from tq import limits
 from tq.client.validation import to_ms
 from tq.errors import InvalidState
-from tq.runtime.discarded_result import Discarded, is_result_discarded
+from tq.runtime.discarded_result import Discarded, is_result_discarded, notify_if_dropped
 from tq.worker.context import CURRENT, Context
 from tq.worker.durable.branches import CURRENT_STEP
 from tq.worker.durable.step_log import StepLog
+
+T = TypeVar("T")
 
 
 def context_outside_step() -> Context | None:
@@ -56,10 +61,26 @@ def to_timeout_ms(timeout: float | None) -> int | None:
     return None if timeout is None else min(to_ms("timeout", timeout), limits.DURATION_MS_MAX)
 
 
-def reject_forgotten_await(name: str, caller: FrameType) -> None:
-    """Raise ``InvalidState`` if code on an event loop discards the awaitable that the function ``name`` returns."""
-    if is_result_discarded(caller) is Discarded.YES:
-        raise InvalidState(
-            f"`{name}()` was called without `await` in {caller.f_code.co_qualname}, so the task would not wait. On an "
-            f"event loop, write `await {name}(...)`."
-        )
+def require_await(name: str, caller: FrameType, coroutine: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+    """Return the coroutine of the function ``name``, or raise ``InvalidState`` if ``caller`` is about to discard it.
+
+    If that is uncertain, and the coroutine is then discarded, the attempt fails before it runs another step.
+    """
+    discarded = is_result_discarded(caller)
+    if discarded is Discarded.NO:
+        return coroutine
+    message = (
+        f"`{name}()` was called without `await` in {caller.f_code.co_qualname}, so the task would not wait. On an "
+        f"event loop, write `await {name}(...)`."
+    )
+    if discarded is Discarded.YES:
+        coroutine.close()
+        raise InvalidState(message)
+    notify_if_dropped(caller, coroutine, partial(_fail_attempt, message))
+    return coroutine
+
+
+def _fail_attempt(message: str) -> None:
+    writer = CURRENT.get().ensure_step_log().writer
+    with writer.lock:
+        writer.fail_attempt(InvalidState(message))

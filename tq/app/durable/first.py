@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 from tq.app.durable import submits
 from tq.app.durable.await_tasks import await_result
-from tq.app.durable.context import context_for_wait, reject_forgotten_await
+from tq.app.durable.context import context_for_wait, require_await
 from tq.app.durable.effects import flush_step_log
 from tq.app.durable.sleep import parse_until
 from tq.app.durable.sources import Source, TaskSource
@@ -189,8 +189,8 @@ def first(*candidates: Candidate) -> First:
         raise InvalidState("cannot call `first()` outside a task. To wait for handles elsewhere, use `as_completed()`.")
     if not current_loop_library():
         return run_effects(_race(context, candidates, timers))
-    reject_forgotten_await("first", caller_frame())
-    return arun_effects(_race(context, candidates, timers))  # type: ignore[return-value]  # See `First.__await__`.
+    race = arun_effects(_race(context, candidates, timers))
+    return require_await("first", caller_frame(), race)  # type: ignore[return-value]  # See `First.__await__`.
 
 
 def _parse_timers(candidates: Sequence[object]) -> _Timers:

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from tq.app.durable.context import context_for_wait, reject_forgotten_await
+from tq.app.durable.context import context_for_wait, require_await
 from tq.app.durable.effects import async_sleep, flush_step_log
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
@@ -60,9 +60,7 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
         Context(bytes(16), "sleep", "", 1, 0, 0, None, {}).wait_cancelled(seconds)
         return _CompletedAwaitable()
     if current_loop_library():
-        # Raise if the caller discards the result, because the task would not sleep without `await`.
-        reject_forgotten_await("sleep", caller_frame())
-        return arun_effects(_sleep_durably(context, for_ms, until_ms))
+        return require_await("sleep", caller_frame(), arun_effects(_sleep_durably(context, for_ms, until_ms)))
     run_effects(_sleep_durably(context, for_ms, until_ms))
     return _CompletedAwaitable()
 

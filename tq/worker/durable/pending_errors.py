@@ -20,11 +20,11 @@ from operator import attrgetter, is_not
 from types import TracebackType
 from typing import Any, Final
 
+from tq.runtime.frames import current_frames
 from tq.worker.durable.branches import (
     Branch,
     PendingError,
     ancestry,
-    current_frames,
     errors_seen_by,
     find_starter,
     traceback_frames,

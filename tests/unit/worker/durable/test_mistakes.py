@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import structlog
 
-from tq import App, Retry, sleep, step
+from tq import App, Retry, TaskFailed, sleep, step
 from tq.testing import memory_broker
 from tq.worker.attempts.tracker import STEP_OUTLIVED_EVENT
 
@@ -98,3 +98,26 @@ def test_awaitables_that_a_builtin_collects_are_no_mistake() -> None:
         broker.run(app)
         collects_its_awaitables.submit().result(timeout=10)
     assert [entry for entry in logs if "step" in entry] == []
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+def test_unawaited_sleep_behind_an_expression_fails_before_the_next_step(runtime: Any) -> None:
+    app, calls = App(), []
+
+    @step(name="send")
+    async def send() -> None:
+        calls.append("send")
+
+    @app.task(name="hasty", runtime=runtime, retry=Retry(max_attempts=1))
+    async def hasty(has_step: bool) -> None:
+        {"nap": sleep}["nap"](60)  # type: ignore[unused-awaitable, unused-ignore]
+        if has_step:
+            await send()
+
+    with memory_broker() as broker:
+        broker.run(app)
+        for has_step in (False, True):
+            with pytest.raises(TaskFailed, match="InvalidState"):
+                hasty.submit(has_step).result(timeout=10)
+    assert calls == []
