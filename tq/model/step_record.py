@@ -92,6 +92,7 @@ class StepRecord:
         is_unreadable: For ``PASSED``, the task paused because a worker could not decode the value ``key``.
         winner: For the result of ``first``, ``[digest of the candidates, identity of the winning candidate]``.
         signal_number: For the result of ``first``, the mailbox number of the signal that won.
+        undo_key: For the ``BEGUN`` of a step, a hash of the compensation and its arguments.
         absorbed_cancellations: Set if a step's function caught a cancellation on asyncio and continued. It is the
             number of cancellation requests that the function left pending (``asyncio.Task.cancelling``).
     """
@@ -130,6 +131,7 @@ class StepRecord:
     is_unreadable: bool = False
     winner: Sequence[bytes] = ()
     signal_number: int | None = None
+    undo_key: bytes = b""
     absorbed_cancellations: int | None = None
 
     @property
@@ -283,6 +285,7 @@ _EXTRAS = {
     "is_unreadable": "unreadable",
     "winner": "w",
     "signal_number": "s",
+    "undo_key": "u",
     "absorbed_cancellations": "c",
 }
 """The stored name of each extra."""

@@ -57,14 +57,15 @@ class CancellationWatch:
                 self.pending_requests = max(0, task.cancelling() - requests_before)
 
 
-def absorb_again(entry: Entry | None, error: BaseException) -> bool:
-    """Return whether a replayed call must ignore ``error``, because its function caught that cancellation earlier."""
+def absorb_again(entry: Entry | None, error: BaseException, absorbed_count: int) -> bool:
+    """Return whether a replayed call must ignore ``error``, after it has ignored ``absorbed_count`` cancellations."""
     if entry is None or entry.step.absorbed_cancellations is None or entry.step.kind is Kind.CUT:
         return False
     if current_loop_library() != "asyncio" or not isinstance(error, sys.modules["asyncio"].CancelledError):
         return False
     if entry.step.absorbed_cancellations:
-        return True
+        # A step without an outcome continues in this run, so further cancellations are new.
+        return entry.end_order is not None or absorbed_count < entry.step.absorbed_cancellations
     # The function withdrew the request, or it only had a timeout of its own. In the second case, only new events can
     # cancel the call: those of a retry, or those that arrive before the step has an outcome.
     if entry.failed_attempt is not None or entry.end_order is None:

@@ -17,11 +17,13 @@ from tq.app.durable import absorbed_cancellation
 from tq.app.durable.codec_outage import CodecOutage, restore_error_exactly
 from tq.app.durable.early_submits import record_early_submissions
 from tq.app.durable.effects import YIELD_TO_LOOP
+from tq.app.durable.fingerprints import Fingerprinter, history_keys
 from tq.app.durable.history_secrets import STEPS, get_secret, seal
 from tq.app.durable.serialization import decode, encode, pack_error
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity
 from tq.app.durable.step_keys import digest, occurrence_key
 from tq.app.effects import Effect, Effects
+from tq.app.identity import TaskCall
 from tq.app.serialization.codecs import JsonCodec, invalid_result_message
 from tq.app.serialization.custom_codecs import encrypts
 from tq.app.serialization.typed_json import materialize
@@ -43,12 +45,9 @@ from tq.worker.durable.branches import (
     PREVIOUS_STEP_KEY,
     STARTED_OPERATIONS,
     Branch,
-    PendingError,
     create_stop_error,
     current_branch,
     is_cancellation,
-    reachable_frames,
-    waiting_asyncio_tasks,
 )
 from tq.worker.durable.expiry import expired_timeout_depth
 from tq.worker.durable.matching import Call, EntryTest, RecordTest
@@ -84,6 +83,7 @@ class DurableOperation(Call):
     _failure: bytes | None = None  # The record of the error or cancellation that the operation is raising.
     _timeout_depth: int | None = None  # Which of the enclosing timeouts cancelled the operation.
     _absorbed_cancellations: int | None = None  # The field of that name in a step's records.
+    _absorbed_again = 0  # The number of cancellations that this run has ignored because of that field.
 
     def __init__(
         self,
@@ -262,12 +262,19 @@ class DurableOperation(Call):
             try:
                 yield from self._wait(waiter)
             except BaseException as error:
-                if not (self._is_recording and absorbed_cancellation.absorb_again(self.entry, error)):
+                if not self.absorbs(error):
                     raise
             else:
                 return must_wait
             if (waiter := enqueue(self)) is not None:
                 waiter.is_cancelled = True  # Anyio would raise the cancellation again at every await.
+
+    def absorbs(self, error: BaseException) -> bool:
+        """Return whether to ignore ``error``, because the step caught that cancellation in an earlier run."""
+        if not (self._is_recording and absorbed_cancellation.absorb_again(self.entry, error, self._absorbed_again)):
+            return False
+        self._absorbed_again += 1
+        return True
 
     def _cancel_start(self, error: BaseException) -> Effects[None]:
         """Handle a cancellation that arrived while the operation was waiting to start.
@@ -607,26 +614,7 @@ class DurableOperation(Call):
         to the step history at that point. Omit ``record`` if nothing remains to be stored.
         """
         with self.step_log.writer.lock:
-            # The frames and the event loop's tasks are saved in order to find out later which code has caught the
-            # error.
-            errors = self._errors
-            errors.pending.append(
-                PendingError(
-                    self.key,
-                    self.name,
-                    self.is_step,
-                    record,
-                    # The fields by which a replay matches `record` to this call.
-                    self._extras(),
-                    error,
-                    # The coroutine or thread in which the error is raised.
-                    self._branch,
-                    is_cancellation(error),
-                    reachable_frames(error),
-                    errors.snapshot_tasks(),
-                    waiting_asyncio_tasks(),
-                )
-            )
+            self._errors.add_pending(self.key, self.name, error, self._branch, self.is_step, record, self._extras())
 
     def record_result(self, value: Any, **extras: Any) -> Any:
         """Record a result, and return it as deserialized, so that the first run sees the same value as a replay.
@@ -656,25 +644,29 @@ class DurableOperation(Call):
 
     def _write_result(self, content_type: str, data: bytes | None, **extras: Any) -> None:
         """Queue the record of this operation's serialized result for storage, and note that its outcome is recorded."""
-        self.append(step_record.encode_result(self.key, self.name, self.elapsed_ms, content_type, data), **extras)
+        record = step_record.encode_result(self.key, self.name, self.elapsed_ms, content_type, data)
+        # Replacing a rejected result is not progress, or a task whose results are always rejected would never fail.
+        self.append(record, continues=self.key not in self.step_log.history.rejected_results, **extras)
         self._is_end_recorded = True
 
     def _decode_result(self, content_type: str, data: bytes | None) -> Any:
         return None if data is None else decode(self._codec, content_type, data, self._hint)
 
-    def record_start(self, key: bytes, name: str, step_id: str, undo: TaskSpec) -> None:
+    def record_start(self, key: bytes, name: str, step_id: str, undo: TaskSpec, **extras: Any) -> None:
         """Record that a step or child task is starting, together with ``undo``, the task that compensates for it.
 
         For a step, ``key`` is this operation's own key. If this operation submits a workflow, this method is instead
         called for each child task that has a compensation. ``key`` then identifies the child, and the record names this
         operation as its parent.
 
-        The compensation sees ``step_id`` as its ``current().step_id``.
+        The compensation sees ``step_id`` as its ``current().step_id``. ``extras`` are further fields of the record.
         """
         headers = {**(undo.headers or {}), STEP_HEADER: step_id}
         # Every replay computes the same ID for the compensation. The ID starts with the calling task's timestamp, so
         # that listings show the two tasks together.
-        undo_id = id_with_same_time(self._context.id_bytes, digest(self._context.id_seed, key, b"undo"))
+        earlier_count = len(self.step_log.history.undo_keys.get(key, ()))
+        label = b"undo %d" % earlier_count if earlier_count else b"undo"
+        undo_id = id_with_same_time(self._context.id_bytes, digest(self._context.id_seed, key, label))
         # `self.key` identifies this operation. Any other `key` is that of a child task, whose parent this is.
         is_this_step = key == self.key
         parent_key = b"" if is_this_step else self.key
@@ -683,6 +675,8 @@ class DurableOperation(Call):
         append(
             step_record.encode_begun(key, name, undo_id, parent_key),
             specs.encode(attrs.evolve(undo, headers=headers), undo_id),
+            continues=not earlier_count,  # Starting a step again is not progress.
+            **extras,
         )
 
     @property
@@ -763,11 +757,29 @@ class StepCall(DurableOperation):
     def record_undo(self, undo: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Record that the step is starting, together with the compensation task ``undo`` for these arguments.
 
-        Nothing is recorded if an earlier run has already done so. Raises ``InvalidRequest``.
+        Nothing is recorded if an earlier run has already done so. The arguments can differ from those of that run,
+        if the step has a ``key`` or an operator has assigned the record to it. The earlier compensation then stays,
+        because the earlier try may have had an effect. Raises ``InvalidRequest``.
         """
-        # The compensation is stored with a `BEGUN` record, which can be the step's first or its latest record.
-        if self.entry is None or Kind.BEGUN not in (self.kind, self.entry.first_record.kind):
-            self.record_start(self.key, self.name, to_text(self.step_id()), undo.spec(*args, **kwargs))
+        history, spec = self.step_log.history, undo.spec(*args, **kwargs)
+        undo_key = self._identify_undo(TaskCall(undo.definition, args, kwargs), spec)
+        if self.entry is not None and self.key in history.undo_keys:
+            latest = history.undo_keys[self.key][-1]
+            # Without both hashes, as in a history from 0.4.0, only an assignment shows that the call has changed.
+            is_changed = latest != undo_key if latest and undo_key else self.entry.number in history.assigned_calls
+            if not is_changed:
+                return
+        self.record_start(self.key, self.name, to_text(self.step_id()), spec, undo_key=undo_key)
+
+    def _identify_undo(self, call: TaskCall, spec: TaskSpec) -> bytes:
+        """Return a hash of a compensation that every replay repeats, or empty bytes if its codec prevents that."""
+        fingerprinter = Fingerprinter()
+        fingerprinter.add_call(call, spec.payload)
+        try:
+            keys = history_keys(self.step_log, fingerprinter.finish(lambda parts: digest(*parts)))
+        except InvalidRequest:
+            return b""
+        return keys.sealed or keys.key
 
     async def await_function(self, function: Callable[[], Awaitable[T]]) -> T:
         """Await one try of the step's function, and note for its record whether it has caught a cancellation."""

@@ -82,7 +82,12 @@ def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) ->
     failed_tries, wake_ms = (call.record.tries, call.ends_ms or 0) if call.kind is Kind.TRY else (0, 0)
     while True:
         if failed_tries:
-            yield from wait_until(call, wake_ms)
+            try:
+                yield from wait_until(call, wake_ms)
+            except BaseException as error:
+                if not call.absorbs(error):
+                    raise
+                continue
         # The step counts as running inside this block.
         with call:
             # Partial results that the function streams are labelled with this count, so that readers notice a retry.

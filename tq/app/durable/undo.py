@@ -80,18 +80,18 @@ def _index_steps(app: App, task_id: bytes) -> Effects[dict[str, StepInfo]]:
     undoes.
 
     A step names its compensation in the record of its start, and stores its result in a later record. Steps without a
-    result are left out.
+    result are left out. If a step was started again with other arguments, the result belongs to its last compensation.
     """
-    undo_ids: dict[str, list[str]] = {}  # By step key, the compensations of steps whose result has not been seen yet.
+    undo_ids: dict[str, str] = {}  # By step key, the compensations of steps whose result has not been seen yet.
     steps: dict[str, StepInfo] = {}
     cursor = None
     while True:
         page = yield client_call(app, "steps", task_id, cursor=cursor)
         for step in page.steps:
             if step.undo is not None:
-                undo_ids.setdefault(step.key, []).append(step.undo)
-            if step.result is not None:
-                steps |= dict.fromkeys(undo_ids.pop(step.key, ()), step)
+                undo_ids[step.key] = step.undo
+            if step.result is not None and step.key in undo_ids:
+                steps[undo_ids.pop(step.key)] = step
         if page.cursor is None:
             return steps
         cursor = page.cursor

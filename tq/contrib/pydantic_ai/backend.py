@@ -90,6 +90,8 @@ class _BoundOperation:
         # The step has just left its key in ``PREVIOUS_STEP_KEY``. If this was the run's first request, that key
         # identifies the run from now on, instead of the prompt.
         run.anchor(PREVIOUS_STEP_KEY.get())
+        run.last_response = (PREVIOUS_STEP_KEY.get(), name)
+        run.later_operations.clear()
         return records.unpack_response(stored, is_streamed=is_streamed)
 
     async def _call_tool(self, params: ToolsetCallToolParams) -> Any:

@@ -14,11 +14,12 @@ from typing import Any, Final
 import anyio
 import attrs
 from pydantic import ConfigDict, TypeAdapter
-from pydantic_ai import BinaryContent, RunContext
+from pydantic_ai import BinaryContent, RunContext, UnexpectedModelBehavior
 
 from tq.app.durable.step_keys import digest, dump_canonical_json, occurrence_key
 from tq.worker.context import CURRENT, Context
-from tq.worker.durable.branches import CURRENT_STEP, PREVIOUS_STEP_KEY
+from tq.worker.durable.branches import CURRENT_STEP, PREVIOUS_STEP_KEY, STARTED_OPERATIONS
+from tq.worker.durable.rejected_result import reject_result
 
 RunKey = Callable[[RunContext[Any]], object] | str | int
 _VOLATILE_FIELDS: Final = frozenset({"timestamp", "run_id", "conversation_id"})
@@ -87,6 +88,8 @@ class Run:
         has_explicit_key: Whether the subject comes from the ``key`` option instead of the prompt.
         first_request_key: The history key of the run's first answered model request, once ``anchor`` has set it.
         running_tools: For each tool call in progress, its number of model requests so far and an event for its end.
+        last_response: The step key and name of the latest answered model request, or None.
+        later_operations: The names of the durable operations that the run has started since that response.
     """
 
     subject: bytes
@@ -94,6 +97,8 @@ class Run:
     has_explicit_key: bool = False
     first_request_key: bytes | None = None
     running_tools: list[tuple[int, anyio.Event]] = attrs.Factory(list)
+    last_response: tuple[bytes, str] | None = None
+    later_operations: list[str] = attrs.Factory(list)
 
     def anchor(self, request_key: bytes) -> None:
         """From now on, identify this agent run by ``request_key``, the step key of its first model request.
@@ -152,6 +157,8 @@ class Runs:
 
         A task may run the same agent with the same prompt several times. The run's identity includes its occurrence
         number, so that each run has its own steps. Nothing is registered if steps are not being recorded.
+
+        If the run fails because the model's response is invalid, the task's next attempt requests a new one.
         """
         context = recording_context()
         if context is None:
@@ -162,9 +169,18 @@ class Runs:
         run.identity = occurrence_key(run.identity, context.ensure_step_log().count_call(run.identity, None))
         key = (id(context), ctx.run_id)
         self._active[key] = run
+        collectors = STARTED_OPERATIONS.get()
+        STARTED_OPERATIONS.set((*collectors, run.later_operations))
         try:
             yield
+        except UnexpectedModelBehavior as error:
+            if run.last_response is not None:
+                reject_result(
+                    context.ensure_step_log(), *run.last_response, error, can_replace=not run.later_operations
+                )
+            raise
         finally:
+            STARTED_OPERATIONS.set(collectors)
             self._active.pop(key, None)
 
     def get(self, ctx: RunContext[Any]) -> Run:

@@ -101,6 +101,10 @@ class History:
         self.run_permissions: dict[int, StepRecord] = {}
         # The row numbers of the notes about values that a worker could not decode, by the value's key.
         self.unreadable_notes: dict[bytes, int] = {}
+        # The `undo_key` of each compensation that a step has registered, oldest first, by the step's key.
+        self.undo_keys: dict[bytes, list[bytes]] = {}
+        # The keys of the steps whose result was withdrawn because it made an attempt fail (`rejected_result.py`).
+        self.rejected_results: set[bytes] = set()
         # Call key -> key of the record that the call matched in this run, if they differ.
         self.key_aliases: dict[bytes, bytes] = {}
         # The secrets that seal keys, by name: the stored `(content type, data)`, and those that this run has used.
@@ -203,6 +207,10 @@ class History:
             entry = entry._replace(
                 number=existing.number, start_order=existing.start_order, first_record=existing.first_record
             )
+        if step.kind is Kind.BEGUN:
+            self.undo_keys.setdefault(key, []).append(step.undo_key)
+        elif step.kind is Kind.TRY and existing is not None and existing.step.kind is Kind.RESULT:
+            self.rejected_results.add(key)
         if step.is_signal:
             if existing is None:
                 return  # No wait received this signal, so there is nothing to replay.
@@ -290,6 +298,7 @@ class History:
         retried = {key: failed.required[key] for key in step.keys if key in failed.required}
         if not retried:
             return
+        self.rejected_results.update(key for key, entry in retried.items() if entry.step.kind is Kind.RESULT)
         first_failure = min(entry.position for entry in retried.values())
         # For each retried failure, remember the key of the step that preceded it.
         preceding_keys = {key: entry.first_record.after for key, entry in retried.items()}

@@ -6,7 +6,14 @@ from typing import Any, Final
 
 from tq.errors import InvalidRequest
 from tq.verdicts import deciding, parts_of
-from tq.worker.durable.branches import Branch, PendingError, current_asyncio_tasks
+from tq.worker.durable.branches import (
+    Branch,
+    PendingError,
+    current_asyncio_tasks,
+    is_cancellation,
+    reachable_frames,
+    waiting_asyncio_tasks,
+)
 from tq.worker.durable.pending_errors import PendingErrors
 
 EXACT_SNAPSHOTS: Final = 32
@@ -21,11 +28,30 @@ class StepErrors:
         self.pending = PendingErrors()
         # The keys of the steps whose errors are unhandled. If this attempt fails, the next one retries those steps.
         self.unhandled_keys: dict[bytes, None] = {}
+        # The names of the steps whose result caused an unhandled error, by key (`rejected_result.py`).
+        self.rejected_results: dict[bytes, str] = {}
         # The errors that every later run will raise too, as `id(error) -> (error, operation name)`.
         self._final: dict[int, tuple[BaseException, str]] = {}
         # The function receives a decoded copy of a step's error. This is `id(copy) -> (copy, original)`.
         self._originals: dict[int, tuple[BaseException, BaseException]] = {}
         self._tasks: frozenset[Any] = frozenset()  # The latest result of `snapshot_tasks`.
+
+    def add_pending(
+        self,
+        key: bytes,
+        name: str,
+        error: BaseException,
+        branch: Branch,
+        is_step: bool = False,
+        record: bytes = b"",
+        extras: dict[str, Any] | None = None,
+    ) -> None:
+        """List an error that the caller is about to raise as unhandled. The arguments are those of ``PendingError``."""
+        # The frames and the event loop's tasks later show which code has caught the error.
+        clues = reachable_frames(error), self.snapshot_tasks(), waiting_asyncio_tasks()
+        self.pending.append(
+            PendingError(key, name, is_step, record, extras or {}, error, branch, is_cancellation(error), *clues)
+        )
 
     def snapshot_tasks(self) -> frozenset[Any]:
         """Return the asyncio tasks that exist at the moment when a step raises an error.
@@ -51,6 +77,7 @@ class StepErrors:
             self.pending.remove(pending)
             # Take the step off the list of those that the next attempt would retry.
             self.unhandled_keys.pop(pending.key, None)
+            self.rejected_results.pop(pending.key, None)
             # The step's original exception is needed only while its error is unhandled.
             self._originals.pop(id(pending.error), None)
             # A cancellation is not an error of the step itself, so it does not become final.

@@ -4,6 +4,7 @@
 - Unless an attempt has failed, each step receives the argument that it was stored with, so races keep their winners.
 - A step keeps its ``step_id`` and its count of failed tries, and gets another ID after continue-as-new.
 - Each signal is received once, and the function sees every signal that was removed from the mailbox.
+- A signal that wins `first` had arrived when the race ended, so the call does not outlast its timer.
 - A replay repeats a recorded cancellation without waiting for its timeout again.
 - An unchanged program pauses only because a retry resembles the failed attempt.
 - A deployment that changes or removes a stored step pauses the task. A task that a deployment pauses has written
@@ -31,6 +32,8 @@ class Checker:
     Attributes:
         violations: The broken guarantees. They are not raised, because the task function could catch them.
         stored: The arguments of the stored steps and submissions, by site, in the order in which they were stored.
+        signal_times_ms: When each signal arrives, by value.
+        last_race_end_ms: When the latest winner of a ``first`` call was stored.
         has_error: Whether a step or an awaited task has failed.
         has_failed_attempt: Whether an error has ended an attempt.
         is_mutated: Whether changed code has run, and was not rolled back.
@@ -41,6 +44,8 @@ class Checker:
         self.violations: list[str] = []
         self._is_durable = is_durable
         self._all_received: set[int] = set()
+        self.signal_times_ms: dict[int, float] = {}
+        self.last_race_end_ms = 0
         self._step_ids: dict[str, tuple[int, int, int]] = {}
         self._generation = -1
         self.begin_generation()
@@ -120,6 +125,12 @@ class Checker:
             expected = self._failed_tries.get(record.key, 0) + 1
             self._expect(record.tries in (0, expected), f"failed try {expected} was stored as {record.tries}")
             self._failed_tries[record.key] = record.tries
+
+    def on_signal_won(self, value: int) -> None:
+        """Check the signal that a ``first`` call has returned."""
+        if self._is_path_fixed and not self.is_mutated:
+            is_in_time = self.signal_times_ms[value] <= self.last_race_end_ms + 1
+            self._expect(is_in_time, f"signal {value} won a race that had ended before it arrived")
 
     def on_timeout_replayed(self, waited_ms: int) -> None:
         """Check an event loop timeout that has expired before the end of the replay."""

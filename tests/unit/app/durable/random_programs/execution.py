@@ -189,6 +189,8 @@ class Execution:
         self.case.count("rows", "signal" if record.is_signal else record.kind.name.lower())
         self.case.trace(self.now_ms(), "stored", record)
         self.checker.on_stored(record)
+        if record.name == "first" and record.kind is step_record.Kind.RESULT:
+            self.checker.last_race_end_ms = self.now_ms()
         self.checker.has_failed_attempt |= record.kind is step_record.Kind.RETRY
         if (receipt := signal_record.find_receipt(row)) is not None:
             self._send_signal_later(receipt[0])
@@ -245,4 +247,6 @@ class Execution:
 
     def _send_signal_later(self, name: str) -> None:
         value = next(self._signal_values)
-        self._broker.schedule(self._draw_delay(), c.Signal(id_of(value), TASK_ID, name, JSON, b"%d" % value))
+        delay_s = self._draw_delay()
+        self.checker.signal_times_ms[value] = self.now_ms() + delay_s * 1000
+        self._broker.schedule(delay_s, c.Signal(id_of(value), TASK_ID, name, JSON, b"%d" % value))

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from tests.unit.app.steps_rig import Loop
 
-KEYED_STEPS = ("step", "renamed", "retried", "retried slowly", "time-limited")
+KEYED_STEPS = ("step", "renamed", "retried", "retried slowly", "time-limited", "stubborn")
 """The kinds of steps whose arguments include their site. A "bare" step has no arguments."""
 TASKS = ("child", "promise", "keyed promise")
 WAITS = ("sleep", "receive", "first", *TASKS)
@@ -67,6 +67,7 @@ class Generator:
         self._sites = 0
         # Each program uses only some of the features, so that those occur often enough to interact.
         optional = ["bare", "retried", "retried slowly", *WAITS, *([] if self._is_threaded else ["time-limited"])]
+        optional += ["stubborn"] * 2 if loop == "asyncio" else []
         self._leaves = ["step", "step", *random.sample(optional, random.randint(1, 3))]
         self._leaves += ["continue"] if random.random() < 0.1 else []
         self._compounds = ["if", "try", "finally", "all", "all"]

@@ -51,6 +51,16 @@ async def _run_step(site: int = 0, argument: int = 0, extra: float = 0) -> list[
     return await EXECUTION.get().run_step(site or -_BARE_SITE.get(), argument)
 
 
+async def _run_stubborn_step(site: int, argument: int, extra: float) -> list[int]:
+    """Run the body of a step that returns a partial result if the task function cancels it."""
+    try:
+        return await _run_step(site, argument)
+    except asyncio.CancelledError:
+        if current().cancelled:
+            raise
+        return [site, argument, 0]
+
+
 def _run_step_in_thread(site: int = 0, argument: int = 0, extra: float = 0) -> list[int]:
     return list(run_without_loop(_run_step(site, argument)))
 
@@ -59,11 +69,13 @@ STEP_OPTIONS: dict[str, dict[str, Any]] = {
     "step": {},
     "bare": {},
     "renamed": {},
+    "stubborn": {},
     "retried": {"retry": Retry(max_attempts=3, backoff_base=0.5)},
     "retried slowly": {"retry": Retry(max_attempts=2, backoff_base=20)},
     "time-limited": {"retry": Retry(max_attempts=2, backoff_base=0.5), "timeout": 1},
 }
 _ASYNC_STEPS = {kind: step(name=kind, **options)(_run_step) for kind, options in STEP_OPTIONS.items()}
+_ASYNC_STEPS["stubborn"] = step(name="stubborn")(_run_stubborn_step)
 _STEPS = {kind: step(name=kind, **options)(_run_step_in_thread) for kind, options in STEP_OPTIONS.items()}
 
 
@@ -182,6 +194,7 @@ class Interpreter:
                 index, value = await first(*signals, *tasks, *([node.value] if node.value else []))
                 if index < len(signals):
                     self._received.append(value)
+                    self._execution.checker.on_signal_won(value)
                 return _combine(last, index, value or 0)
         return int(await self._call(self._prepare(node.kind, node.site, last), "result", node.value or None))
 
