@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tq.model import handover_record
+from tq.model import handover_record, step_record
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, WAIT
 from tq.model.positions import FAIL_IS_PERMANENT
 from tq.protocol.outcomes import AttemptOutcome
@@ -165,6 +165,10 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
     has_succeeded = kind in (COMPLETE, CONTINUE, FOLLOW)  # It returned a result or a workflow, or continues as new.
     if not has_succeeded and not step_log.is_stopping and not context.cancelled:
         step_log.record_failed_attempt(is_last=kind == FAIL and (body[FAIL_IS_PERMANENT] or is_last_attempt(context)))
+        if not step_log.is_durable:
+            # A plain task has no record that lists what to retry. A step whose latest record is a try runs again.
+            for key, name in step_log.errors.rejected_results.items():
+                step_log.append(step_record.encode_try(key, name, 0), continues=False, tries=0)
 
 
 def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
