@@ -1,0 +1,13 @@
+"""Runs every durable operation under every circumstance, and compares each run with the operation's plain run.
+
+Three tables define the test, so that a new feature needs one row:
+
+- ``operations.py`` lists what a task can do.
+- ``circumstances.py`` lists the conditions under which it does so.
+- ``rules.py`` lists the documented differences from the plain run.
+
+A ``Case`` is a choice of rows. ``program.py`` builds its durable task, ``driver.py`` runs that task on one of the
+brokers in ``stages.py``, and ``oracle.py`` checks the ``Journal`` of the run.
+
+Run random triples of rows with ``python -m tests.combination --minutes 10``.
+"""

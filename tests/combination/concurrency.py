@@ -1,0 +1,111 @@
+"""The forms in which threads, trio and asyncio run branches, and in which they time out or cancel an operation."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+
+import trio
+
+from tests.unit.app.durable.virtual_time import run_without_loop
+
+SOON_S = 0.5  # During the operation's first step or wait.
+LATE_S = 300 * 86_400
+
+# ---- Branches ----------------------------------------------------------------------------------------
+
+
+async def threads(bodies):
+    with ThreadPoolExecutor(len(bodies)) as pool:
+        for future in [pool.submit(copy_context().run, run_without_loop, body()) for body in bodies]:
+            future.result()
+
+
+async def nursery(bodies):
+    async with trio.open_nursery() as branches:
+        for body in bodies:
+            branches.start_soon(body)
+
+
+async def gather(bodies):
+    await asyncio.gather(*(body() for body in bodies))
+
+
+async def task_group(bodies):
+    async with asyncio.TaskGroup() as branches:
+        for body in bodies:
+            branches.create_task(body())
+
+
+# ---- Timeouts and cancellation on trio ---------------------------------------------------------------
+
+
+def move_on_after(seconds):
+    async def around(body, journal):
+        with trio.move_on_after(seconds):
+            await body()
+
+    return around
+
+
+async def fail_after_caught(body, journal):
+    with suppress(trio.TooSlowError), trio.fail_after(SOON_S):
+        await body()
+
+
+async def fail_after_uncaught(body, journal):
+    with trio.fail_after(SOON_S if journal.is_first_time("timeout") else LATE_S):
+        await body()
+
+
+async def cancel_nursery(body, journal):
+    async with trio.open_nursery() as branches:
+        branches.start_soon(body)
+        await trio.sleep(SOON_S)
+        branches.cancel_scope.cancel()
+
+
+# ---- Timeouts and cancellation on asyncio ------------------------------------------------------------
+
+
+def timeout_caught(seconds):
+    async def around(body, journal):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await body()
+
+    return around
+
+
+async def timeout_uncaught(body, journal):
+    async with asyncio.timeout(SOON_S if journal.is_first_time("timeout") else LATE_S):
+        await body()
+
+
+async def cancellation_caught(body, journal):
+    async with asyncio.timeout(SOON_S):
+        with suppress(asyncio.CancelledError):
+            await body()
+
+
+async def wait_for(body, journal):
+    with suppress(TimeoutError):
+        await asyncio.wait_for(body(), SOON_S)
+
+
+async def cancel_task(body, journal):
+    task = asyncio.create_task(body())
+    await asyncio.wait([task], timeout=SOON_S)
+    task.cancel()
+    await asyncio.wait([task])
+    if not task.cancelled():
+        task.result()
+
+
+async def shield(body, journal):
+    task = asyncio.create_task(body())
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.shield(task), SOON_S)
+    await task

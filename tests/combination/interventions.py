@@ -1,0 +1,51 @@
+"""What an operator, or the passage of time, does to a running program. Each function receives the ``Driver``."""
+
+from __future__ import annotations
+
+from tests.combination.program import MAIN
+from tests.combination.setup import Release
+
+# ---- Interruptions -----------------------------------------------------------------------------------
+
+
+def forty_days(driver):
+    """Keep the task from resuming for longer than every default retention period. Other tasks continue."""
+    driver.client.pause(MAIN)
+    driver.stage.advance(40 * 86_400)
+    driver.client.resume(MAIN)
+
+
+def cancel(driver):
+    if driver.handle.cancel() == "cancelled":
+        driver.journal.write("cancelled")
+
+
+def cancel_and_retry(driver):
+    driver.handle.cancel(wait=60)
+    driver.retry()
+
+
+def add_defaults(driver):
+    driver.deploy(Release(has_new_defaults=True))
+
+
+# ---- Resolutions of a pause --------------------------------------------------------------------------
+
+
+def use_recorded(driver, divergence):
+    call = divergence.recorded if divergence.recorded in divergence.held else None
+    driver.client.resolve(driver.handle.id, "use-recorded", call=call)
+
+
+def run_new(driver, divergence):
+    driver.client.resolve(driver.handle.id, "run-new", call=divergence.held[0], allow_repeat=True)
+
+
+def skip(driver, divergence):
+    driver.client.resolve(driver.handle.id, "skip", allow_repeat=True)
+
+
+def roll_back(driver, divergence):
+    driver.deploy(Release())
+    if driver.handle.status().divergence:
+        driver.client.resolve(driver.handle.id, "retry")

@@ -1,0 +1,142 @@
+"""The steps, tasks and promises that the operations call.
+
+The annotations refer to a class that differs between releases, so this module must not postpone their evaluation.
+"""
+
+import inspect
+from dataclasses import field, make_dataclass
+from decimal import Decimal
+from functools import wraps
+from types import SimpleNamespace
+
+import anyio
+
+from tests.combination.journal import Journal
+from tests.combination.setup import Release, Setup
+from tq import App, Fatal, Retry, Workflow, current, step
+
+CHILD_QUEUE = "children"
+MAY_STAY = "may-stay"
+"""The tag of tasks that need not finish, such as a task that waits for a signal from a cancelled sender."""
+WORK_S = {"simulated": 1, "real": 0.01}
+"""The duration of an async step and the delay of a child task, during which a timeout can expire."""
+SLOW_S = 10  # Long enough to suspend a task that waits for the child.
+
+
+class Declined(Exception):
+    """The error of a step that always fails."""
+
+
+def build_item_class(release: Release) -> type:
+    """Return the type of all values. Plain JSON would lose its class and its ``Decimal``."""
+    new_fields = [("note", str, field(default="", repr=False))] if release.has_new_defaults else []
+    return make_dataclass("Item", [("slot", str), ("amount", Decimal), *new_fields], frozen=True)
+
+
+def add_default_parameter(function):
+    """Return the function with another parameter, which has a default."""
+
+    @wraps(function)
+    def changed(*args, is_urgent=False, **kwargs):
+        return function(*args, **kwargs)
+
+    signature = inspect.signature(function)
+    parameter = inspect.Parameter("is_urgent", inspect.Parameter.KEYWORD_ONLY, default=False, annotation=bool)
+    changed.__signature__ = signature.replace(parameters=[*signature.parameters.values(), parameter])
+    changed.__annotations__ = {**function.__annotations__, "is_urgent": bool}
+    return changed
+
+
+def as_step(function, setup: Setup, duration_s: float = 0, **options):
+    """Return the function as a step of the kind that the setup's runtime calls."""
+
+    @wraps(function)
+    async def coroutine(*args, **kwargs):
+        result = function(*args, **kwargs)
+        await anyio.sleep(duration_s)
+        return result
+
+    return step(name=function.__name__, **options)(function if setup.runtime == "def" else coroutine)
+
+
+def build_library(app: App, setup: Setup, release: Release, journal: Journal, codec) -> SimpleNamespace:
+    """Declare the library on ``app``, and return its members by name. ``codec`` is that of its tasks, or None."""
+    Item = build_item_class(release)
+    work_s = WORK_S[setup.broker]
+    delay_s = SLOW_S if setup.has_slow_children else work_s
+    library = SimpleNamespace(app=app, Item=Item)
+
+    def declare(decorate):
+        def add(function):
+            declared = decorate(add_default_parameter(function) if release.has_new_defaults else function)
+            setattr(library, function.__name__, declared)
+            return declared
+
+        return add
+
+    def a_step(**options):
+        return declare(lambda function: as_step(function, setup, work_s, **options))
+
+    def a_task(decorator=app.task, **options):
+        options |= {"queue": CHILD_QUEUE} | ({"codec": codec} if codec else {})
+        return declare(lambda function: decorator(name=function.__name__, **options)(function))
+
+    def work(name: str, item: Item, idempotency_key: str) -> Item:
+        journal.effect(name, item, idempotency_key)
+        return Item(item.slot, item.amount * 2)
+
+    @a_step()
+    def charge(item: Item) -> Item:
+        return work("charge", item, current().step_id)
+
+    @a_step()
+    def decline(item: Item) -> Item:
+        work("decline", item, current().step_id)
+        raise Declined("no funds", 402)
+
+    @a_step(retry=Retry(max_attempts=3, backoff_base=6, jitter=0) if setup.broker == "simulated" else Retry(3, work_s))
+    def reconnect(item: Item) -> Item:
+        if journal.is_first_time("reconnect", current().step_id):
+            raise ConnectionError("try again")
+        return work("reconnect", item, current().step_id)
+
+    @a_step()
+    def narrate(item: Item) -> None:
+        journal.write("streamed")
+        current().stream([item.slot, "first part"])
+        current().stream([item.slot, "second part"])
+
+    @a_task()
+    def unbook(item: Item) -> None:
+        journal.write("compensation", item.slot, current().step_id)
+
+    @a_step(undo=unbook)
+    def book(item: Item) -> Item:
+        journal.write("to compensate", item.slot, current().step_id)
+        return work("book", item, current().step_id)
+
+    @a_task(delay=delay_s)
+    def double(item: Item) -> Item:
+        return work("double", item, current().id)
+
+    @a_task(delay=delay_s)
+    def refuse(item: Item) -> Item:
+        work("refuse", item, current().id)
+        raise Fatal("out of stock")
+
+    @a_task()
+    def total(items: list[Item]) -> Item:
+        return work("total", Item(items[0].slot, sum(item.amount for item in items)), current().id)
+
+    @a_task()
+    def delegate(item: Item) -> Workflow[Item]:
+        return double.task(item)
+
+    @a_task(app.durable_task, tags=[MAY_STAY])
+    def listen(slot: str) -> Item:
+        return work("listen", library.note.receive(), current().id)
+
+    library.note = app.signal("note", Item)
+    library.approval = app.promise("approval", Item, queue=CHILD_QUEUE)
+    library.shared_approval = app.promise("shared_approval", Item, queue=CHILD_QUEUE, tags=[MAY_STAY])
+    return library

@@ -1,0 +1,54 @@
+"""The settings that a circumstance can change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal
+
+
+@dataclass(frozen=True)
+class Release:
+    """One version of the program's code."""
+
+    has_operations: bool = True
+    amount: str = "1.50"
+    has_new_defaults: bool = False
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The conditions of a run. The defaults describe the plain run.
+
+    Attributes:
+        around: Runs one operation, for example inside a timeout.
+        branches: Runs several operations concurrently.
+        generations: How often the operations run, with continue-as-new in between.
+        failure: The error that the task raises once, directly after the operations.
+        is_replayed: Whether the task is suspended after the operations, so that it has to replay them.
+        releases: The first version of the code, and the version that is deployed during that suspension.
+        resolution: Called with the driver whenever the task is paused.
+        interruptions: Each is called with the driver at one event of a run. Every event has its turn.
+    """
+
+    broker: Literal["simulated", "real"] = "simulated"
+    runtime: Literal["def", "trio", "asyncio"] = "def"
+    decorator: Literal["durable_task", "task"] = "durable_task"
+    has_first_step: bool = True
+    has_slow_children: bool = False
+    around: Callable | None = None
+    branches: Callable | None = None
+    app_codec: type | None = None
+    task_codec: type | None = None
+    child_codec: type | None = None
+    has_second_app: bool = False
+    has_restricted_key: bool = False
+    has_outbox: bool = False
+    generations: int = 1
+    failure: type[Exception] | None = None
+    is_replayed: bool = False
+    releases: tuple[Release, ...] = (Release(),)
+    resolution: Callable | None = None
+    crashes: bool = False
+    interruptions: tuple[Callable, ...] = ()
+    final_state: Literal["completed", "cancelled", "dead"] = "completed"

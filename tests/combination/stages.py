@@ -1,0 +1,120 @@
+"""The brokers and workers on which a program runs: a test broker, or real processes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tests.combination.library import CHILD_QUEUE
+from tests.combination.program import MAIN, Program
+from tests.combination.setup import Setup
+from tests.combination.triggers import Triggers
+from tq import Client
+from tq.bench.processes import Sandbox, pause_while_alive
+from tq.testing import MemoryBroker, memory_broker
+from tq.testing.worker import CrashInjector
+
+ROOT = Path(__file__).parents[2]
+LEASE_S = 8
+SLOTS = 20
+
+
+class SimulatedStage:
+    """A test broker for one run."""
+
+    hang_s = 300
+
+    def __init__(self, broker: MemoryBroker, setup: Setup, triggers: Triggers) -> None:
+        self.client = broker.client
+        self.advance = broker.advance
+        self.injector = CrashInjector(triggers.points.get("write", 0))
+        self._broker = broker
+        self._workers = {}
+        self._task_client = broker.client
+        if setup.has_restricted_key:
+            key = self.client.create_key("worker", "worker", queues=[MAIN, CHILD_QUEUE]).key
+            self._task_client = broker.new_client(api_key=key, insecure=True)
+
+    @property
+    def now(self) -> datetime:
+        return self._broker.now
+
+    def deploy(self, program: Program, cleanup: ExitStack) -> None:
+        for worker in self._workers.values():
+            worker.stop()
+        self._workers = {}
+        for app in program.apps:
+            cleanup.enter_context(app.use(self._task_client))
+            self._start_worker(app)
+
+    def replace_crashed_workers(self) -> None:
+        for app, worker in self._workers.items():
+            if not worker.is_up:
+                self._start_worker(app)
+
+    def _start_worker(self, app) -> None:
+        self._workers[app] = self._broker.worker(app, concurrency=SLOTS)
+        self._workers[app].writes = self.injector
+
+
+class RealStage:
+    """A broker and a worker that the runs of one setup share, because a test broker starts no child processes."""
+
+    hang_s = 60
+
+    def __init__(self, circumstances: tuple[str, ...], directory: Path, cleanup: ExitStack) -> None:
+        sandbox = Sandbox()
+        cleanup.callback(sandbox.close)
+        broker = sandbox.broker()
+        broker.start_ready()
+        environ = {"COMBINATION_CIRCUMSTANCES": " ".join(circumstances), "COMBINATION_DIRECTORY": str(directory)}
+        self._worker = sandbox.worker(broker, "tests.combination.worker_app:app", path=[ROOT], environ=environ)
+        self._worker.start()
+        self.client = cleanup.enter_context(Client(broker.address))
+        self.injector = CrashInjector(0)
+
+    @property
+    def now(self) -> datetime:
+        return datetime.now(UTC)
+
+    def advance(self, seconds: float) -> None:
+        """Wait for one polling interval, however long the driver could wait."""
+        pause_while_alive(self._worker)
+        assert self._worker.alive, self._worker.tail()
+
+    def deploy(self, program: Program, cleanup: ExitStack) -> None:
+        """Do nothing, because the worker has built the program itself."""
+
+    def replace_crashed_workers(self) -> None:
+        """Do nothing, because no circumstance kills this worker."""
+
+
+class Stages:
+    """Provides the stage for each run. It keeps the latest real stage, which takes seconds to start."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._real: dict[tuple[str, ...], RealStage] = {}
+        self._cleanup = ExitStack()
+
+    @contextmanager
+    def open(self, circumstances: tuple[str, ...], setup: Setup, triggers: Triggers) -> Iterator:
+        if setup.broker == "simulated":
+            with memory_broker(lease=LEASE_S) as broker:
+                yield SimulatedStage(broker, setup, triggers)
+            return
+        if circumstances not in self._real:
+            self.close()
+            self._real[circumstances] = RealStage(circumstances, self.directory, self._cleanup)
+        client = self._real[circumstances].client
+        try:
+            yield self._real[circumstances]
+        finally:
+            for task in client.list(state="live").tasks:
+                client.cancel(task.id, wait=RealStage.hang_s)
+
+    def close(self) -> None:
+        self._real.clear()
+        self._cleanup.close()
