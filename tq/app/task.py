@@ -152,7 +152,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
             call = TaskCall(self.definition, args, kwargs)
             submitted = run_effects(duplicates.submit_one(self.app, spec, call, conflict))
         if context is not None:  # The calling task may start a step history later, which must include this submission.
-            note_submission(context, (spec.type, fingerprint, [submitted.raw_id]))
+            note_submission(context, (spec.type, fingerprint, [submitted]))
         return self._make_handle(submitted)
 
     def submit_many(self, calls: Iterable[CallArguments], *, atomic: bool = False) -> list[TaskHandle[R]]:
@@ -202,7 +202,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
             call = TaskCall(self.definition, args, kwargs)
             submitted = await arun_effects(duplicates.submit_one(self.app, spec, call, conflict))
         if context is not None:  # The calling task may start a step history later, which must include this submission.
-            note_submission(context, (spec.type, fingerprint, [submitted.raw_id]))
+            note_submission(context, (spec.type, fingerprint, [submitted]))
         return self._make_handle(submitted)
 
     async def asubmit_many(self, calls: Iterable[CallArguments], *, atomic: bool = False) -> list[TaskHandle[R]]:

@@ -88,6 +88,7 @@ class StepRecord:
         tries: For ``TRY``, the number of tries that have failed, or 0 if the step has given up.
         patch: For ``PASSED``, the name of a patch that a plain task adopted.
         repeated: For ``PASSED``, the names of steps that ran although a record of the same name was not used.
+        duplicates: For a submission, one byte per ID that is 1 for a duplicate, without trailing zeros.
         secret: For ``PASSED``, ``[name, content type, data]`` of a secret that seals keys (``history_secrets.py``).
         is_unreadable: For ``PASSED``, the task paused because a worker could not decode the value ``key``.
         winner: For the result of ``first``, ``[digest of the candidates, identity of the winning candidate]``.
@@ -127,6 +128,7 @@ class StepRecord:
     tries: int = 0
     patch: str = ""
     repeated: Sequence[str] = ()
+    duplicates: bytes | None = None
     secret: Sequence[Any] = attrs.field(default=(), repr=False)
     is_unreadable: bool = False
     winner: Sequence[bytes] = ()
@@ -282,6 +284,7 @@ _EXTRAS = {
     "patch": "patch",
     "repeated": "repeated",
     "secret": "secret",
+    "duplicates": "d",
     "is_unreadable": "unreadable",
     "winner": "w",
     "signal_number": "s",

@@ -158,11 +158,32 @@ def test_crash_repeats_no_child_or_signal_with_a_randomized_codec():
     @app.durable_task(unique="parent")
     def parent() -> list[int]:
         child.options(id="00000000-0000-0000-0000-000000000001").submit(1)
-        child.submit(2)
+        assert child.submit(2).outcome == "created"
         note.send(Unique("parent"), 3)
         return [note.receive(), first(note, 0).index, len(app.client.list(type=child.name).tasks)]
 
     crash_at_each_step(parent)
+
+
+@pytest.mark.parametrize("is_durable", [True, False])
+def test_replayed_handles_have_the_ids_and_outcomes_of_the_first_run(broker, is_durable):
+    version, runs = shop(), []
+    ship, unique = version.ship, version.ship.options(unique="u", delay=DAY)
+
+    @(version.app.durable_task if is_durable else version.app.task)
+    def parent() -> None:
+        handles = [unique.submit(Order(1, "a")), unique.submit(Order(2, "a"))]
+        handles += [*unique.submit_many([(Order(3, "a"),)]), *ship.submit_many([(Order(4, "a"),)])]
+        handles += unique.task(Order(5, "a")).then(version.forward, Order(6, "a")).submit().steps
+        runs.append([(handle.id, handle.outcome) for handle in handles])
+        sleep(3600)
+
+    broker.use(version.app)
+    broker.worker(version.app)
+    parent.submit().result(timeout=7200)
+    original, replay = runs
+    assert replay == original
+    assert [outcome[0] for _id, outcome in original] == list("cddcdc")
 
 
 def test_calls_that_differ_only_in_a_default_keep_their_own_records(broker):

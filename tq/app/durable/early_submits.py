@@ -10,6 +10,7 @@ from typing import Any
 
 from tq.app.durable.fingerprints import HistoryKeys, history_keys
 from tq.app.durable.step_keys import occurrence_key
+from tq.app.durable.submit_outcomes import pack_duplicates
 from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.worker.attempts.state import EarlySubmission
@@ -35,11 +36,12 @@ def record_early_submissions(context: Context) -> None:
     Equal submissions are numbered, so that each gets a key of its own.
     """
     step_log = context.ensure_step_log()
-    for name, fingerprint, ids in context.take_early_submissions():
+    for name, fingerprint, outcomes in context.take_early_submissions():
         # The submission has already happened, so it is recorded even if no replay can recognize it.
         is_comparable = not isinstance(fingerprint.values, InvalidRequest)
         keys = history_keys(step_log, fingerprint) if is_comparable else HistoryKeys(fingerprint.encoded)
         key = occurrence_key(keys.key, step_log.count_call(keys.key, None))
         second_key, _old_keys = keys.number_fallbacks(step_log, key)
         extras: dict[str, Any] = {"second_key": second_key} if second_key else {}
-        step_log.append(step_record.encode_tasks(key, name, ids), **extras)
+        record = step_record.encode_tasks(key, name, [item.raw_id for item in outcomes])
+        step_log.append(record, duplicates=pack_duplicates(outcomes), **extras)

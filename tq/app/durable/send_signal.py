@@ -14,6 +14,7 @@ from tq.app.effects import Effects, client_call
 from tq.app.serialization.custom_codecs import guarded, is_randomized
 from tq.app.workflows.nodes import TaskNode
 from tq.client.ids import TaskId, to_bytes, to_text
+from tq.client.models import Submitted
 from tq.client.operations.signals import reject_signal_in_outbox
 from tq.client.task_records import Unique
 from tq.errors import Conflict
@@ -70,7 +71,7 @@ def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | N
     name, fingerprint = f"send {signal.name}", fingerprinter.finish(lambda keys: digest(b"send\0", *keys))
     if context.step_log is None:
         id = yield from request(idempotency_key)
-        note_submission(context, (name, fingerprint, [id]))
+        note_submission(context, (name, fingerprint, [Submitted(id)]))
         return to_text(id)
     operation = create_operation(context, name, fingerprint)
 

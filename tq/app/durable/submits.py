@@ -25,6 +25,7 @@ from tq.app.durable.fingerprints import Fingerprint, Fingerprinter, fingerprint_
 from tq.app.durable.sources import retry_during_outages
 from tq.app.durable.step_call import DurableOperation, id_with_same_time
 from tq.app.durable.step_keys import digest, submit_key
+from tq.app.durable.submit_outcomes import credit_own, pack_duplicates, read_outcomes
 from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
 from tq.app.identity import TaskCall
 from tq.app.options import Undo
@@ -88,10 +89,8 @@ def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[
         ids = workflow.new_ids()
         fingerprint = fingerprint_nodes(workflow.nodes, submit_key)
         handle = yield _send_workflow(workflow, ids, by)
-        note_submission(
-            context,
-            (workflow.name, fingerprint, _handle_ids(workflow, handle, ids) + _random_member_ids(workflow, ids)),
-        )
+        members = [Submitted(id) for id in _random_member_ids(workflow, ids)]
+        note_submission(context, (workflow.name, fingerprint, _handle_outcomes(workflow, handle) + members))
         return handle
     return (yield from _submit_durably(context, workflow, by))
 
@@ -158,7 +157,7 @@ def _write_to_outbox(
     # In an `@app.durable_task`, a call without a record counts as new, and waits until the whole history is replayed.
     # Record this call, so that a replay does not wait here.
     if operation.step_log.is_durable and not is_recorded:
-        operation.append(step_record.encode_tasks(operation.key, workflow.name, _handle_ids(workflow, handle, ids)))
+        _record_outcomes(operation, _handle_outcomes(workflow, handle))
     return handle
 
 
@@ -264,12 +263,21 @@ def submit_and_record(
     operation.step_log.check_open()
     # If the broker reports a conflict, `_was_submitted_before` decides whether an earlier run caused it.
     handle = yield _send_workflow(workflow, ids, by, partial(_was_submitted_before, workflow, ids))
-    # A wait needs only the ID that it waits for. A handle needs those of the workflow's other tasks too.
-    recorded_ids = [to_bytes("id", handle.id)] if is_awaited else _handle_ids(workflow, handle, ids)
-    operation.append(
-        step_record.encode_tasks(operation.key, workflow.name, recorded_ids, timeout_ms, is_open=is_awaited)
-    )
-    return handle
+    if is_awaited:  # A wait needs only the ID that it waits for.
+        awaited = [to_bytes("id", handle.id)]
+        operation.append(step_record.encode_tasks(operation.key, workflow.name, awaited, timeout_ms, is_open=True))
+        return handle
+    outcomes = [
+        credit_own(item, to_bytes("id", _derive_id(operation, index)))
+        for index, item in zip(_handle_indexes(workflow), _handle_outcomes(workflow, handle), strict=True)
+    ]
+    _record_outcomes(operation, outcomes)
+    return _build_handle(operation, workflow, outcomes)
+
+
+def _record_outcomes(operation: DurableOperation, outcomes: Sequence[Submitted]) -> None:
+    record = step_record.encode_tasks(operation.key, operation.name, [item.raw_id for item in outcomes])
+    operation.append(record, duplicates=pack_duplicates(outcomes))
 
 
 def _was_submitted_before(
@@ -366,7 +374,15 @@ def _get_undo(node: TaskNode | GroupNode) -> Undo | None:
 
 def restore_handle(operation: DurableOperation, workflow: Workflow[Any]) -> Any:
     """Return the handle of a workflow that an earlier run submitted, built from the IDs in the step history."""
-    return workflow.known_as(_stored_ids(operation, workflow))
+    return _build_handle(operation, workflow, read_outcomes(operation.record))
+
+
+def _build_handle(operation: DurableOperation, workflow: Workflow[Any], outcomes: Sequence[Submitted]) -> Any:
+    """Return a workflow's handle from ``outcomes``, which are in the order of ``_handle_indexes``."""
+    ids, names = _derive_ids(operation, workflow), [""] * len(workflow.nodes)
+    for index, item in zip(_handle_indexes(workflow), outcomes, strict=False):
+        ids[index], names[index] = item.id, item.outcome
+    return workflow.known_as(ids, names)
 
 
 def _stored_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[str]:
@@ -379,9 +395,7 @@ def _stored_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[st
     it is the ID of the existing task.
     """
     ids = _derive_ids(operation, workflow)
-    for index, id in zip(
-        [workflow.last, *_other_handle_indexes(workflow), *_member_indexes(workflow)], operation.ids, strict=False
-    ):
+    for index, id in zip([*_handle_indexes(workflow), *_member_indexes(workflow)], operation.ids, strict=False):
         ids[index] = to_text(id)
     return ids
 
@@ -415,24 +429,26 @@ def owned_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[byte
     return [] if workflow.has_own_id else [to_bytes("id", _derive_ids(operation, workflow)[workflow.last])]
 
 
-def _handle_ids(workflow: Workflow[Any], handle: Any, ids: list[str]) -> list[bytes]:
-    """Return the IDs that a replay needs to rebuild a workflow's handle, starting with the handle's own ID.
+def _handle_outcomes(workflow: Workflow[Any], handle: Any) -> list[Submitted]:
+    """Return the IDs and outcomes that a replay needs to rebuild a workflow's handle, in the order of their record.
 
     The IDs are recorded, although a replay of the same task could compute them. The reason is ``run_again``, which
     copies the record to a new task. IDs are computed from the calling task's ID, so the new task would compute
     different ones.
     """
-    return [to_bytes("id", id) for id in (handle.id, *(ids[index] for index in _other_handle_indexes(workflow)))]
-
-
-def _other_handle_indexes(workflow: Workflow[Any]) -> list[int]:
-    """Return the indexes of the workflow's nodes (tasks and groups) that are neither group members nor the last node.
-
-    An example is the earlier tasks of a chain. A workflow's handle needs their IDs in addition to that of the last
-    node.
-    """
+    handles = {Role.STEP: iter(handle.steps), Role.ERROR_HANDLER: iter(handle._error_handlers)}
+    by_index = {index: next(handles[node.role]) for index, node in enumerate(workflow.nodes) if node.role in handles}
     return [
-        index for index, node in enumerate(workflow.nodes) if node.role is not Role.MEMBER and index != workflow.last
+        Submitted(to_bytes("id", by_index[index].id), by_index[index].outcome) for index in _handle_indexes(workflow)
+    ]
+
+
+def _handle_indexes(workflow: Workflow[Any]) -> list[int]:
+    """Return the indexes of the nodes that have a handle: the last node, and then the others outside groups."""
+    last = workflow.last
+    return [
+        last,
+        *(index for index, node in enumerate(workflow.nodes) if node.role is not Role.MEMBER and index != last),
     ]
 
 
@@ -476,7 +492,7 @@ def _submit_batch(app: App, specs: list[TaskSpec], calls: list[TaskCall], atomic
     A calling task without a step history only notes the batch in memory. Its first step records that note.
 
     A calling task with a step history records the batch's IDs if the broker accepted every task. A replay then returns
-    those IDs without contacting the broker, and their ``outcome`` is an empty string. If some task was rejected, a
+    those IDs and their outcomes without contacting the broker. If some task was rejected, a
     replay submits the whole batch again under the same IDs, and the broker ignores the tasks that it already has.
     """
     context = context_outside_step() if specs else None
@@ -487,7 +503,7 @@ def _submit_batch(app: App, specs: list[TaskSpec], calls: list[TaskCall], atomic
     if context.step_log is None:
         outcomes = yield from _send_specs(app, specs, calls, atomic)
         if _are_all_accepted(outcomes):
-            note_submission(context, (name, fingerprint, [item.raw_id for item in outcomes]))
+            note_submission(context, (name, fingerprint, outcomes))
         return outcomes
     operation = create_operation(context, name, fingerprint)
     # Look the call up in the history. With `is_step=False`, the next step does not name it as its predecessor.
@@ -501,8 +517,8 @@ def _submit_batch(app: App, specs: list[TaskSpec], calls: list[TaskCall], atomic
     # With a transactional outbox, however, the tasks are written again, because the earlier database transaction may
     # have been rolled back. A dry run only compares the code with the history, and never submits.
     if operation.step_log.is_dry_run or (operation.ids and current_outbox() is None):
-        ids = operation.ids or [to_bytes("id", _derive_id(operation, index)) for index in range(len(specs))]
-        return [Submitted(id, "", None) for id in ids]
+        derived_ids = (to_bytes("id", _derive_id(operation, index)) for index in range(len(specs)))
+        return read_outcomes(operation.record) or [Submitted(id, "", None) for id in derived_ids]
     return (yield from _send_batch(app, operation, specs, calls, atomic, operation.ids))
 
 
@@ -519,8 +535,7 @@ def _send_and_record_batch(
     outcomes = yield from _send_batch(app, operation, specs, calls, atomic, ())
     is_complete = current_outbox() is None and _are_all_accepted(outcomes)
     if is_complete or operation.step_log.is_durable:
-        ids = [item.raw_id for item in outcomes] if is_complete else []
-        operation.append(step_record.encode_tasks(operation.key, operation.name, ids))
+        _record_outcomes(operation, outcomes if is_complete else [])
     return outcomes
 
 
@@ -535,7 +550,7 @@ def _send_batch(
     """Submit a batch under IDs that are the same on every replay, and return each task's outcome.
 
     The IDs are ``stored_ids`` if an earlier run recorded some, and are otherwise computed. IDs that the user chose are
-    kept. Tasks that an earlier run has already submitted are reported as duplicates.
+    kept. Tasks that an earlier run has already submitted are not created again.
 
     Those tasks can make the broker reject an atomic batch as a whole. If they are the only cause, the other tasks,
     whose outcome is ``not_done``, are submitted again without them.
@@ -562,7 +577,11 @@ def _send_batch(
         send = _send_specs(app, [specs[i] for i in remaining], [shared_calls[i] for i in remaining], atomic=True)
         remaining_outcomes = iter((yield from send))
         outcomes = [next(remaining_outcomes) if item.outcome == "not_done" else item for item in outcomes]
-    return (yield from _resolve_own_conflicts(app, specs, outcomes, calls_by_explicit_id))
+    outcomes = yield from _resolve_own_conflicts(app, specs, outcomes, calls_by_explicit_id)
+    return [
+        item if spec.id is None or spec.id in calls_by_explicit_id else credit_own(item, to_bytes("id", spec.id))
+        for spec, item in zip(specs, outcomes, strict=True)
+    ]
 
 
 def _as_child(spec: TaskSpec, id: str, parent_id: str) -> TaskSpec:

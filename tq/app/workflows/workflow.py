@@ -10,8 +10,9 @@ check when the workflow is built.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, Generator, Iterable
+from collections.abc import AsyncIterable, Generator, Iterable, Sequence
 from functools import reduce
+from itertools import zip_longest
 from operator import or_
 from typing import (
     TYPE_CHECKING,
@@ -321,10 +322,10 @@ class Workflow(AttributeHints, Generic[R_co]):
         """
         return self._make_handle(await arun_effects(submit_nodes(self.app, self.nodes, ids, by, is_duplicate=is_in)))
 
-    def known_as(self, ids: list[str]) -> WorkflowHandle[R_co]:
-        """Return a handle for this workflow, which was already submitted with the given task IDs."""
-        # The outcome and state of the earlier submission are unknown here, so they are left empty.
-        return self._make_handle([Submitted(to_bytes("id", id), "", None) for id in ids])
+    def known_as(self, ids: list[str], outcomes: Sequence[str] = ()) -> WorkflowHandle[R_co]:
+        """Return a handle for this workflow, which was already submitted with these IDs and, if known, outcomes."""
+        pairs = zip_longest(ids, outcomes, fillvalue="")
+        return self._make_handle([Submitted(to_bytes("id", id), outcome, None) for id, outcome in pairs])
 
     @property
     def name(self) -> str:

@@ -32,8 +32,8 @@ CheckpointCallback = Callable[[TqError | None], None]
 ProgressReport = tuple[float, float | None, str | None]
 """``(done, total, note)``, as passed to ``Context.progress``."""
 
-EarlySubmission = tuple[str, Any, list[bytes]]
-"""A submission made before the task's first step: its name, the app's ``Fingerprint`` of it, and its task IDs."""
+EarlySubmission = tuple[str, Any, list[Any]]
+"""A submission made before the task's first step: its name, the app's ``Fingerprint`` of it, and its outcomes."""
 
 
 class SideState(OldSideStateNames):

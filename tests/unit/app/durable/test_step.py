@@ -23,6 +23,7 @@ from tests.unit.app.steps_rig import DurableTaskRig, Loop
 from tq import current
 from tq.app.durable.fingerprints import Fingerprint
 from tq.app.durable.step import step
+from tq.client.models import Submitted
 from tq.errors import InternalError, InvalidRequest, InvalidState, TqError
 from tq.model import cbor, step_record
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
@@ -155,7 +156,7 @@ def test_all_submissions_before_the_first_step_are_recorded() -> None:
     def sell() -> None:
         for number in range(1_100):
             key = number.to_bytes(16)
-            current().has_submitted(("add", Fingerprint(key, key, {}, is_repeatable=True), [key]))
+            current().has_submitted(("add", Fingerprint(key, key, {}, is_repeatable=True), [Submitted(key)]))
         charge_here("o")
 
     runs = DurableTaskRig(sell, loop="thread")
