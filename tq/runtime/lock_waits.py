@@ -95,7 +95,7 @@ def _probe() -> bool:
     recorder = Recorder()
     with recorder:
         recorder.acquire(len(methods))
-        recorder.sleep({}.get(0))
+        recorder.sleep({0: 0}.get(0))
     return methods == ["__enter__", "acquire", "sleep"]
 
 

@@ -152,7 +152,7 @@ def test_signal_during_recycling_stops_the_worker(rig: WorkerRig) -> None:
     (slow,) = rig.submit("slow", 1)
     eventually("the task is running", lambda: rig.log() == ["begun"], worker)
     rig.results(rig.submit("quick", 1))
-    eventually("the worker is draining", lambda: "draining" in worker.tail(), worker)
+    eventually("the worker awaits its restart", lambda: "for a restart" in worker.tail(), worker)
     worker.terminate()
     (rig.folder / "release").touch()
     assert worker.wait(WAIT_S) == 0
