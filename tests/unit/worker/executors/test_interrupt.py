@@ -11,8 +11,10 @@ from typing import Any
 
 import pytest
 
+from tq.runtime.thread_interrupt import INJECTION
+from tq.util.interrupt_safe import new_lock
 from tq.verdicts import Stopped
-from tq.worker.executors.interrupt import cancel_interrupt, interrupt
+from tq.worker.executors.interrupt import cancel_interrupt, interrupt, interrupt_count, release_leaked_locks
 
 
 def test_thread_in_python_code_is_interrupted() -> None:
@@ -57,6 +59,31 @@ def test_pending_interrupt_can_be_cancelled() -> None:
     go_on.release()
     thread.join(20)
     assert seen == ["went on"]
+
+
+def test_thread_keeps_running_if_python_cannot_interrupt_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(INJECTION, "result", False)
+    count = interrupt_count()
+    interrupt(threading.get_ident())
+    cancel_interrupt(threading.get_ident())
+    assert interrupt_count() == count
+
+
+def test_only_the_calling_threads_locks_are_released() -> None:
+    own, foreign, handler = new_lock(), new_lock(), logging.Handler()
+
+    def leak_and_release() -> None:
+        for lock in (own, own, handler.lock):
+            lock.acquire()
+        release_leaked_locks()
+
+    with foreign:  # Leaving this block raises if another thread has released the lock.
+        thread = threading.Thread(target=leak_and_release)
+        thread.start()
+        thread.join(20)
+    for lock in (own, handler.lock):
+        assert lock.acquire(blocking=False)
+        lock.release()
 
 
 def test_interrupting_an_exited_thread_is_harmless() -> None:
