@@ -197,7 +197,7 @@ class TaskSpec:
         promise: If true, the task is a promise (an approval or callback). No worker runs it. It waits until you call
             ``Client.complete`` or ``Client.fail``, and expires after ``expires_in``, which defaults to one year.
         kept_for: The ID of another task that needs this task's result. The broker retains this task and its result
-            until the other task finishes.
+            until the other task finishes. Its own children and promises can be released earlier if it continues as new.
         undo_after: Seconds between the failure of a durable task's last attempt and the start of its compensations
             (``undo``). During this time, you can still retry the task manually. Defaults to one day.
 
