@@ -107,7 +107,7 @@ class Divergence(NamedTuple):
             )
         if self.cause == Cause.UNREADABLE_RECORD:
             return (
-                f"the worker cannot decode the stored outcome of `{self.recorded}` ({self.detail}). The task continues "
+                f"the worker cannot decode the stored value of `{self.recorded}` ({self.detail}). The task continues "
                 "when its codec and the declared type accept that value"
             )
         held = ", ".join([f"`{name}`" for name in self.held])

@@ -271,7 +271,7 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
         problems.append(Problem(code, urgency, text, name, since, action, command, count=affected))
 
     if queue.diverged:
-        text = f"{pluralize(queue.diverged, 'durable task')} paused in queue {name}: the code does not match the step history"
+        text = f"{pluralize(queue.diverged, 'durable task')} paused in queue {name}: the code does not match the step history, or a value cannot be decoded"
         action = "deploy matching code, or resolve the tasks"
         problems.append(Problem("diverged", "now", text, name, None, action, "tq resolve", count=queue.diverged))
     if settings.max_length is not None and queue.length >= settings.max_length:

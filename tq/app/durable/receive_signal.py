@@ -27,6 +27,7 @@ from tq.app.durable.step_keys import digest
 from tq.app.durable.wait_timeout import resume_deadline, start_wait
 from tq.app.durable.watcher import watch
 from tq.app.effects import Effects, client_call
+from tq.app.serialization.custom_codecs import guarded
 from tq.client.operations.signals import UnreadSignal
 from tq.errors import NotInHandler, Unsupported, WaitTimeout
 from tq.model import signal_record
@@ -132,7 +133,9 @@ class SignalSource:
 
     def receive(self, timeout_ms: int | None = None) -> Effects[Any]:
         """Replay this call's outcome, or else wait for a signal, record it and return its value."""
-        operation = DurableOperation(self._context, self.name, self.key, self._signal.hint, can_use=_is_receive)
+        operation = DurableOperation(
+            self._context, self.name, self.key, self._signal.hint, can_use=_is_receive, result_codec=self.app.codec
+        )
         try:
             # `is_recorded` is true if an earlier run recorded this call, or only the start of its wait.
             is_recorded = yield from operation.begin()
@@ -238,7 +241,7 @@ class SignalSource:
 
     def _decode(self, unread: UnreadSignal) -> Any:
         """Deserialize a signal's value. Raises an exception if the value does not have the signal's declared type."""
-        value = self.app.codec.decode(unread.data, unread.content_type, self._signal.hint)
+        value = guarded(self.app.codec).decode(unread.data, unread.content_type, self._signal.hint)
         # The default codec does not check bytes and None against the declared type.
         self._signal.check_raw(value)
         return value

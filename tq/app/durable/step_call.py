@@ -24,7 +24,7 @@ from tq.app.durable.step_identity import JSON_CODEC, StepIdentity
 from tq.app.durable.step_keys import digest, occurrence_key
 from tq.app.effects import Effect, Effects
 from tq.app.identity import TaskCall
-from tq.app.serialization.codecs import JsonCodec, invalid_result_message
+from tq.app.serialization.codecs import Codec, JsonCodec, invalid_result_message
 from tq.app.serialization.custom_codecs import encrypts
 from tq.app.serialization.typed_json import materialize
 from tq.app.task import BoundTask
@@ -98,6 +98,7 @@ class DurableOperation(Call):
         same_place: RecordTest | None = None,
         same_call: RecordTest | None = None,
         can_use: EntryTest | None = None,
+        result_codec: Codec | None = None,
     ) -> None:
         """Create the operation, and create the task's step log (its recorded history) if it does not exist yet.
 
@@ -110,6 +111,7 @@ class DurableOperation(Call):
             same_place: Tests whether a record comes from the same point in the function, although the call has changed.
             same_call: Tests whether a record is of the same call, although the call has moved within the function.
             can_use: Tests whether an operator may assign another call's entry to this operation.
+            result_codec: The codec of the stored result, if it is not the task's.
         """
         self.step_log = step_log = context.ensure_step_log()
         self._sequencer, self._errors = step_log.sequencer, step_log.errors
@@ -127,6 +129,7 @@ class DurableOperation(Call):
         self._iterable_type: type | None = None  # Set if the result is declared as `Iterable` or similar.
         self._context = context
         self._codec = context.codec or JSON_CODEC
+        self._result_codec = result_codec or self._codec
         self._branch = current_branch(creator_branch)
         self.after = PREVIOUS_STEP_KEY.get()  # The key of the previous step in this coroutine or thread.
         self.same_place, self.same_call, self.can_use = same_place, same_call, can_use
@@ -629,7 +632,7 @@ class DurableOperation(Call):
             if value is None and hint in _NONE_HINTS:
                 content_type, data = "", None
             else:
-                content_type, data = encode(self._codec, value, hint)
+                content_type, data = encode(self._result_codec, value, hint)
             stored_value = self._decode_result(content_type, data)
         except InvalidRequest as error:
             raise StepFailed(invalid_result_message(f"step {self.name}", error)) from error
@@ -650,7 +653,7 @@ class DurableOperation(Call):
         self._is_end_recorded = True
 
     def _decode_result(self, content_type: str, data: bytes | None) -> Any:
-        return None if data is None else decode(self._codec, content_type, data, self._hint)
+        return None if data is None else decode(self._result_codec, content_type, data, self._hint)
 
     def record_start(self, key: bytes, name: str, step_id: str, undo: TaskSpec, **extras: Any) -> None:
         """Record that a step or child task is starting, together with ``undo``, the task that compensates for it.

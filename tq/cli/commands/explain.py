@@ -112,7 +112,7 @@ def _describe_attempt(row: AttemptFacts) -> str:
     )
     error = f": {row['error'][ERROR_TYPE]}: {row['error'][ERROR_MESSAGE]}" if row["error"] else ""
     if row["outcome"] == "paused":
-        return f"paused{on_worker}, because the code does not match the step history"
+        return f"paused{on_worker}, because the code does not match the step history or a value cannot be decoded"
     if row["outcome"] == "stale":
         count = f" ({row['times']} times)" if row["times"] > 1 else ""
         return f"rejected a late result from an earlier attempt{on_worker}{count}"

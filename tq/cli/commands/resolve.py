@@ -61,6 +61,8 @@ def resolve(
     if a step was inserted: the held call runs. Use skip if a step was removed: its record is ignored. Use retry after
     you have deployed fixed code, instead of waiting for the next automatic try.
 
+    A task also pauses if its worker cannot decode a value. Use skip to give up an invalid signal or awaited result.
+
     Example: tq resolve 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 use-recorded --all
     """
     if id is None and (call is not None or position is not None or all_alike or allow_repeat):

@@ -370,7 +370,7 @@ REASONS: Final = {
     "unneeded": "error handler not needed: nothing failed",
     "members": "some members did not complete",
     "replaced": "replaced by a newer task",
-    "diverged": "paused: its code no longer matches its step history",
+    "diverged": "paused: its code no longer matches its step history, or a value cannot be decoded",
     "asleep": "suspended: sleeping, or waiting for a task or promise",
     "unanswered": "promise waiting to be completed",
     "abandoned": "abandoned: the group was never closed",

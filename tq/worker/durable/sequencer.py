@@ -29,7 +29,7 @@ from collections import deque
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
-from tq.model.divergence import Cause
+from tq.model.divergence import HELD_CALLS_MAX, Cause
 from tq.model.step_record import Kind
 from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.util.interrupt_safe import Event
@@ -88,6 +88,8 @@ class Sequencer:
         self._reused_outcomes: _Heap = []  # Calls that reuse the outcome of a failed attempt, in the stored order.
         # Calls without a stored outcome, which may start only after the replay.
         self._held_new_calls: dict[Call, Waiter] = {}
+        # The first held calls that were cancelled, as by a short timeout, while the replay was stalled.
+        self._cancelled_held_calls: list[Call] = []
         self._idle_waiters: list[Waiter] = []  # Calls that only wait until nothing else can run.
         self._tie_breakers = count()  # Breaks ties in the heaps.
         self._waiting_coroutine_count = 0  # The number of waiters that the event loop wakes. The other waiters poll.
@@ -191,6 +193,9 @@ class Sequencer:
         """Remove a waiting call that was cancelled, and let the next waiting call continue."""
         with self._lock:
             if waiter.is_waiting:
+                is_stalled_call = waiter.call in self._held_new_calls and self._stalled_since_ms is not None
+                if is_stalled_call and len(self._cancelled_held_calls) < HELD_CALLS_MAX:
+                    self._cancelled_held_calls.append(waiter.call)
                 self._remove_waiter(waiter)
                 self._schedule_resume()
 
@@ -287,8 +292,8 @@ class Sequencer:
 
     @property
     def held_calls(self) -> list[Call]:
-        """The calls that are waiting to start and match no history entry, in the order in which they were made."""
-        return [call for call in self._held_new_calls if call.entry is None]
+        """The calls that match no history entry and could not start. An operator can resolve a pause with them."""
+        return [call for call in (*self._cancelled_held_calls, *self._held_new_calls) if call.entry is None]
 
     def stop(self) -> None:
         """Mark this call of the task function as over, and wake its waiting calls. Any thread may call this."""

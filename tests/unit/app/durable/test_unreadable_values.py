@@ -126,6 +126,26 @@ async def expired() -> int:
     return (await first(answer.task(key="k"), number)).index
 
 
+class Reversed(JsonCodec):
+    def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
+        return "application/reversed", super().encode(value, hint)[1][::-1]
+
+    def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
+        return super().decode(data[::-1], "application/json", hint)
+
+
+@app.durable_task(codec=Reversed())
+def with_own_codec() -> int:
+    value = number.receive()
+    sleep(20)
+    return value
+
+
+def test_signal_is_replayed_with_the_codec_of_its_app(broker: MemoryBroker) -> None:
+    handle = number.send(with_own_codec.submit(), 12)
+    assert handle.result(timeout=60) == 12
+
+
 def test_plain_task_keeps_a_signal_too(broker: MemoryBroker) -> None:
     codec.is_down = True
     handle = plain.submit()

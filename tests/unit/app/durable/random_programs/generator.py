@@ -105,7 +105,9 @@ class Generator:
         inner = scope._replace(depth=scope.depth - 1)
         match kind:
             case "all" | "race":
-                branches = [self._branch(inner) for _ in range(random.choice([2, 2, 3]))]
+                is_competing = "first" in self._leaves and not self._is_threaded and random.random() < 0.4
+                make_branch = self._competing_branch if is_competing else self._branch
+                branches = [make_branch(inner) for _ in range(random.choice([2, 2, 3]))]
                 # The step after the branches receives the order in which they finished.
                 return self._make("do", self._make(kind, *branches, value=random.randrange(2)), self._make("step"))
             case "timeout":
@@ -122,13 +124,17 @@ class Generator:
 
     def _branch(self, scope: _Scope) -> Node:
         """Return a branch that starts with a step, so that its calls differ from those of its siblings."""
-        first_step = self._make("step")
+        first_step = self._make("stubborn" if "stubborn" in self._leaves else "step")
         if self._is_threaded:  # Threads are not ordered, so their equal calls to receive a signal could be exchanged.
             scope = scope._replace(signals=(f"a{first_step.site}", f"b{first_step.site}"))
         takes_lock = not self._is_threaded and not scope.is_locked and self._random.random() < 0.3
         scope = scope._replace(is_locked=scope.is_locked or takes_lock)
         branch = self._make("do", first_step, *([self._node(scope)] if self._random.random() < 0.6 else []))
         return self._make("lock", branch) if takes_lock else branch
+
+    def _competing_branch(self, scope: _Scope) -> Node:
+        """Return a branch that races a timer against the same signal as its siblings."""
+        return self._make("do", self._make("step"), self._make("first", value=40, signals=scope.signals[:1]))
 
     def mutate(self, program: Node, preferred_sites: Collection[int]) -> tuple[str, Node]:
         """Make one careless change, and return its name and the changed program.

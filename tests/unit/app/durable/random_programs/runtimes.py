@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from contextvars import Context as Variables
 from contextvars import copy_context
 from random import Random
-from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
 
 import pytest
@@ -157,7 +156,7 @@ class ThreadRuntime:
     def _virtual_sequencer(self) -> Iterator[None]:
         """Make the threads that the replay engine holds wait in virtual time."""
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(sequencer, "threading", SimpleNamespace(Event=lambda: _VirtualEvent(self)))
+            patch.setattr(sequencer, "Event", lambda: _VirtualEvent(self))
             patch.setattr(sequencer, "POLL_S", THREAD_POLL_S)
             yield
 
