@@ -140,6 +140,7 @@ class _TaskInvoker:
             )  # A returned generator is consumed here.
         except BaseException as error:
             if (other := find_other_error(error, context)) is error:
+                del other  # A reference cycle would keep the function's locals alive until a garbage collection.
                 raise
             if other is not None:
                 raise other from None
@@ -207,6 +208,7 @@ class _TaskInvoker:
             raise
         except BaseException as error:
             if (other := find_other_error(error, context)) is error:
+                del other  # A reference cycle would keep the function's locals alive until a garbage collection.
                 raise
             if other is not None:
                 raise other from None

@@ -1,22 +1,28 @@
-"""A worker that cannot work claims nothing and reports that, and no task sees the context variables of another."""
+"""A worker that cannot work claims nothing and reports that, and nothing leaks from one task to the next."""
 
 from __future__ import annotations
 
 import contextvars
+import gc
 import os
 import subprocess
 import sys
 import threading
+import weakref
 
 import pytest
+import trio
 
 from tests.unit.client.fake_broker import CLOSE, FakeBroker
+from tests.unit.worker.jobs import create_context
 from tests.unit.worker.rig import CoreRig, create_grant, create_health, only_message
 from tests.unit.worker.test_worker import Broker, Worker, stop, submit, until_ended
+from tq import App
 from tq.client.sync_client import Client
-from tq.model.enums import COMPLETE, RELEASE
+from tq.model.enums import COMPLETE, FAIL, RELEASE
 from tq.protocol import messages as m
 from tq.worker.core import CLAIM_RECALL_MS
+from tq.worker.executors.invoke import ainvoke, invoke
 from tq.worker.handlers import Handlers
 from tq.worker.process_state.usage import UsageReporter
 
@@ -135,3 +141,27 @@ def test_thread_inherits_no_variables_from_its_handler():
     environment = {**os.environ, "PYTHON_THREAD_INHERIT_CONTEXT": "1"}
     output = subprocess.check_output([sys.executable, "-c", SHARED_POOL], env=environment, text=True)
     assert output.splitlines() == ["None None imported", "task acme imported"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_locals_of_a_failed_task_are_freed_without_the_garbage_collector(is_async):
+    app, documents = App(), []
+
+    def render():
+        document = {"a large object"}
+        documents.append(weakref.ref(document))
+        raise ValueError
+
+    async def arender():
+        render()
+
+    app.task(name="t")(arender if is_async else render)
+    context = create_context(1)
+    context.content_type = "application/json"
+    call = app.handlers.get("t"), b"{}", context
+    gc.disable()
+    try:
+        kind, _body = trio.run(ainvoke, *call, trio.Cancelled) if is_async else invoke(*call)
+        assert (kind, [document() for document in documents]) == (FAIL, [None])
+    finally:
+        gc.enable()
