@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from tq.app.definition import BadArguments, BadResult, Definition
 from tq.app.durable.continue_as_new import find_other_error
+from tq.app.durable.step_keys import digest
 from tq.app.durable.undo import find_compensated_step, is_undo
 from tq.app.effects import arun_effects
 from tq.app.serialization.codecs import invalid_result_message
@@ -42,6 +43,7 @@ from tq.worker.attempts.outcomes import Continuation, Delegation, Result
 from tq.worker.context import Context
 from tq.worker.durable.continuation import current_branch_id, end_function, finish_branches
 from tq.worker.durable.retry_check import acheck_failed_attempts, check_failed_attempts
+from tq.worker.durable.unreadable import pause_at_stored_outcome
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -301,6 +303,12 @@ class _TaskInvoker:
             # type was written manually, so no version is assumed to match it.
             has_content_type = context.content_type != CONTENT_TYPE_DEFAULT
             raise BadArguments(error, may_fit_elsewhere=has_content_type and "field" in error.detail) from error
+        except Exception as error:  # A custom codec can raise anything.
+            # Earlier runs have decoded these arguments, so the codec is unavailable. Failing would use up the attempts.
+            step_log = context.step_log
+            if step_log is not None and step_log.is_durable and step_log.writer.next_number:
+                pause_at_stored_outcome(step_log, digest(b"arguments"), "arguments", error)
+            raise
 
     def _encode_result(self, value: Any) -> Any:
         """Serialize the function's result. Raises ``BadResult`` unless the failure may be temporary."""

@@ -58,9 +58,9 @@ class Signal(Generic[T]):
     def receive(self, timeout: float | None = None) -> T:
         """Wait for the current task's next signal with this name, and return its value.
 
-        A long wait suspends the task. A signal whose value does not have the declared type is discarded with a warning.
-        To wait for this signal and other events at the same time, pass the signal to ``first``. In a coroutine, use
-        ``areceive``.
+        A long wait suspends the task. A signal that cannot be decoded as the declared type pauses the task, until a
+        worker can decode it or an operator skips it. To wait for this signal and other events at the same time, pass
+        the signal to ``first``. In a coroutine, use ``areceive``.
 
         Args:
             timeout: The maximum time to wait, in seconds. A replay does not restart the timeout. A signal is on time if

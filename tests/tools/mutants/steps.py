@@ -122,8 +122,8 @@ MUTANTS = (
         "each replay restarts a wait's timeout",
         (
             "app/durable/await_tasks.py",
-            "deadline_ms = operation.ends_ms if is_resumed else None",
-            "deadline_ms = step_log.log_ms + 20_000 if is_resumed else None",
+            "(yield from resume_deadline(operation, handle.app, timeout_ms)) if is_resumed",
+            "step_log.log_ms + 20_000 if is_resumed",
         ),
     ),
     _steps(

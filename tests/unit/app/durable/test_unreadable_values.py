@@ -91,6 +91,19 @@ def test_task_outlasts_an_outage_of_its_codec(broker: MemoryBroker, kind: str) -
     assert len(calls) <= 1
 
 
+def test_outage_that_includes_the_arguments_uses_no_attempt(broker: MemoryBroker, monkeypatch: Any) -> None:
+    def fail(*_args: Any) -> None:
+        raise OSError
+
+    handle = read.submit("signal")
+    broker.advance(10)
+    with monkeypatch.context() as patch:
+        patch.setattr(codec, "decode", fail)
+        number.send(handle, 7)
+        broker.advance(200)
+    assert handle.result(timeout=1000) == 7
+
+
 def test_race_continues_after_its_signal_is_skipped(broker: MemoryBroker) -> None:
     handle = read.submit("first")
     app.client.signal(handle.id, "number", b'"secret"', content_type="application/json")
