@@ -48,7 +48,9 @@ class QueryThreads:
             del executors[context]  # asgiref gives a new thread to any coroutine that outlives the attempt.
             SyncToAsync.thread_sensitive_context.reset(token)
             if borrower.thread is not None:
-                await asyncio.shield(asyncio.wrap_future(borrower.thread.submit(self._give_back, borrower.thread)))
+                # The test broker's virtual time waits only for jobs that were started with `run_in_executor`.
+                loop = asyncio.get_running_loop()
+                await asyncio.shield(loop.run_in_executor(borrower.thread, self._give_back, borrower.thread))
 
     def _take(self) -> ThreadPoolExecutor:
         try:
