@@ -300,8 +300,9 @@ class Worker:
         """Log the stacks of the threads that an interrupt has left blocked, and restart the worker."""
         reason = "tasks are blocked on a lock or pool that an interrupted task may have broken"
         hint = 'run tasks that can time out or be cancelled with executor="process"'
-        stacks = format_stacks(thread_ids)
-        run_before_exit(lambda: self._log.error("threads are blocked after an interrupt", hint=hint, exception=stacks))
+        # If the waits have ended with errors, their tracebacks are already in the log.
+        stacks = {"exception": format_stacks(thread_ids)} if thread_ids else {}
+        run_before_exit(lambda: self._log.error("threads are blocked after an interrupt", hint=hint, **stacks))
         if self._watchdog.loops[0].thread_id in thread_ids:
             self.restart_now(reason)
         else:
