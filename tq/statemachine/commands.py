@@ -789,10 +789,11 @@ class Audited(Command):
     @property
     def format(self) -> int:
         """The oldest version of the log format that can hold this wrapper and its command."""
-        for cls in (Resolve, JobBegin, CronSet):  # The wrapped commands that can need a newer format than the wrapper
+        # Only these wrapped commands can need a newer format than the wrapper.
+        for cls in (Resolve, JobStart, JobBegin, CronSet):
             if self.command[:1] == [cls.OP]:
                 fields: list[Any] = self.command[1:]
-                return cls(*fields).format
+                return max(self.SINCE, cls(*fields).format)
         return self.SINCE
 
 
