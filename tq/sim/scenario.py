@@ -13,6 +13,7 @@ from typing import Any
 from tq.broker.broker import Broker
 from tq.errors import NotFound, StorageFailed, from_wire
 from tq.protocol import messages as m
+from tq.sim.checkers.accounts import FinalAccount, check_accounts
 from tq.sim.checkers.groups import check_groups
 from tq.sim.checkers.history import Violation, check
 from tq.sim.checkers.history_records import parse
@@ -29,9 +30,12 @@ from tq.sim.faults import FaultInjector
 from tq.sim.host import Host
 from tq.sim.random import SeededRandom
 from tq.sim.retention import purge_under_faults
+from tq.sim.workload.account_worker import AccountWorker
+from tq.sim.workload.accounts import AccountOperator, SignalSender, count_incomplete, read_accounts
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.api_keys import READ_ONLY_CLIENT, REVOKED_CLIENT, KeyAdmin, RestrictedClient
 from tq.sim.workload.event_listener import EventListener
+from tq.sim.workload.housekeeping import Housekeeper
 from tq.sim.workload.membership import MembershipChanger
 from tq.sim.workload.promises import PromiseCompleter
 from tq.sim.workload.queue_settings import QueueOperator
@@ -40,7 +44,7 @@ from tq.sim.workload.schedules import PERIOD_MS, TASK, ScheduleAdmin
 from tq.sim.workload.shared import UNFINISHED_STATES, WAIT_MS_MAX, AnyNode, Workload, submission_row
 from tq.sim.workload.submitter import Submitter
 from tq.sim.workload.worker import Worker
-from tq.statemachine.commands import Timer
+from tq.statemachine.commands import RETENTION_FORMAT, Timer
 from tq.statemachine.views import queries
 from tq.store import keys
 from tq.store.digest import state_digest
@@ -63,8 +67,8 @@ class Scenario:
     def __init__(self, seed: int, story_ms: int = SCENARIO_MS, size: int = 3) -> None:
         """Create the cluster, the fault injector, the checkers and the simulated clients. Faults last for ``story_ms``.
 
-        The seed also selects the features to exercise. One seed in five changes the cluster's membership, and one in
-        three ends with retention.
+        The seed also selects the features to exercise. One seed in five changes the cluster's membership, one in three
+        ends with retention, and one in two runs durable tasks that receive signals.
         """
         self.seed = seed
         self.duration_ms = story_ms
@@ -74,9 +78,11 @@ class Scenario:
         self.faults = FaultInjector(self.cluster, self.random.fork())
         self.workload = Workload(AnyNode(self.cluster), self.random.fork(), has_timeouts=self.random.below(2) == 0)
         self.purged_count = 0
+        self.accounts: list[FinalAccount] = []
+        self._final_format = 0
         self.queues = QueueChecker()
         self.limits = KeyLimitChecker()
-        self.schedules = ScheduleChecker(PERIOD_MS, self._record_scheduled_task)
+        self.schedules = ScheduleChecker(SCHEDULE_ACTOR, PERIOD_MS, self._record_scheduled_task)
         self.cluster.on_broker = self._watch
         self.listener = EventListener(self.workload, "l1")
         self.actors: list[Actor] = [
@@ -96,6 +102,14 @@ class Scenario:
                 RestrictedClient(self.workload, READ_ONLY_CLIENT),
                 Rerunner(self.workload, "r1"),
             ]
+        if seed % 4 in (1, 2):
+            self.actors += [
+                *[SignalSender(self.workload, f"s{number}") for number in range(2)],
+                *[AccountWorker(self.workload, f"d{number}") for number in range(2)],
+                AccountOperator(self.workload, "o2"),
+            ]
+        if seed % 3 == 2:  # Its purges leave tombstones that would outlast the retention phase of other seeds.
+            self.actors.append(Housekeeper(self.workload, "h1"))
         self.membership_changer = (
             MembershipChanger(self.workload, "g1", self.cluster) if seed % 5 == 3 and size > 1 else None
         )
@@ -149,6 +163,7 @@ class Scenario:
         must have identical state.
         """
         cluster = self.cluster
+        self._check_missed_wakeups()
         cluster.heal()
         self.workload.is_draining = True
         if self.membership_changer is not None:
@@ -173,6 +188,9 @@ class Scenario:
         )
         self._compare_nodes()
         self._read_final_states()
+        broker = cluster.broker(cluster.elect())
+        self.accounts = read_accounts(broker.txn, self.workload.accounts)
+        self._final_format = broker.replica.machine.format
 
     def _finish_membership_changes(self, changer: MembershipChanger) -> None:
         """Run until the cluster has the members that ``changer`` is aiming for. Raises InvariantViolation on a
@@ -186,9 +204,7 @@ class Scenario:
             self.cluster.run(20)
 
     def _check_missed_wakeups(self) -> None:
-        """Raise InvariantViolation if, on any node, a task is still suspended although the task that it awaits has
-        finished.
-        """
+        """Raise InvariantViolation if, on any node, a task is still suspended although its wait has ended."""
         for host in self.cluster.hosts.values():
             violations = [] if host.broker is None else find_missed_wakeups(host.broker.txn)
             if violations:
@@ -197,8 +213,8 @@ class Scenario:
     def _count_unfinished(self) -> int:
         """Count the work that must finish before the simulation may end.
 
-        The count includes unfinished tasks, the clients' unconfirmed requests, and one more if a compensation is due
-        soon.
+        The count includes unfinished tasks, accounts that need a retry, the clients' unconfirmed requests, and one more
+        if a compensation is due soon.
         """
         leader = self.cluster.leader()
         # The tasks cannot be counted without a leader. A nonzero result keeps the simulation running.
@@ -207,6 +223,7 @@ class Scenario:
         txn = self.cluster.broker(leader).txn
         counts = queries.count_tasks(txn)
         unconfirmed = sum(actor.unconfirmed_count for actor in self.actors)
+        unconfirmed += count_incomplete(txn, self.workload.accounts)
         due_compensation = txn.first(
             Table.TIMERS, *keys.timers_until(Timer.UNDO, queries.log_time_ms(txn) + UNDO_SOON_MS)
         )
@@ -264,6 +281,9 @@ class Scenario:
         return [
             # ``drained`` tells the checker that the run has ended, so every task must have finished.
             *check(history, drained=True),
+            *check_accounts(
+                self.workload.accounts, self.accounts, forwards_to_holder=self._final_format >= RETENTION_FORMAT
+            ),
             *check_permissions(entries),
             *check_replay(entries, settings, history.reads, self.cluster.effects.digests),
         ]

@@ -6,16 +6,35 @@ MINUTES=m runs for m minutes. ``tq verify`` does the same without a source check
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 
 import pytest
 
+from tq import limits
+from tq.broker.cluster.format_gate import FormatGate
+from tq.model import cbor
+from tq.sim.checkers.accounts import RESOLUTION, RUN, SIGNAL
 from tq.sim.scenario import Scenario
 from tq.sim.scenario import play as play_scenario
+from tq.statemachine.commands import Op
 
-SHORT_SEEDS = range(20)
+SHORT_SEEDS = range(20 if os.environ.get("TQ_LONG") else 12)
+SPECIAL_COMMANDS = {
+    Op.JOB_START: (2, limits.NAMES_MAX),  # Only a cluster with nodes of the first release uses it.
+    Op.DEPENDENTS_STEP: (4, limits.NAMES_MAX),  # Otherwise, a task needs more than 1,000 dependents.
+    Op.NAMES_FORGET: (6, 10),  # Otherwise, a cluster needs more than 32,000 queues or task types.
+}
+"""The commands that an ordinary scenario cannot reach, with the newest format and the limit on names that do."""
 
 pytestmark = pytest.mark.usefixtures("quiet")
+
+
+def committed_commands(scenario: Scenario) -> set[Op]:
+    entries = [entry.data for entry in scenario.cluster.committed.entries.values() if entry.data]
+    commands = [command for data in entries for command in cbor.loads_entry(data)[2]]
+    commands += [command[-1] for command in commands if command[0] == Op.AUDITED]
+    return {Op(command[0]) for command in commands}
 
 
 def play(seed: int) -> Scenario:
@@ -59,6 +78,19 @@ def test_short():
     assert sum(len(scenario.cluster.leaders.by_term) for scenario in scenarios) > 2 * len(scenarios), (
         "too few leader changes"
     )
+    ledger = [entry for scenario in scenarios for account in scenario.accounts for entry in account.ledger]
+    for kind in (SIGNAL, RESOLUTION, RUN):
+        assert sum(entry.startswith(kind) for entry in ledger) > len(scenarios), f"too few ledger entries: {kind}"
+    missing = set(Op).difference(SPECIAL_COMMANDS, *map(committed_commands, scenarios))
+    assert not missing, "add requests for these commands to tq/sim/workload/"
+
+
+@pytest.mark.parametrize("op", SPECIAL_COMMANDS, ids=lambda op: op.name)
+def test_special_command_is_simulated(op: Op, monkeypatch: pytest.MonkeyPatch):
+    newest_format, names_max = SPECIAL_COMMANDS[op]
+    monkeypatch.setattr(FormatGate, "supported_range", lambda _self: [1, newest_format])
+    monkeypatch.setattr(limits, "NAMES_MAX", names_max)
+    assert op in committed_commands(play_scenario(5, 2_000))
 
 
 def test_same_seed_gives_same_run():

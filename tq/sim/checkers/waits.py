@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from tq.model.enums import FINAL_STATES
 from tq.sim.checkers.tasks import TaskHistory, Violation
-from tq.statemachine.durable import suspension_record
+from tq.statemachine.durable import mailbox, suspension_record
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.workflows import dependency_edges
@@ -35,7 +35,7 @@ def check_promises(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
 
 
 def find_missed_wakeups(txn: ReadTxn) -> list[str]:
-    """Describe each task that is still suspended although a task that it waits for has finished.
+    """Describe each task that is still suspended although an awaited task has finished or signal has arrived.
 
     Returns an empty list while the state machine still has workflow notifications to process.
     """
@@ -48,4 +48,7 @@ def find_missed_wakeups(txn: ReadTxn) -> list[str]:
             # The state is None if the awaited task no longer exists, which must end the wait too.
             if dependency_edges.read_state(txn, awaited_id)[0] in (None, *FINAL_STATES):
                 problems.append(f"asleep: task {id.hex()} is still suspended, although {awaited_id.hex()} has finished")
+        for name in [] if suspension is None else suspension.signals:
+            if mailbox.peek(txn, id, name) is not None:
+                problems.append(f"asleep: task {id.hex()} is still suspended, although it has the signal {name!r}")
     return problems

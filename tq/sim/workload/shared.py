@@ -11,6 +11,7 @@ from tq.model.enums import State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_OUTCOME
 from tq.model.task_spec import Spec
 from tq.protocol.messages import SubmitReply
+from tq.sim.checkers.accounts import AccountHistory
 from tq.sim.client import SimClient
 from tq.sim.cluster import SimCluster
 from tq.sim.random import SeededRandom
@@ -85,6 +86,7 @@ class Workload:
     random: SeededRandom
     recorder: Recorder = attrs.field(factory=Recorder)
     event_log: EventLog = attrs.field(factory=EventLog)
+    accounts: AccountHistory = attrs.field(factory=AccountHistory)
     ids: list[bytes] = attrs.field(factory=list)
     promises: list[Spec] = attrs.field(factory=list)
     keys: dict[str, ApiKey] = attrs.field(factory=dict)  # By actor name

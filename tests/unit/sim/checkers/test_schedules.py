@@ -15,7 +15,7 @@ from tq.statemachine.results import ApplyResult
 class Log:
     def __init__(self) -> None:
         self.ran: list[bytes] = []
-        self.promises = ScheduleChecker(1_000, self.ran.append)
+        self.promises = ScheduleChecker("beat", 1_000, self.ran.append)
 
     def run(self, index: int, time_ms: int, *, late_ms: int = 0) -> None:
         """Apply the entry that creates the task for the scheduled time ``time_ms``."""
@@ -41,6 +41,14 @@ def test_duplicate_or_missed_run_is_reported(time_ms: int) -> None:
     log.run(2, 2_000)
     with pytest.raises(InvariantViolation, match=f"time {time_ms}, but its previous run was for 2000"):
         log.run(3, time_ms)
+
+
+def test_only_runs_beyond_the_grace_period_may_be_skipped() -> None:
+    log = Log()
+    log.run(1, 1_000)
+    log.run(2, 3_600_000, late_ms=59_001)
+    with pytest.raises(InvariantViolation, match="its previous run was for 3600000"):
+        log.run(3, 7_200_000, late_ms=59_000)
 
 
 def test_early_run_is_reported() -> None:

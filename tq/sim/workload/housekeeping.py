@@ -1,0 +1,72 @@
+"""An actor that sends the rarer administrative requests, so that their commands also meet faults.
+
+It uses only its own queue, schedules, API keys and session, and ignores the replies. The checks that all nodes give the
+same responses and reach the same state cover its commands. No worker runs its tasks, so they expire.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
+
+from tq.auth import api_keys
+from tq.model.task_spec import ON_SUCCESS, UNIQUE_RUNNING, Spec, encode
+from tq.protocol import messages as m
+from tq.sim.workload.actor import Actor
+from tq.sim.workload.shared import Workload
+from tq.statemachine.commands import NoteAction
+
+QUEUE: Final = "chores"
+TASK: Final = Spec(bytes(16), "chore", b"", QUEUE, expires_in_ms=100)
+PLAN: Final = {"expression": "@yearly", "task": encode(TASK._replace(undo_after_ms=0))}
+IN_FLIGHT_MAX: Final = 3
+
+
+class Housekeeper(Actor):
+    """An actor that repeats a sequence of requests, first anonymously and later with a restricted API key."""
+
+    def __init__(self, workload: Workload, name: str) -> None:
+        super().__init__(workload, name)
+        self._key = api_keys.new(self.random)
+        self._requests: Iterator[tuple[Any, ...]] = iter(())
+
+    def act(self) -> None:
+        if self.workload.is_draining or self.in_flight >= IN_FLIGHT_MAX:
+            return
+        request = next(self._requests, None)
+        if request is not None:
+            self.request(self._on_reply, *request)
+            return
+        self._requests = self._generate_requests()
+        if self.client is not None and self.name in self.workload.keys and self.chance(50):
+            self.client.close()  # The next connection uses the API key.
+
+    def _on_reply(self, reply: Any) -> None:
+        if isinstance(reply, m.KeysReply) and reply.keys[0]["name"] == self.name:
+            self.workload.keys[self.name] = self._key
+
+    def _generate_requests(self) -> Iterator[tuple[Any, ...]]:
+        """Yield the message class and the fields of each request."""
+        new_id, spare_key = partial(self.random.bytes, 16), api_keys.new(self.random)
+        parent = TASK._replace(id=new_id(), unique=("chore", UNIQUE_RUNNING))
+        child = TASK._replace(id=new_id(), depends_on=((parent.id, ON_SUCCESS),))
+        yield m.SubmitTask, [encode(parent), encode(child)]
+        yield m.ChangeNotes, [[int(NoteAction.SET), "chore", b"", 100]]
+        yield m.SetCron, new_id(), "chore", "set", {"plan": PLAN}
+        for change in ("pause", "resume", "run"):
+            yield m.SetCron, new_id(), "chore", change
+        session = new_id()
+        yield m.RegisterWorker, session, self.name, ["other"], [QUEUE]
+        yield m.DeclareCrons, session, [["declared-chore", PLAN]]
+        yield m.DrainWorker, session.hex()
+        yield m.DeregisterWorker, session
+        yield m.RetryTasks, new_id(), [parent.id], None, None, 0, True
+        yield m.PurgeTasks, new_id(), [child.id]
+        job = new_id()
+        yield m.BeginJob, job, "purge", {"queue": QUEUE}
+        yield m.StopJob, job
+        for name, key in (("spare", spare_key), (self.name, self._key)):
+            fields = {"id": key.id, "name": name, "secret": ["sha256", key.hash], "queues": [QUEUE]}
+            yield m.Keys, "create", {**fields, "permissions": ["submit", "read", "work", "operate"]}
+        yield m.Keys, "rotate", {"key": "spare", "secret": ["sha256", spare_key.hash[::-1]], "keep_ms": 100}
