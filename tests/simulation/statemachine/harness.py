@@ -8,6 +8,7 @@ them: a jittered backoff within its bounds, and which of several holders of a un
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import astuple
 from typing import Any
 
 from tests.simulation.statemachine import indexes, model_crons, model_notes, query_checks
@@ -17,6 +18,8 @@ from tq.model.enums import JOB_OPERATIONS, ReportOutcome, State, SubmitOutcome
 from tq.model.task_spec import parse
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine, encode_entry
+from tq.statemachine.decode import decode
+from tq.statemachine.durable import signals
 from tq.statemachine.results import ApplyResult
 from tq.statemachine.views import queries
 from tq.statemachine.views.filters import Filter
@@ -31,7 +34,7 @@ class Harness:
     def __init__(self) -> None:
         self.store = MemoryStore()
         self.machine = StateMachine(self.store.txn)
-        self.model = Model(self._queue_id)
+        self.model = Model(self._queue_id, lambda *fields: signals._digest(list(fields)))
         self.index = 0
         self.time_ms = START_MS
         self.entries: list[tuple[int, bytes]] = []
@@ -47,12 +50,13 @@ class Harness:
             self.model.retention.stored_tombstones = indexes.read_tombstones(self.store.txn)
         answers = [job_status(answer) for answer in applied.responses]
         holders = [self._unique_key_holders(command) for command in commands]
-        expected_responses = self.model.apply(self.index, self.time_ms, commands)
+        expected_responses = self.model.apply(
+            self.index, self.time_ms, commands, lambda position: self._finish_job(commands[position], answers[position])
+        )
         for queue in list(self.model.fairness.next_ordinals):
             if self.machine.queue_number(queue) is None:
                 self.model.fairness.forget(queue)
         self._adopt_jitter()
-        self._finish_jobs(commands, answers)
         assert applied.index == self.index
         assert applied.time_ms == self.model.time, "log time"
         self.time_ms = self.model.time
@@ -67,7 +71,8 @@ class Harness:
 
     def _apply(self, commands: Sequence[c.Command]) -> ApplyResult:
         self.index += 1
-        raw = encode_entry(self.time_ms, commands, c.FORMAT)
+        # The first entry gives the state the newest rules. Later ones have the format that their commands declare.
+        raw = encode_entry(self.time_ms, commands, None if self.entries else c.FORMAT)
         self.entries.append((self.index, raw))
         return self.machine.apply(self.index, raw)
 
@@ -91,7 +96,7 @@ class Harness:
         indexes.check_sessions(self.store.txn, self.model)
         indexes.check_order(self.store.txn, self.model)
         indexes.check_groups(self.store.txn, self.model)
-        query_checks.check(self.store.txn, self.model)
+        query_checks.check(self.store.txn, self.model, self.machine.settings)
         model_crons.check(self.store.txn, self.model)
         model_notes.check(self.store.txn, self.model)
 
@@ -113,6 +118,8 @@ class Harness:
             "history": task.history,
             "checkpoint": None if task.checkpoint is None else task.checkpoint[2],
             "memory": task.step_log,
+            "mailbox": [astuple(signal) for signal in task.mailbox],
+            "pause": task.pause and (task.pause.fence, task.pause.tries, task.pause.body),
         }
 
     def count_lines(self) -> list[str]:
@@ -133,11 +140,10 @@ class Harness:
                 assert earliest <= due <= latest, f"{id!r} waits until {due}, not {earliest} to {latest}"
                 self.model.adopt_due_time(id, due)
 
-    def _finish_jobs(self, commands: Sequence[c.Command], answers: list[Any]) -> None:
-        for command, answer in zip(commands, answers, strict=True):
-            is_finished = isinstance(answer, list) and isinstance(command, c.JobStep) and answer[4]
-            if is_finished and command.operation in self.model.jobs:
-                self.model.check_job_finished(command.operation)
+    def _finish_job(self, command: c.Command, answer: Any) -> None:
+        is_finished = isinstance(answer, list) and isinstance(command, c.JobStep) and answer[4]
+        if is_finished and command.operation in self.model.jobs:
+            self.model.check_job_finished(command.operation)
 
     def _queue_id(self, queue: str) -> bytes:
         """Return the ID that a queue's timers use. The state machine assigns it, so the model cannot know it."""
@@ -182,12 +188,15 @@ def normalize(answer: Any) -> Any:
 
 
 def responses_match(command: c.Command, actual: Any, expected: Any, held: set[bytes]) -> bool:
-    if isinstance(command, c.Submit) and isinstance(actual, list) and len(actual) == len(expected):
+    if isinstance(command, c.Audited) and not isinstance(expected, TqError):
+        return responses_match(decode(command.command), actual, expected, held)
+    has_groups = isinstance(command, c.SubmitGroups) or (isinstance(command, c.SubmitScoped) and command.groups)
+    if isinstance(command, c.Submit) and not has_groups and isinstance(actual, list) and isinstance(expected, list):
         return all(
             _submit_items_match(raw, g, w, held)
             for raw, g, w in zip(command.specs, normalize(actual), normalize(expected), strict=True)
         )
-    if isinstance(command, c.SubmitGroups) and isinstance(actual, list):
+    if has_groups and isinstance(actual, list) and isinstance(expected, list):
         items = zip(command.specs, normalize(actual[0]), normalize(expected[0]), strict=True)
         return normalize(actual[1]) == normalize(expected[1]) and all(
             _submit_items_match(raw, g, w, held) for raw, g, w in items

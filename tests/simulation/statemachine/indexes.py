@@ -14,10 +14,10 @@ from tests.simulation.statemachine.model import Model
 from tests.simulation.statemachine.model_groups import NO_FAILURE
 from tq import limits
 from tq.model import cbor
-from tq.model.enums import FINAL_STATES, Reason, State
+from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, State
 from tq.statemachine.attempts import checkpoint, history
 from tq.statemachine.commands import Timer
-from tq.statemachine.durable import step_log
+from tq.statemachine.durable import mailbox, pause_record, step_log
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.record_blocks import BLOCK_BYTES_MAX
@@ -43,6 +43,7 @@ def read_task(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
         return None
     task = t.unpack(id, raw)
     result = txn.get(Table.RESULTS, id)
+    pause = pause_record.read(txn, id)
     past = [(row[1], row[2], row[0]) for row in history.read_rows(txn, task) if row[0] != history.STALE]
     if task.state is State.COMPLETED:
         past.append((task.fence, task.attempt, history.COMPLETED))
@@ -54,7 +55,7 @@ def read_task(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
         "fence": task.fence,
         "cancelling": task.is_cancelling,
         "reason": t.REASON_NAMES[task.reason],
-        "due_ms": task.due_ms or None if task.state is State.SCHEDULED or task.reason == Reason.ASLEEP else None,
+        "due_ms": task.due_ms or None if task.state is State.SCHEDULED or task.reason in SUSPENDED_REASONS else None,
         "deadline_ms": task.deadline_ms or None,
         "expires_ms": task.expires_ms or None,
         "ended_ms": task.ended_ms or None,
@@ -62,7 +63,17 @@ def read_task(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
         "history": past,
         "checkpoint": checkpoint.load(txn, task),
         "memory": step_log.read_page(txn, id, b"", limits.STEP_LOG_BYTES_MAX)[0],
+        "mailbox": [tuple(signal) for signal in read_mailbox(txn, id)],
+        "pause": pause and (pause.fence, pause.tries, pause.body),
     }
+
+
+def read_mailbox(txn: ReadTxn, id: bytes) -> list[mailbox.Message]:
+    """Return a task's unread signals in the order of their arrival, after checking the mailbox's totals."""
+    rows = txn.scan(Table.KEYS, keys.signals(id), keys.prefix_end(keys.signals(id)), limits.MAILBOX_SIGNALS_MAX)
+    signals = sorted([mailbox.Message(*cbor.loads(raw)) for _, raw in rows], key=lambda signal: signal.number)
+    assert mailbox.read_summary(txn, id)[1:] == (len(signals), sum(signal.size_bytes for signal in signals))
+    return signals
 
 
 def read_history(txn: ReadTxn, id: bytes) -> list[list[Any]]:
@@ -102,6 +113,9 @@ def read_sizes(txn: ReadTxn) -> dict[bytes, int]:
             sizes[key[:16]] += step_log.read_header_of(txn, key[:16]).size_bytes
         elif key < keys.step_log_row(key[:16], 0):
             sizes[key[:16]] += len(value)
+    for key, measured in read_table(txn, Table.ENDED):
+        if measured and t.unpack(key[-16:], txn.get(Table.TASKS, key[-16:])).stale_count:
+            sizes[key[-16:]] = int.from_bytes(measured[:4])  # A late report does not change the measured size.
     return sizes
 
 
@@ -118,7 +132,7 @@ def _check_size_limit(txn: ReadTxn) -> int:
 
 def check(txn: ReadTxn, ids: set[bytes], tombstones: set[bytes]) -> None:
     tasks = {id: t.unpack(id, raw) for id, raw in read_table(txn, Table.TASKS)}
-    assert set(tasks) == ids
+    assert set(tasks) == ids, f"stored only: {tasks.keys() - ids}, expected only: {ids - tasks.keys()}"
     assert {id for id, _ in read_table(txn, Table.SPECS)} == ids
     assert read_tombstones(txn).keys() == tombstones
 
@@ -188,8 +202,9 @@ def _check_names(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
 def _check_counts(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
     expected: Counter[bytes] = Counter()
     for task in tasks.values():
+        expected[keys.count_paused(task.queue)] += pause_record.read(txn, task.id) is not None
         band = 0 if task.priority < 100 else 1 if task.priority < 200 else 2
-        if task.reason == Reason.ASLEEP:
+        if task.reason in SUSPENDED_REASONS:
             assert task.state is State.WAITING
             band = keys.SUSPENDED_BAND
         expected[keys.count_state(task.queue, task.state, band)] += 1
@@ -220,8 +235,8 @@ def check_order(txn: ReadTxn, model: Model) -> None:
     expected = [(int(kind), time, id) for kind in _MODELLED_TIMERS for time, id in model.timers(kind)]
     assert read_tombstones(txn) == {id: until for until, id in model.timers(Timer.TOMBSTONE)}
     for id, tombstone in model.tombstones.items():
-        if tombstone.spec is not None and tombstone.until > model.time:
-            assert queues_of(txn, id) == [tombstone.spec.queue], "the queue of a purged task"
+        if tombstone.submitted is not None and tombstone.until > model.time:
+            assert queues_of(txn, id) == [tombstone.submitted.queue], "the queue of a purged task"
     assert sorted(timers) == sorted(expected), "timers"
 
     uniques = {key[1 + keys.HASH_BYTES :] for key, _ in read_table(txn, Table.KEYS) if key[:1] == b"u"}

@@ -2,7 +2,9 @@
 
 The model follows the specification and scans everything for every query. It was written independently of the rules in
 ``tq/statemachine``, and shares only the interface: commands, responses, states, the task parser and limits.
-``test_model.py`` compares the two with Hypothesis, and ``test_scripts.py`` runs the model alongside every script.
+``test_model.py`` compares the two with Hypothesis, ``test_model_everything.py`` on seeded combinations of all commands,
+and ``test_scripts.py`` on every script. The model has the rules of the newest log format. It omits delegation, the
+limit on the number of finished tasks, and the slices into which large amounts of work are divided.
 
 The specification does not fix the value of a jittered backoff, so the model stores its bounds (``Task.due_bounds``).
 The harness checks the real backoff against them and passes it to the model with ``settle``.
@@ -13,26 +15,34 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from fractions import Fraction
 from typing import Any
 
 import cbor2
 
+from tests.simulation.statemachine import model_records
+from tests.simulation.statemachine.model_continue import continue_as_new
 from tests.simulation.statemachine.model_crons import Crons
 from tests.simulation.statemachine.model_edges import Edges
 from tests.simulation.statemachine.model_fairness import Fairness
+from tests.simulation.statemachine.model_formats import FORMAT_3_SETTINGS
 from tests.simulation.statemachine.model_groups import Groups
 from tests.simulation.statemachine.model_inputs import Inputs
 from tests.simulation.statemachine.model_key_limits import KeyLimits, keys_of
 from tests.simulation.statemachine.model_keys import AUDITED_COMMANDS, Keys
 from tests.simulation.statemachine.model_notes import Notes
+from tests.simulation.statemachine.model_pauses import Pause, Pauses
 from tests.simulation.statemachine.model_rates import QueueLimits
+from tests.simulation.statemachine.model_references import Reference, References, is_keyed_promise
 from tests.simulation.statemachine.model_rerun import run_again
 from tests.simulation.statemachine.model_retention import Retention
+from tests.simulation.statemachine.model_signals import Signal, Signals
 from tests.simulation.statemachine.model_undos import Undos
 from tests.simulation.statemachine.model_waits import Waits, is_same_promise
 from tq import limits
 from tq.errors import (
+    Backpressure,
     Conflict,
     InvalidRequest,
     InvalidState,
@@ -54,6 +64,7 @@ from tq.statemachine.decode import decode
 RETRY, PURGE, CANCEL = range(3)  # Bulk operation kinds
 CANCEL_SCAN_FACTOR = 8  # Tasks scanned for each task cancelled
 QUEUED_STATES = (State.WAITING, State.SCHEDULED, State.PENDING)  # Accepted, but neither running nor finished
+SUSPENDED = ("asleep", "diverged")  # The reasons of waiting tasks that have already run
 REJECTIONS = (SubmitOutcome.CONFLICT, SubmitOutcome.QUEUE_FULL, SubmitOutcome.TOO_LARGE, SubmitOutcome.INVALID)
 QUEUE_DEFAULT_OPTIONS = {
     5: "timeout_ms",
@@ -62,7 +73,14 @@ QUEUE_DEFAULT_OPTIONS = {
     12: "result_ttl_ms",
 }  # Task options for which a queue provides defaults
 SETTINGS = ("max_length", *QUEUE_DEFAULT_OPTIONS.values(), "finished_keep_ms", "dead_keep_ms")
-FORMAT_3_SETTINGS = ("concurrency", "key_concurrency", "rate", "key_rate", "wait_max_ms")
+DEFAULT_CLUSTER_SETTINGS = c.SettingsSet(
+    limits.LEASE_MS_DEFAULT,
+    limits.CRASHES_MAX_DEFAULT,
+    limits.FINISHED_KEEP_MS_DEFAULT,
+    limits.FINISHED_KEEP_TASKS_DEFAULT,
+    limits.DEAD_KEEP_MS_DEFAULT,
+    limits.TOMBSTONE_KEEP_MS_DEFAULT,
+)
 
 
 class ParentRejected(InvalidRequest):
@@ -99,6 +117,7 @@ class Task:
     result_until: int | None = None
     ended: int | None = None
     kept_until: int | None = None  # Set by the queue's retention settings
+    is_counted: bool = False  # Finished, and subject to the size limit
     recount_at: int | None = None  # Set while the size limit ignores the task because it is needed
     is_retention_skipped: bool = False  # Exempt from the global retention
     unresolved_edges: set[tuple[bytes, int]] = field(default_factory=set)  # Dependencies that are still undecided
@@ -114,7 +133,6 @@ class Task:
     awaited: tuple[int, Any] | None = None  # The fencing token and body of its latest wait
     wake_ids: set[bytes] = field(default_factory=set)  # The tasks whose completion wakes it
     retained_ids: set[bytes] = field(default_factory=set)  # The tasks retained by its last suspension
-    ended_wait_fences: set[int] = field(default_factory=set)  # Attempts that ended by suspending
     promise_outcome: Any = None  # Set for promises only
     step_log: list[list[Any]] = field(default_factory=list)  # The log time and row of each step
     undos: dict[int, Spec] = field(default_factory=dict)  # Compensations by step row number
@@ -125,6 +143,33 @@ class Task:
     is_undone: bool = False
     successor: bytes | None = None  # The rerun that took over its steps
     timed_out: int | None = None  # The time of the last attempt timeout
+    is_durable: bool = False  # Its step history needs a worker that supports durable tasks.
+    pause: Pause | None = None
+    mailbox: list[Signal] = field(default_factory=list)
+    signal_count: int = 0
+    references: dict[bytes, Reference] = field(default_factory=dict)  # The items that its step records name
+    outlived_ids: set[bytes] = field(default_factory=set)  # Items that a finished run did not hand over
+    own_promises: dict[bytes, bool] = field(default_factory=dict)  # ID -> whether the task's end has closed it
+    first_spec: Spec | None = None  # The submitted spec, once the task has continued as new
+
+    @property
+    def id(self) -> bytes:
+        return self.spec.id
+
+    @property
+    def submitted(self) -> Spec:
+        return self.first_spec or self.spec
+
+    @property
+    def features(self) -> frozenset[Feature]:
+        """The features that a worker needs to run the task."""
+        is_durable = self.is_durable or self.first_spec is not None
+        needs = {
+            Feature.INPUTS: self.spec.inputs,
+            Feature.STEPS: self.step_log or is_durable,
+            Feature.DURABLE: is_durable,
+        }
+        return frozenset(feature for feature, is_needed in needs.items() if is_needed)
 
 
 def has_prefetchable_options(task: Task) -> bool:
@@ -135,6 +180,7 @@ def has_prefetchable_options(task: Task) -> bool:
         and task.spec.debounce is None
         and task.checkpoint is None
         and not task.step_log
+        and task.first_spec is None
         and task.expires is None
         and task.deadline is None
         and (task.options.timeout_ms is None or task.options.timeout_ms >= 10_000)
@@ -143,7 +189,7 @@ def has_prefetchable_options(task: Task) -> bool:
 
 @dataclass
 class Tombstone:
-    spec: Spec | None  # None for a group
+    submitted: Spec | None  # None for a group
     state: State
     until: int
     reason: str | None
@@ -163,20 +209,22 @@ class Session:
 @dataclass
 class Job:
     verb: int
-    walk: list[tuple[State, int | None, bytes]]  # The (state, finish time, ID) of tasks still to be scanned
+    states: list[State]
     matches: Callable[[Task], bool]
     limit: int | None
     delay: int
-    until: int = 0  # A cancellation ignores tasks submitted after this.
+    index: int  # Tasks that ran after this entry are ignored.
+    until: int = 0  # Tasks that finished, or for a cancellation were submitted, after this time are ignored.
+    position: tuple[Any, ...] = ()  # The (state, finish time, ID) that a retry or purge scanned last
     last: bytes | None = None  # The last ID that a cancellation scanned
     done: int = 0
     matched: int = 0
 
 
 class Model:
-    def __init__(self, queue_id: Callable[[str], bytes]) -> None:
-        """Create an empty model. ``queue_id`` returns the ID that a queue's timers use."""
-        self.queue_id = queue_id
+    def __init__(self, queue_id: Callable[[str], bytes], signal_id: Callable[[bytes, bytes | str, str], bytes]) -> None:
+        """Create an empty model. The functions return the IDs that the timers of queues and sent signals use."""
+        self.queue_id, self.signal_id = queue_id, signal_id
         self.index = 0
         self.time = 0
         self.tasks: dict[bytes, Task] = {}
@@ -199,20 +247,27 @@ class Model:
         self.fairness = Fairness(self)
         self.waits = Waits(self)
         self.undos = Undos(self)
+        self.pauses = Pauses(self)
+        self.signals = Signals(self)
+        self.references = References(self)
+        self.cluster_settings = DEFAULT_CLUSTER_SETTINGS
         self.cluster: bytes | None = None
         self.ordinal = 0  # The number of tasks that became pending in this entry
         self.grants = 0  # The number of grants in this entry
 
     # ---- entries -----------------------------------------------------------------------------------
 
-    def apply(self, index: int, time_ms: int, commands: Iterable[c.Command]) -> list[Any]:
-        """Apply one entry and return its responses."""
+    def apply(self, index: int, time_ms: int, commands: Iterable[c.Command], after: Callable[[int], None]) -> list[Any]:
+        """Apply one entry and return its responses. ``after`` is called with the position of each applied command."""
         assert index > self.index
         self.index = index
         self.time = max(self.time, time_ms)  # Log time never runs backwards
         self.ordinal = self.grants = 0
         self.key_limits.expire_unused()
-        answers = [self._command(command) for command in commands]
+        answers = []
+        for position, command in enumerate(commands):
+            answers.append(self._command(command))
+            after(position)
         self.groups.finish()
         self.queue_limits.set_timers()
         return answers
@@ -229,6 +284,12 @@ class Model:
                 return self.waits.settle(command)
             case c.RunAgain():
                 return run_again(self, command)
+            case c.Signal():
+                return self.signals.send(command)
+            case c.Resolve():
+                return self.pauses.resolve(command)
+            case c.SubmitScoped():
+                return self.submit_scoped(command)
             case c.Submit():
                 return self.submit(command)
             case c.SubmitGroups():
@@ -272,7 +333,10 @@ class Model:
                     "retry alone" if alone else "retry",
                     lambda: [self.retry(id, command.delay_ms, alone) for id in command.ids],
                 )
-            case c.DependentsStep():
+            case c.DependentsStep() | c.FormatRaise() | c.FormatUpgrade():
+                return None
+            case c.SettingsSet():
+                self.cluster_settings = command
                 return None
             case c.Purge():
                 return self.run_once(command.operation, "purge", lambda: [self.purge(id) for id in command.ids])
@@ -338,6 +402,8 @@ class Model:
             what = AUDITED_COMMANDS[type(inner)]
             if isinstance(inner, c.JobStart):
                 what = ("tasks.retry", "tasks.purge", "tasks.cancel")[inner.verb]
+            elif isinstance(inner, c.CronPause):
+                what = "cron.pause" if inner.is_paused else "cron.resume"
             self.keys.audit(self.time, command, what, answer)
         return answer
 
@@ -350,6 +416,19 @@ class Model:
             self.restore(before)
             return self.reject_batch(items)
         return self.finish_submit(items, before[0])
+
+    def submit_scoped(self, command: c.SubmitScoped) -> Any:
+        """Submit unless a task in a hidden queue would take the place of a submitted task."""
+        for spec in filter(None, map(self.read_spec, command.specs)):
+            is_known = spec.id in self.tasks or spec.id in self.tombstones or spec.idempotency_key in self.idempotency
+            holder = None if is_known else self._unique_holder(spec)
+            if holder is not None and command.queues:
+                queue = (self.tasks.get(holder) or self.tombstones[holder]).submitted.queue
+                if not any(fnmatchcase(queue, pattern) for pattern in command.queues):
+                    return Backpressure("")
+        if command.groups:
+            return self.groups.submit(c.SubmitGroups(command.specs, command.groups, command.by))
+        return self.submit(command)
 
     def snapshot(self) -> tuple[dict[bytes, Task], dict[str, bytes], int, list[dict[str, Any]]]:
         """Copy all state that a submission may change."""
@@ -389,6 +468,7 @@ class Model:
         self.replaced.clear()
         created = [id for id in self.tasks if id not in before]
         for id in created:
+            self.references.on_submit(self.tasks[id].spec)
             if self.tasks[id].spec.depends_on:
                 self.edges.apply_replacements(self.tasks[id], with_inputs=True)
                 self.inputs.register(self.tasks[id])
@@ -407,20 +487,17 @@ class Model:
         existing = self.tasks.get(spec.id) or self.tombstones.get(spec.id)
         keyed = None if spec.idempotency_key is None else self.idempotency.get(spec.idempotency_key)
         if existing is not None:
-            if keyed not in (None, spec.id) or (existing.spec != spec and not is_same_promise(existing.spec, spec)):
+            is_same = existing.submitted == spec or is_same_promise(existing.submitted, spec)
+            if keyed not in (None, spec.id) or not is_same:
                 return [SubmitOutcome.CONFLICT, existing.state, spec.id, Conflict("")]
             return [SubmitOutcome.DUPLICATE, existing.state, spec.id, None]
         if keyed is not None:
             first = self.tasks.get(keyed) or self.tombstones[keyed]
-            if first.spec._replace(id=b"") != spec._replace(id=b"") and not is_same_promise(first.spec, spec):
+            if first.submitted._replace(id=spec.id) != spec and not is_same_promise(first.submitted, spec):
                 return [SubmitOutcome.CONFLICT, first.state, keyed, Conflict("")]
             return [SubmitOutcome.DUPLICATE, first.state, keyed, None]
-        if spec.unique is not None:
-            first = self.key_limits.timed_unique_holder(spec.unique[0])
-            if existing := first and (self.tasks.get(first) or self.tombstones.get(first)):
-                return [SubmitOutcome.DUPLICATE, existing.state, first, None]
-            for id in self.holders(spec.unique[0]):
-                return [SubmitOutcome.DUPLICATE, self.tasks[id].state, id, None]
+        if holder := self._unique_holder(spec):
+            return [SubmitOutcome.DUPLICATE, (self.tasks.get(holder) or self.tombstones[holder]).state, holder, None]
         if refused:
             return [SubmitOutcome.INVALID, None, None, ParentRejected("")]
         if self.edges.has_unknown_parent(spec) or self.inputs.has_missing_input(spec):
@@ -429,12 +506,20 @@ class Model:
             return [SubmitOutcome.QUEUE_FULL, None, None, QueueFull("")]
         return self._create(spec, raw)
 
+    def _unique_holder(self, spec: Spec) -> bytes | None:
+        if spec.unique is None:
+            return None
+        first = self.key_limits.timed_unique_holder(spec.unique[0])
+        if first in self.tasks or first in self.tombstones:
+            return first
+        return min(self.holders(spec.unique[0]), default=None)
+
     def length(self, queue: str) -> int:
         """Count the unfinished tasks that count towards the queue's length limit."""
         return sum(
             1
             for task in self.tasks.values()
-            if task.spec.queue == queue and task.state in QUEUED_STATES and task.reason != "asleep"
+            if task.spec.queue == queue and task.state in QUEUED_STATES and task.reason not in SUSPENDED
         )
 
     def holders(self, key: str) -> list[bytes]:
@@ -450,6 +535,7 @@ class Model:
 
     def _create(self, spec: Spec, raw: bytes) -> Any:
         task = self.tasks[spec.id] = Task(spec, raw, self.time, self._with_queue_defaults(spec, raw))
+        task.has_children = any(spec.id in other.references for other in self.tasks.values())
         self.fairness.submit(spec)
         self.key_limits.configure(spec)
         self.key_limits.hold(spec)
@@ -510,7 +596,7 @@ class Model:
 
     def to_final(self, task: Task, state: State, reason: str | None = None, *, was_interrupted: bool = False) -> None:
         task.state, task.reason, task.ended = state, reason, self.time
-        task.checkpoint = task.order_position = None
+        task.checkpoint = task.order_position = task.pause = None
         self.key_limits.release_debounce_key(task)
         task.cancelling = False
         task.due = task.due_bounds = task.expires = task.deadline = None
@@ -518,6 +604,8 @@ class Model:
         has_rule = self._own_keep_ms(task, state) is not None
         task.kept_until = self.time + self.keep_ms(task, state) if has_rule and not task.is_held else None
         task.is_retention_skipped, task.recount_at = False, None
+        task.is_counted = bool(self.retention.size_limit) and state is not State.DEAD and not has_rule
+        self.references.close_promises(task)
         if state is State.COMPLETED:
             self.inputs.release_all(task)
         else:
@@ -529,15 +617,19 @@ class Model:
 
     def keep_ms(self, task: Task, state: State) -> int:
         own = self._own_keep_ms(task, state)
-        return keep_ms(state) if own is None else own
+        return self.default_keep_ms(state) if own is None else own
+
+    def default_keep_ms(self, state: State) -> int:
+        return self.cluster_settings.dead_keep_ms if state is State.DEAD else self.cluster_settings.finished_keep_ms
 
     def _own_keep_ms(self, task: Task, state: State) -> int | None:
         settings = self.settings(task.spec.queue)
         return settings.get("dead_keep_ms" if state is State.DEAD else "finished_keep_ms")
 
-    def end_lease(self, task: Task, what: str) -> None:
-        """End the task's lease and add the attempt to its history."""
-        task.history.append((task.fence, task.attempt, what))
+    def end_lease(self, task: Task, what: str | None) -> None:
+        """End the task's lease. Add the attempt to its history, unless ``what`` is None."""
+        if what is not None:
+            task.history.append((task.fence, task.attempt, what))
         self.key_limits.stop(task)
         task.session = task.timeout = task.grace = None
 
@@ -599,8 +691,7 @@ class Model:
             if task.state is State.PENDING
             and task.spec.queue in free
             and task.spec.type in session.types
-            and (not task.spec.inputs or Feature.INPUTS in session.types)
-            and (not task.step_log or Feature.STEPS in session.types)
+            and task.features <= set(session.types)
             and self.key_limits.can_start(task)
         ]
         late = (
@@ -648,7 +739,7 @@ class Model:
             task.attempt,
             task.crashes,
             task.fence,
-            limits.LEASE_MS_DEFAULT,
+            self.cluster_settings.lease_ms,
             spec.timeout_ms,
             task.deadline,
             *more,
@@ -662,12 +753,15 @@ class Model:
         if task is None:
             return [ReportOutcome.STALE, None]
         if task.state is State.RUNNING and task.fence == fence:
+            row_count = len(task.history)
             self._apply_outcome(task, reported, body)
-            task.reports[fence] = (reported, body)
+            if len(task.history) > row_count:
+                task.reports[fence] = (reported, body)
             return ReportOutcome.APPLIED
         before, stale = task.reports.get(fence), [ReportOutcome.STALE, task.state]
-        if reported is Outcome.WAIT:
-            return ReportOutcome.ALREADY if task.awaited == (fence, body) or fence in task.ended_wait_fences else stale
+        latest = {Outcome.WAIT: task.awaited, Outcome.PAUSE: task.pause and (task.pause.fence, task.pause.body)}
+        if latest.get(reported) == (fence, body):
+            return ReportOutcome.ALREADY
         if before is None or before[0] != reported:
             return stale
         if before[1] == body or (reported is Outcome.COMPLETE and task.result is None):
@@ -700,7 +794,13 @@ class Model:
             return [ReportOutcome.STALE, task.state]
         if number < len(task.step_log):
             return ReportOutcome.ALREADY
+        if number == limits.STEP_LOG_ROWS_MAX:
+            return [ReportOutcome.FULL, None]
         task.step_log.append([self.time, row])
+        task.pause = None
+        task.is_durable |= model_records.is_durable(row)
+        self.signals.on_step(task, row)
+        self.references.on_step(task, row)
         if undo is not None:
             task.undos[number] = parse(undo)
         if further:
@@ -708,9 +808,12 @@ class Model:
         return ReportOutcome.APPLIED
 
     def _apply_outcome(self, task: Task, outcome: Outcome, body: Any) -> None:
+        if outcome in (Outcome.FAIL, Outcome.WAIT, Outcome.CONTINUE):  # The run has got past any divergence.
+            task.pause = None
         if outcome is Outcome.COMPLETE:  # Completion takes precedence over a cancellation.
             self.end_lease(task, "completed")
             self.complete(task, body)
+            self.signals.forward_unread(task)
         elif outcome is Outcome.FAIL:
             _error, permanent, retry_after, *unmet = body
             reason = {(): "permanent", (True,): "unmet", (False,): "futile"}[tuple(unmet)] if permanent else None
@@ -719,8 +822,12 @@ class Model:
             self.snooze(task, body)
         elif outcome is Outcome.WAIT:
             self.waits.wait(task, body)
+        elif outcome is Outcome.PAUSE and not task.cancelling:
+            self.pauses.pause(task, body)
+        elif outcome is Outcome.CONTINUE and not task.cancelling:
+            continue_as_new(self, task, body)
         else:
-            what = "cancelled" if outcome is Outcome.CANCELLED and task.cancelling else "released"
+            what = "cancelled" if outcome in (Outcome.CANCELLED, Outcome.PAUSE) and task.cancelling else "released"
             self.release(task, what, keeps_position=outcome is Outcome.UNSTARTED)
 
     def complete(self, task: Task, result: Any) -> None:
@@ -786,7 +893,7 @@ class Model:
         self.end_lease(task, "crashed")
         task.attempt -= 1
         task.crashes += 1
-        if not task.cancelling and task.crashes >= limits.CRASHES_MAX_DEFAULT:
+        if not task.cancelling and task.crashes >= self.cluster_settings.crashes_max:
             self.to_final(task, State.DEAD, "poison")
         else:
             self._requeue(task)
@@ -836,7 +943,8 @@ class Model:
         elif kind is Timer.RESULT_TTL:
             entries = [(t.result_until, id) for id, t in tasks]
         elif kind is Timer.RETENTION:
-            entries = [(t.ended and t.ended + keep_ms(t.state), id) for id, t in tasks if not t.is_retention_skipped]
+            scanned = [(id, t) for id, t in tasks if t.ended is not None and not t.is_retention_skipped]
+            entries = [(t.ended + self.default_keep_ms(t.state), id) for id, t in scanned]
         elif kind is Timer.KEPT:
             entries = [(t.kept_until, id) for id, t in tasks]
         elif kind is Timer.KEY:
@@ -861,6 +969,7 @@ class Model:
             entries = [(t.until, id) for id, t in self.tombstones.items()]
         else:
             entries = [(until, id) for id, (until, _, _) in self.operations.items()]
+            entries += [(until, self.signal_id(*key)) for key, (until, _, _) in self.signals.sent.items()]
         return sorted((time, id) for time, id in entries if time is not None)
 
     def advance(self, kind: Timer, limit: int) -> Any:
@@ -871,6 +980,8 @@ class Model:
         due = [id for time, id in self.timers(kind) if time <= self.time]
         if kind is Timer.TOMBSTONE:  # It is unspecified which of the due tombstones a short slice deletes.
             due.sort(key=lambda id: self.retention.stored_tombstones.get(id) == self.tombstones[id].until)
+        if kind is Timer.RETENTION:
+            due.sort(key=lambda id: self.tasks[id].state is State.DEAD)
         due = due[:limit]
         for id in due:
             self._fire_timer(kind, id)
@@ -889,7 +1000,8 @@ class Model:
         elif kind is Timer.UNIQUE:
             self.key_limits.unique_timers.remove(min(ring for ring in self.key_limits.unique_timers if ring[1] == id))
         elif kind is Timer.OPERATION:
-            del self.operations[id]
+            self.operations.pop(id, None)
+            self.signals.sent = {key: sent for key, sent in self.signals.sent.items() if self.signal_id(*key) != id}
         elif kind in (Timer.GROUP_OPEN, Timer.GROUP_KEPT):
             self.groups.fire_timer(id)
         elif kind is Timer.KEPT:
@@ -901,10 +1013,14 @@ class Model:
                 self.tasks[id].is_retention_skipped = True
         elif kind is Timer.RESULT_TTL:
             self.tasks[id].result_until = None
-            if not self.retention.has_referrer(id, is_over_capacity=True):
-                self.tasks[id].result = None
+            if is_keyed_promise(self.tasks[id].spec):
+                self.retention.expire(id)
+            elif not self.retention.has_referrer(id, is_over_capacity=True):
+                self.tasks[id].result = self.tasks[id].recount_at = None  # Its smaller size counts again.
         elif kind is Timer.DUE:
             self.to_pending(self.tasks[id])
+        elif kind is Timer.WAKE and self.tasks[id].reason == "diverged":
+            self.pauses.try_again(self.tasks[id])
         elif kind is Timer.WAKE:
             self.waits.wake(self.tasks[id])
         elif kind is Timer.UNDO:
@@ -931,7 +1047,7 @@ class Model:
         response = self._saved_response(operation, kind)
         if response is None:
             response = do()
-            self.operations[operation] = (self.time + limits.TOMBSTONE_KEEP_MS_DEFAULT, kind, response)
+            self.operations[operation] = (self.time + self.cluster_settings.tombstone_keep_ms, kind, response)
         return response
 
     def _saved_response(self, operation: bytes, kind: str) -> Any:
@@ -959,7 +1075,7 @@ class Model:
         task.attempt = task.crashes = task.snoozes = 0
         self.key_limits.replaced.pop(task.spec.id, None)
         task.reason = task.ended = task.kept_until = task.undo_at = None
-        task.is_held = False
+        task.is_held = task.is_counted = False
         task.is_retention_skipped, task.recount_at = False, None
         if task.spec.promise:
             self.waits.open_promise(task)
@@ -969,6 +1085,7 @@ class Model:
         else:
             assert delay is not None
             self._begin(task, self.time + delay)
+        self.references.reopen_promises(task)
         home = self.groups.group_of(task.spec.id)
         if alone and home is not None:
             home.alone = True
@@ -978,7 +1095,7 @@ class Model:
     def purge(self, id: bytes) -> list[Any]:
         if id in self.groups.groups:
             group = self.groups.groups[id]
-            if group.state in FINAL_STATES and self.inputs.has_durable_owner(id):
+            if group.state in FINAL_STATES and (self.inputs.is_result_needed(id) or self.inputs.has_durable_owner(id)):
                 return [group.state, InvalidState("")]
             return self.groups.purge(group)
         task = self.tasks.get(id)
@@ -1039,7 +1156,8 @@ class Model:
 
     def job_start(self, command: c.JobStart) -> list[Any]:
         """Start a bulk operation. Tasks that finish later are outside its scope."""
-        state, queue, type_, tag, before = command.filter
+        state, queue, type_, tag, before, *newer_fields = command.filter
+        text = newer_fields[-1] if newer_fields else ""  # Of these fields, only the search in payloads is modelled.
         possible = [end for end in sorted(FINAL_STATES) if command.verb == PURGE or end is not State.COMPLETED]
         if command.verb == CANCEL:
             possible = [one for one in State if one not in FINAL_STATES]
@@ -1054,6 +1172,7 @@ class Model:
                 state in (None, task.state)
                 and queue in (None, task.spec.queue)
                 and type_ in (None, task.spec.type)
+                and text.encode() in task.spec.payload
                 and (tag is None or tag in task.spec.tags)
                 and (before is None or (task.ended is not None and task.ended < before))
             )
@@ -1062,10 +1181,7 @@ class Model:
         until = self.time
         if isinstance(command, c.JobBegin) and command.as_of_ms is not None:
             until = min(until, command.as_of_ms)
-        walk = sorted(
-            (t.state, t.ended, id) for id, t in self.tasks.items() if t.state in states and (t.ended or 0) <= until
-        )
-        job = Job(command.verb, walk, matches, command.limit, command.delay_ms, until)
+        job = Job(command.verb, states, matches, command.limit, command.delay_ms, self.index, until)
         self.jobs[command.operation] = job
         return self._status(command.operation)
 
@@ -1077,10 +1193,9 @@ class Model:
         if job.verb == CANCEL:
             self._cancel_some(job, limit)
             return self._status(operation)
-        walk = self._remaining(job)
-        slice_, job.walk = walk[:limit], walk[limit:]
-        for _, _, id in slice_:
-            if job.matches(self.tasks[id]) and job.done != job.limit:
+        for state, ended, id in self._remaining(job)[:limit]:
+            job.position = (state, ended, id)
+            if self._is_in_scope(job, id) and job.done != job.limit:
                 job.matched += 1
                 if job.verb == PURGE:
                     if self.purge(id)[1] is not None:
@@ -1105,17 +1220,17 @@ class Model:
                 job.done += 1
                 capacity -= 1
 
+    def _is_in_scope(self, job: Job, id: bytes) -> bool:
+        return job.matches(self.tasks[id]) and self.tasks[id].fence // limits.FENCE_ORDINALS <= job.index
+
     def _is_to_cancel(self, job: Job, id: bytes) -> bool:
         task = self.tasks[id]
         return task.state not in FINAL_STATES and task.created <= job.until and job.matches(task)
 
     def _remaining(self, job: Job) -> list[tuple[State, int | None, bytes]]:
-        """Return the bulk operation's remaining tasks that have not changed since it started."""
-        return [
-            (state, ended, id)
-            for state, ended, id in job.walk
-            if id in self.tasks and (self.tasks[id].state, self.tasks[id].ended) == (state, ended)
-        ]
+        """Return the (state, finish time, ID) of the finished tasks that the bulk operation has yet to scan."""
+        ended = [(t.state, t.ended, id) for id, t in self.tasks.items() if t.state in job.states and t.ended]
+        return sorted(row for row in ended if row[1] <= job.until and row > job.position)
 
     def _status(self, operation: bytes) -> list[Any]:
         job = self.jobs[operation]
@@ -1124,7 +1239,7 @@ class Model:
     def check_job_finished(self, operation: bytes) -> None:
         """Check that no work remains for a bulk operation that the real state machine reports as finished."""
         job = self.jobs[operation]
-        left = [id for _, _, id in self._remaining(job) if job.matches(self.tasks[id])]
+        left = [id for _, _, id in self._remaining(job) if self._is_in_scope(job, id)]
         if job.verb == CANCEL:
             left = [id for id in self.tasks if (job.last is None or id < job.last) and self._is_to_cancel(job, id)]
         assert not left or job.done == job.limit, f"a job ended with {left} left"
@@ -1133,15 +1248,15 @@ class Model:
     def end_job(self, operation: bytes) -> None:
         status = [*self._status(operation)[:4], True]
         del self.jobs[operation]
-        self.operations[operation] = (self.time + limits.TOMBSTONE_KEEP_MS_DEFAULT, "job", status)
+        self.operations[operation] = (self.time + self.cluster_settings.tombstone_keep_ms, "job", status)
 
     def _purge_task(self, id: bytes) -> None:
         self.groups.on_member_purged(id, self.tasks[id].state, self.tasks[id].reason)
         task = self.tasks.pop(id)
         self.key_limits.replaced.pop(id, None)
-        self.tombstones[id] = Tombstone(
-            task.spec, task.state, self.time + limits.TOMBSTONE_KEEP_MS_DEFAULT, task.reason
-        )
+        if not is_keyed_promise(task.spec):
+            until = self.time + self.cluster_settings.tombstone_keep_ms
+            self.tombstones[id] = Tombstone(task.submitted, task.state, until, task.reason)
         if task.state is not State.COMPLETED:
             self.inputs.release_all(task, is_leaving=True)
 
@@ -1152,10 +1267,6 @@ def backoff_bounds(spec: Spec, attempt: int) -> tuple[int, int]:
     wait = int(min(retry.base_ms * Fraction(retry.factor_milli, 1000) ** (attempt - 1), retry.cap_ms))
     spread = wait * retry.jitter_milli // 1000
     return wait - spread, wait + spread
-
-
-def keep_ms(state: State) -> int:
-    return limits.DEAD_KEEP_MS_DEFAULT if state is State.DEAD else limits.FINISHED_KEEP_MS_DEFAULT
 
 
 def _parse_or_reject(raw: bytes) -> Any:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, TqError
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.statemachine import commands as c
@@ -40,6 +39,7 @@ class Group:
     id: bytes
     name: str
     open: int | None
+    created: int
     state: State = State.RUNNING
     reason: str | None = None
     members: list[Member] = field(default_factory=list)
@@ -165,7 +165,7 @@ class Groups:
 
         self.on_member_purged(group.id, group.state, group.reason)
         del self.groups[group.id]
-        until = self.model.time + limits.TOMBSTONE_KEEP_MS_DEFAULT
+        until = self.model.time + self.model.cluster_settings.tombstone_keep_ms
         self.model.tombstones[group.id] = Tombstone(None, group.state, until, group.reason, group.name)
 
     def on_member_purged(self, id: bytes, state: State, reason: str | None) -> None:
@@ -181,7 +181,7 @@ class Groups:
         group.timer_ms = None
         if (
             group.state in FINAL_STATES
-            and not self.model.retention.is_retained_by_group(id)
+            and not self.model.retention.outermost_group(id)
             and not self.model.retention.has_referrer(id)
         ):
             self.purge(group)
@@ -232,7 +232,9 @@ class Groups:
             elif verb == "cancel":
                 model.cancel(member, argument)
             elif verb == "purge":
-                if task is None or task.state in FINAL_STATES:
+                if member in self.groups:
+                    self.purge(self.groups[member])
+                elif task is not None:
                     model.purge(member)
             elif task is None or (task.reason not in NO_FAILURE and not model.edges.validate_retry(task)):
                 model.retry(member, argument, verb == "retry alone")
@@ -441,12 +443,19 @@ class GroupSubmission:
             home = self.groups.group_of(home.id)
         return home is group
 
+    def _queues(self, id: bytes) -> set[str]:
+        """Return the queues of the tasks that the command submits as this item or within it."""
+        if id not in self.plans:
+            return {spec.queue for raw in self.command.specs if (spec := self.model.read_spec(raw)).id == id}
+        *_, members, steps = self.command.groups[self.position(id)]
+        return {queue for member in members + steps for queue in self._queues(member)}
+
     def write(self) -> None:
         model = self.model
         for id, (group, new) in self.plans.items():
             _, name, open_ms, _, _ = self.command.groups[self.position(id)]
             if group is None:
-                group = self.groups.groups[id] = Group(id, name, open_ms)
+                group = self.groups.groups[id] = Group(id, name, open_ms, model.time)
             elif open_ms is None and group.open is not None and not self._is_inside(group):
                 group.open = group.timer_ms = None
             if open_ms is not None and group.open is not None:
@@ -454,6 +463,6 @@ class GroupSubmission:
             group.members += new
             outer: Group | None = group
             while outer is not None:
-                outer.queues |= {model.tasks[m.id].spec.queue for m in new if m.id in model.tasks}
+                outer.queues |= self._queues(id)
                 outer = self.groups.group_of(outer.id)
             group.calls += self.calls[id]

@@ -17,8 +17,13 @@ class Inputs:
         self.replacements: dict[bytes, bytes] = {}  # Replaced task -> replacement, until all dependents are updated
 
     def blocks_purge(self, id: bytes) -> bool:
-        """Return whether a manual purge is blocked. Tasks that were skipped because of it do not block it."""
-        is_completed = self.model.tasks[id].state is State.COMPLETED
+        """Return whether a task needs the result of this task, or of a group that contains it."""
+        home = self.model.groups.group_of(id)
+        return self.is_result_needed(id) or (home is not None and self.blocks_purge(home.id))
+
+    def is_result_needed(self, id: bytes) -> bool:
+        """Return whether a task needs the item's result. Tasks that were skipped because of the item do not."""
+        is_completed = self.model.edges.item(id).state is State.COMPLETED
         return id in self.replacements.values() or any(
             task.state is not State.COMPLETED and (is_completed or task.state is not State.SKIPPED)
             for task in self.model.tasks.values()
@@ -28,11 +33,8 @@ class Inputs:
     def has_durable_owner(self, id: bytes) -> bool:
         """Return whether an unfinished durable task retains the item or a group that contains it."""
         home = self.model.groups.group_of(id)
-        kept_for = self.model.retention.kept_for(id)
-        return (home is not None and self.has_durable_owner(home.id)) or any(
-            task.state not in FINAL_STATES and (task.spec.id == kept_for or id in task.retained_ids)
-            for task in self.model.tasks.values()
-        )
+        is_owned = any(self.model.references.blocks_purge(task, id) for task in self.model.tasks.values())
+        return is_owned or (home is not None and self.has_durable_owner(home.id))
 
     def has_consumer(self, id: bytes) -> bool:
         """Return whether another task may still need this task's result."""
@@ -43,15 +45,20 @@ class Inputs:
 
     def has_missing_input(self, spec: Spec) -> bool:
         """Return whether one of the task's inputs no longer exists."""
-        parents = [self.model.tasks.get(parent) for parent, _ in spec.inputs]
-        return any(task is None or (task.state is State.COMPLETED and task.result is None) for task in parents)
+        return any(self._is_result_gone(id) for id, _ in spec.inputs if id not in self.model.groups.new)
+
+    def _is_result_gone(self, id: bytes) -> bool:
+        task, group = self.model.tasks.get(id), self.model.groups.groups.get(id)
+        if task is not None:
+            return task.state is State.COMPLETED and task.result is None
+        return group is None or len(group.rows) < len(group.members)
 
     def register(self, task: Task) -> None:
         """Record the inputs of a submitted task."""
         for parent, _ in task.spec.inputs:
-            taken = self.model.tasks[parent]
+            taken = self.model.edges.item(parent)
             taken.has_children = True
-            if taken.state in FINAL_STATES:
+            if parent in self.model.tasks and taken.state in FINAL_STATES:
                 taken.is_held, taken.kept_until, taken.result_until = True, None, None
 
     def release_all(self, task: Task, is_leaving: bool = False) -> None:

@@ -36,17 +36,18 @@ class KeyLimits:
         return self.holds_order_key(task) and all(self.is_open(key) for key in keys_of(task.spec))
 
     def holds_order_key(self, task: Task) -> bool:
-        order = task.spec.order_key
-        if order is None:
-            return True
-        same = [
-            other.order_position
+        return task.spec.order_key is None or self.order_key_holder(task) is task
+
+    def order_key_holder(self, task: Task) -> Task | None:
+        if task.spec.order_key is None:
+            return None
+        queued = [
+            other
             for other in self.model.tasks.values()
-            if other.spec.order_key == order
-            and other.spec.queue == task.spec.queue
+            if (other.spec.order_key, other.spec.queue) == (task.spec.order_key, task.spec.queue)
             and other.order_position is not None
         ]
-        return task.order_position == min(same)
+        return min(queued, key=lambda other: other.order_position, default=None)
 
     def is_open(self, key: Key) -> bool:
         kind, queue, _ = key
@@ -72,7 +73,7 @@ class KeyLimits:
         for task in self.model.tasks.values():
             if task.state is State.PENDING and self.can_start(task):
                 own = keys_of(task.spec)
-                lane = (own, task.spec.type, bool(task.spec.inputs), task.spec.priority) if own else task.spec.id
+                lane = (own, task.spec.type, task.features, task.spec.priority) if own else task.spec.id
                 if lane not in first or task.position < first[lane].position:
                     first[lane] = task
         return {task.spec.id for task in first.values()}

@@ -12,6 +12,9 @@ PERMISSIONS = ("submit", "read", "work", "operate", "admin")
 AUDITED_COMMANDS = {
     c.QueueSet: "queue.set",
     c.Retry: "tasks.retry",
+    c.RetryAlone: "tasks.retry",
+    c.Resolve: "tasks.resolve",
+    c.SessionDrain: "worker.drain",
     c.Purge: "tasks.purge",
     c.JobStart: "by its verb",
     c.JobBegin: "by its verb",

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+import cbor2
+
 from tq.errors import Conflict, InvalidRequest, InvalidState
 from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.model.task_spec import ON_DONE, encode
@@ -12,6 +14,8 @@ from tq.statemachine import commands as c
 
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model
+
+FILLER = [0, cbor2.dumps([6, b"", "", 0, []])]
 
 
 def run_again(model: Model, command: c.RunAgain) -> Any:
@@ -31,6 +35,7 @@ def run_again(model: Model, command: c.RunAgain) -> Any:
     parents = {id for id, _to in spec.inputs} | ({last} if last is not None else set())
     is_open = any(item.state not in FINAL_STATES for id in parents if (item := model.edges.item(id)) is not None)
     is_timed = spec.unique_ms is not None
+    headers = {name: value for name, value in spec.headers if name != "tq-run" or old.first_spec is None}
     spec = spec._replace(
         id=command.id,
         delay_ms=0 if is_open else 1,
@@ -40,15 +45,21 @@ def run_again(model: Model, command: c.RunAgain) -> Any:
         idempotency_key=None,
         debounce=None,
         kept_for=None,
-        headers=tuple(sorted({**dict(spec.headers), "tq-again": str(UUID(bytes=command.task))}.items())),
+        headers=tuple(sorted({**headers, "tq-again": str(UUID(bytes=command.task))}.items())),
         depends_on=tuple((id, ON_DONE) for id in sorted(parents)),
     )
     item = model.submit(c.Submit([encode(spec)]))[0]
     if item[0] != SubmitOutcome.CREATED:
         return item[3] or Conflict("")
     task = model.tasks[item[2]]
-    task.step_log = [old.step_log[row] for row in command.rows]
-    model.undos.transfer(old, task, command.rows)
+    rows = command.rows
+    if old.is_durable and rows:  # Its records refer to each other by number, so fillers keep the numbers intact.
+        rows = [row if row in rows else None for row in range(rows[-1] + 1)]
+    task.step_log = [FILLER if row is None else old.step_log[row] for row in rows]
+    task.is_durable = old.is_durable and bool(command.rows)
+    for _time, row in task.step_log:
+        model.references.on_step(task, row)
+    model.undos.transfer(old, task, rows)
     if task.state is State.SCHEDULED:
         model.to_pending(task)
     return model.run_once(command.id, "again", lambda: task.state)

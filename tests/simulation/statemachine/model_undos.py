@@ -30,7 +30,7 @@ class Undos:
     def schedule(self, task: Task, *, was_interrupted: bool) -> None:
         if not task.undos or task.is_undone:
             return
-        wait = max(limits.LEASE_MS_DEFAULT if was_interrupted else 0, task.held_until - self.model.time)
+        wait = max(self.model.cluster_settings.lease_ms if was_interrupted else 0, task.held_until - self.model.time)
         if not self._is_failure_final(task):
             own = task.options.undo_after_ms
             wait = max(wait, limits.DAY_MS if own is None else own)
@@ -41,7 +41,7 @@ class Undos:
 
     def hold(self, task: Task) -> None:
         if task.undos and not task.is_undone:
-            task.held_until = self.model.time + limits.LEASE_MS_DEFAULT
+            task.held_until = self.model.time + self.model.cluster_settings.lease_ms
             if task.undo_at is not None:
                 task.undo_at = max(task.undo_at, task.held_until)
 
@@ -54,7 +54,8 @@ class Undos:
         if task.undo_at is None or task.is_undone or self._is_failure_final(task):
             return
         assert task.ended is not None
-        noticed = max(task.held_until, task.ended + limits.LEASE_MS_DEFAULT if task.timed_out == task.ended else 0)
+        lease_over = task.ended + self.model.cluster_settings.lease_ms
+        noticed = max(task.held_until, lease_over if task.timed_out == task.ended else 0)
         if noticed > self.model.time:
             task.undo_at = noticed
         else:

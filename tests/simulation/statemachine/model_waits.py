@@ -1,12 +1,10 @@
-"""The reference model for suspended tasks and promises.
-
-Deadlock detection is not modelled. ``tests/unit/statemachine/durable/test_suspend.py`` tests it.
-"""
+"""The reference model for suspended tasks and promises."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from tests.simulation.statemachine.model_deadlocks import would_deadlock
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound
 from tq.model.enums import FAIL, FINAL_STATES, SettleOutcome, State, SubmitOutcome
@@ -37,15 +35,16 @@ class Waits:
         items, until, is_further, *_more = body
         if task.cancelling:
             self.queue_child_cancellations(task, body, limits.CANCEL_GRACE_MS_DEFAULT)
-            task.ended_wait_fences.add(task.fence)
             model.release(task, "cancelled")
             return
+        if would_deadlock(model, task, [id for id, _is_own in items]):
+            model.fail(task, "failed", permanent="futile")
+            return
         if not is_further and task.attempt >= task.options.retry.attempts_max:
-            task.ended_wait_fences.add(task.fence)
             model.fail(task, "failed")
             return
-        model.key_limits.stop(task)
-        task.session = task.timeout = None
+        model.end_lease(task, None)
+        task.released = True
         task.attempt -= is_further
         task.awaited = (task.fence, body)
         task.wait_order = model.edges.next_position()
@@ -56,7 +55,8 @@ class Waits:
             model.edges.item(id).has_children = True
         task.wake_ids = {id for id in existing_ids if model.edges.item(id).state not in FINAL_STATES}
         task.state, task.reason, task.due = State.WAITING, "asleep", until
-        if gone or len(task.wake_ids) < len(set(existing_ids)) or (until is not None and until <= model.time):
+        is_due = until is not None and until <= model.time
+        if gone or is_due or len(task.wake_ids) < len(set(existing_ids)) or model.signals.has_awaited(task):
             self.wake(task)
 
     def wake(self, task: Task) -> None:
@@ -68,14 +68,14 @@ class Waits:
     def queue_child_cancellations(self, task: Task, body: Any, grace: int) -> None:
         """Schedule the cancellation of a finishing task's children."""
         own = [id for id, is_own in body[0] if is_own]
-        for more in body[3:]:
+        for more in body[3:4]:
             own += more
         if own:
             self.model.groups.work_queue.append(("abandon", b"", own, (task.created, grace)))
 
     def cancel_children(self, task: Task, grace: int) -> None:
-        """Cancel a task's children, even if the task was woken and has not run since."""
-        if task.awaited is not None and task.awaited[0] == task.fence:
+        """Cancel a task's children, even if the task was woken and has only diverged or not run since."""
+        if task.awaited is not None and (task.awaited[0] == task.fence or task.pause is not None):
             self.queue_child_cancellations(task, task.awaited[1], grace)
 
     def cancel_if_orphaned(self, id: bytes, since: int, grace: int) -> None:

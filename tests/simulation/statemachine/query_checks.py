@@ -21,16 +21,17 @@ from tq.store.txn import ReadTxn
 ALL_PARTS = 7
 
 
-def check(txn: ReadTxn, model: Model) -> None:
+def check(txn: ReadTxn, model: Model, settings: Settings) -> None:
     for id, task in model.tasks.items():
         _check_task(queries.get_task(txn, id, ALL_PARTS), task)
     for id in model.tombstones:
         with pytest.raises(NotFound) as error:
             queries.get_task(txn, id, ALL_PARTS)
         assert error.value.detail["purged"] is True
-    for kind in set(Timer) - {Timer.KEY_LIMIT, Timer.KEYS_SET, Timer.RETIRED_QUEUE}:
+    unmodelled = {Timer.KEY_LIMIT, Timer.KEYS_SET, Timer.RETIRED_QUEUE}
+    for kind in set(Timer) - unmodelled - ({Timer.RETENTION} if model.retention.size_limit else set()):
         waits = model.timers(kind)
-        assert queries.next_due_ms(txn, kind, Settings()) == (waits[0][0] if waits else None), kind
+        assert queries.next_due_ms(txn, kind, settings) == (waits[0][0] if waits else None), kind
     assert queries.log_time_ms(txn) == model.time
     _check_sessions(txn, model)
     _check_numbers(txn, model)
@@ -90,6 +91,6 @@ def _check_numbers(txn: ReadTxn, model: Model) -> None:
         assert sum(row["pending"].values()) == sum(task.state is State.PENDING for task in queue_tasks)
         heads: dict[object, Any] = {}  # The first queued task of each type and priority
         for task in sorted([task for task in queue_tasks if task.spec.id in shown], key=lambda task: task.position):
-            heads.setdefault((task.spec.type, bool(task.spec.inputs), task.spec.priority), task)
+            heads.setdefault((task.spec.type, task.features, task.spec.priority), task)
         ready = [task.ready_since for task in heads.values()]
         assert row["oldest_ready_ms"] == min(ready, default=None)

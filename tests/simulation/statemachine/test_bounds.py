@@ -77,7 +77,7 @@ def test_large_claim_across_many_queues_keeps_order() -> None:
     pair.check()
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=200 if LONG else 20, deadline=None)
 @given(st.data())
 def test_claims_among_many_types_keep_the_order(data: st.DataObject) -> None:
     """Sessions accept different subsets of twenty types in two queues, while tasks arrive, finish and return."""
@@ -364,7 +364,7 @@ def encodable(value: Any) -> bool:
     return True
 
 
-@settings(max_examples=2_000 if LONG else 200, deadline=None)
+@settings(max_examples=2_000 if LONG else 60, deadline=None)
 @given(st.lists(odd_commands() | odd, max_size=4).filter(encodable))
 def test_apply_responds_to_any_input(commands: list[Any]) -> None:
     store = MemoryStore()

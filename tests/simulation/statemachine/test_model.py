@@ -43,12 +43,7 @@ QUEUES = ["default", "q1", "q2"]
 CRONS = ["nightly", "report"]
 TYPES = ["echo", "mail", "t3", "t4", "t5"]
 
-OUTCOMES = [
-    # The model does not implement paused tasks or continue-as-new. See cluster/test_durable_tasks.py for those.
-    outcome
-    for outcome in Outcome
-    if outcome not in (Outcome.FOLLOW, Outcome.PAUSE, Outcome.CONTINUE)
-]  # which tests/unit/statemachine/workflows/test_delegation.py has
+OUTCOMES = [outcome for outcome in Outcome if outcome is not Outcome.FOLLOW]  # The model omits delegation.
 UNDOS = [(b"undo-%d" % n).ljust(16, b"\0") for n in range(4)]
 PROMISES = [name.ljust(16, b"\0") for name in (b"x", b"y", b"z")]
 
@@ -144,6 +139,10 @@ def bodies(outcome: Outcome) -> st.SearchStrategy[Any]:
         more = st.lists(st.lists(st.sampled_from(PROMISES), max_size=2), max_size=1)
         parts = st.tuples(awaited, until, st.sampled_from([True, True, False]), more)
         return parts.map(lambda parts: [*parts[:3], *parts[3]])
+    if outcome is Outcome.PAUSE:
+        return st.sampled_from([[position, "charge", ["refund"], "blocked", 1, "", []] for position in (0, 0, 1)])
+    if outcome is Outcome.CONTINUE:
+        return st.sampled_from([["text/plain", b""], ["text/plain", b"x"]])
     return st.none()
 
 
@@ -713,7 +712,7 @@ def open_lmdb(folder: Path) -> LmdbStore:
 
 
 MachineAgainstModel.TestCase.settings = settings(
-    max_examples=1_000 if LONG else 50,
+    max_examples=1_000 if LONG else 20,
     stateful_step_count=100 if LONG else 40,
     deadline=None,
     suppress_health_check=list(HealthCheck),

@@ -14,7 +14,7 @@ from tq.model.enums import FINAL_STATES, Outcome, State
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 
-SEEDS = range(200 if os.environ.get("TQ_LONG") else 6)
+SEEDS = range(200 if os.environ.get("TQ_LONG") else 4)
 ENTRIES = 120
 DRAINS = 100
 SESSION = b"session-1".ljust(16, b"\0")

@@ -8,6 +8,7 @@ an expected output can only be wrong if both are. After an intended change, run 
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -32,6 +33,7 @@ WITHOUT = {
 """The commands that need no script, because they have their own tests."""
 
 
+@cache
 def run(text: str) -> tuple[str, Harness]:
     """Run a script. Return its text with the actual output in place of the expected output, and the harness."""
     pair = Harness()

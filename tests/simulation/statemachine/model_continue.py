@@ -1,0 +1,32 @@
+"""The reference model for continue-as-new."""
+
+from __future__ import annotations
+
+import copy
+from typing import TYPE_CHECKING, Any
+
+from tq.model.task_spec import encode, parse
+
+if TYPE_CHECKING:
+    from tests.simulation.statemachine.model import Model, Task
+
+
+def continue_as_new(model: Model, task: Task, body: list[Any]) -> None:
+    headers = dict(task.spec.headers)
+    headers["tq-run"] = str(int(headers.get("tq-run", 1)) + 1)
+    changes = {"content_type": body[0], "payload": body[1], "headers": tuple(sorted(headers.items()))}
+    raw = encode(parse(task.raw)._replace(**changes))
+    if model.read_spec(raw) is None:
+        model.fail(task, "failed", permanent="futile")
+        return
+    finished_run = copy.copy(task)
+    task.first_spec = task.first_spec or task.spec
+    task.raw, task.spec = raw, task.spec._replace(inputs=(), **changes)
+    model.end_lease(task, "continued")
+    model.inputs.release_all(finished_run)
+    model.references.begin_run(task)
+    task.awaited = task.checkpoint = None
+    task.step_log, task.undos, task.is_durable = [], {}, False
+    task.retained_ids = set()
+    task.attempt = task.crashes = task.snoozes = task.held_until = 0
+    model.to_pending(task)

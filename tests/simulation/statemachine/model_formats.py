@@ -1,0 +1,71 @@
+"""The reference model for log formats: which release first understood each command and each part of its contents."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from tests.simulation.statemachine import model_records
+from tq.errors import TqError
+from tq.model.enums import Outcome
+from tq.model.task_spec import Spec, parse
+from tq.statemachine import commands as c
+from tq.statemachine.decode import decode
+
+COMMANDS = {
+    1: "Submit SessionOpen SessionClose Claim Report LeasesExpire SessionsEnd Cancel Advance Retry Purge JobStart "
+    "JobStep ClusterForm SettingsSet",
+    2: "QueueSet Checkpoint",
+    3: "NamesForget KeyCreate KeyRevoke KeyRotate KeySessionOpen Audited AuditNote ClaimAhead DependentsStep RetryAlone "
+    "SubmitGroups CronSet CronRemove CronPause CronRun CronTick CronMove CronsDeclare SessionDrain JobBegin JobStop "
+    "NotesChange NotesExpire",
+    4: "Remember Settle RunAgain",
+    5: "FormatRaise Resolve SubmitScoped Signal",
+    6: "FormatUpgrade FinishedBytesSet UndosHold",
+}
+FORMAT_BY_COMMAND = {name: format_ for format_, names in COMMANDS.items() for name in names.split()}
+TASK_OPTIONS = {
+    3: ("depends_on", "inputs", "order_key", "concurrency_key", "rate_key", "fair_key", "unique_ms", "debounce"),
+    4: ("promise", "kept_for", "undo_after_ms"),
+}
+OUTCOMES = {Outcome.UNSTARTED: 3, Outcome.FOLLOW: 3, Outcome.WAIT: 4, Outcome.PAUSE: 5, Outcome.CONTINUE: 5}
+LONGER_BODIES = {(Outcome.FAIL, 4): 4, (Outcome.WAIT, 5): 5}  # By outcome and length
+FILTERS = {5: 1, 12: 2, 13: 3, 14: 4}  # By length
+FORMAT_3_SETTINGS = ("concurrency", "key_concurrency", "rate", "key_rate", "wait_max_ms")
+
+
+def needed_format(command: c.Command) -> int:
+    return max([FORMAT_BY_COMMAND[type(command).__name__], *_content_formats(command)])
+
+
+def _content_formats(command: Any) -> Iterator[int]:
+    for spec in _find_specs([getattr(command, field.name) for field in command.__attrs_attrs__]):
+        for format_, options in TASK_OPTIONS.items():
+            yield from [format_ for name in options if getattr(spec, name) is not Spec._field_defaults[name]]
+    match command:
+        case c.Audited():
+            yield needed_format(decode(command.command))
+        case c.Report():
+            for _id, _fence, outcome, body in command.items:
+                yield OUTCOMES.get(outcome, 1)
+                yield LONGER_BODIES.get((outcome, len(body)), 1) if isinstance(body, list) else 1
+        case c.Remember():
+            yield from [5 for item in command.items if model_records.is_durable(item[3])]
+        case c.JobStart():
+            yield FILTERS[len(command.filter)]
+        case c.QueueSet():
+            yield from [3 for name, _value in command.changes if name in FORMAT_3_SETTINGS]
+        case c.NotesChange():
+            yield from [4 for item in command.items if len(item) == 5]
+
+
+def _find_specs(value: Any) -> Iterator[Spec]:
+    """Yield the tasks that are encoded anywhere in a value, so that no command can hide one."""
+    if isinstance(value, list | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _find_specs(item)
+    elif isinstance(value, bytes):
+        try:
+            yield parse(value)
+        except TqError:
+            return

@@ -1,0 +1,46 @@
+"""The few facts that the reference model reads from step records. Any other content is opaque."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Any
+
+import cbor2
+
+TASKS, PASSED, FIRST_DURABLE, RESOLUTION, SIGNAL = 4, 6, 7, 9, 15  # Record kinds
+TRACKED_IDS_MAX = 8
+
+
+def is_durable(row: bytes) -> bool:
+    """Return whether only a worker that supports durable tasks can replay the record."""
+    return any(kind >= FIRST_DURABLE for kind in _fields(row)[:1])
+
+
+def received_signal(row: bytes) -> tuple[str, int] | None:
+    """Return the name and number of the signal that the record has received."""
+    fields = _fields(row)
+    return (fields[6], fields[7]) if fields[:1] == [SIGNAL] else None
+
+
+def referenced_ids(row: bytes) -> list[bytes]:
+    """Return the tasks, groups and promises that the record has submitted or awaited."""
+    fields = _fields(row)
+    return fields[4] if fields[:1] == [TASKS] and len(fields[4]) <= TRACKED_IDS_MAX else []
+
+
+def is_handed_over(row: bytes, id: bytes) -> bool:
+    """Return whether the record passes this ID to the next run."""
+    fields = _fields(row)
+    return fields[:1] == [PASSED] and any(blake2b(id, digest_size=8).digest() in hashes for hashes in fields[5:])
+
+
+def resolution(action: str, position: int, name: str, by: str) -> bytes:
+    return cbor2.dumps([RESOLUTION, b"", name, 0, action, position, by])
+
+
+def _fields(row: bytes) -> list[Any]:
+    try:
+        fields = cbor2.loads(row)
+    except cbor2.CBORDecodeError:
+        return []
+    return fields if isinstance(fields, list) else []

@@ -1,0 +1,93 @@
+"""Compares the state machine with the reference model on random combinations of all commands.
+
+``TQ_LONG=1`` runs many more seeds, and compares the full state more often.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Sequence
+
+import pytest
+
+from tests.simulation.statemachine.generator import SESSIONS, CommandGenerator
+from tests.simulation.statemachine.harness import Harness
+from tests.simulation.statemachine.model_formats import needed_format
+from tq import limits
+from tq.model.enums import Outcome
+from tq.statemachine import commands as c
+from tq.statemachine.results import ApplyResult
+from tq.store.txn import ReadTxn
+
+LONG = bool(os.environ.get("TQ_LONG"))
+SEEDS_PER_TEST = 6
+FIRST_SEEDS = range(0, 600 if LONG else 1, SEEDS_PER_TEST)
+ENTRIES = 200
+DRAINED_EVERY = 100
+CHECKED_EVERY = 5 if LONG else 40  # Responses are compared immediately.
+SMALL = {"MAILBOX_SIGNALS_MAX": 3, "STEP_LOG_ROWS_MAX": 6}
+UNMODELLED_OUTCOMES = {Outcome.FOLLOW}  # test_everything.py checks delegation against invariants.
+
+
+class Nodes(Harness):
+    """A harness that also checks the format that each command declares, and counts the commands and outcomes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.seen: Counter[str] = Counter()
+
+    @property
+    def txn(self) -> ReadTxn:
+        return self.store.txn
+
+    def apply_at(self, now_ms: int, commands: Sequence[c.Command], *, is_restarted: bool = False) -> ApplyResult:
+        for command in commands:
+            assert command.format == needed_format(command), f"the format of {command}"
+            self.seen[command.OP.name] += 1
+            if isinstance(command, c.Audited):
+                self.seen[c.Op(command.command[0]).name] += 1
+            self.seen.update(f"{Outcome(item[2])!r}" for item in (command.items if type(command) is c.Report else ()))
+        if is_restarted:
+            self.restart()
+        self.time_ms = now_ms
+        # The model receives the sizes of tasks before each entry, so the size limit is enforced in its own entry.
+        purges = [one for one in commands if isinstance(one, c.Advance) and one.kind == c.Timer.RETENTION]
+        if purges and (self.model.retention.size_limit or c.FinishedBytesSet in map(type, commands)):
+            self.apply(purges)
+            commands = [command for command in commands if command not in purges]
+        applied = self.apply(commands)
+        if self.index % CHECKED_EVERY == 0:
+            self.check()
+        return applied
+
+
+class ModelledGenerator(CommandGenerator):
+    outcomes = tuple(outcome for outcome in Outcome if outcome not in UNMODELLED_OUTCOMES)
+
+
+def run(seed: int) -> Nodes:
+    nodes = Nodes()
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        for name, value in SMALL.items() if seed % 4 == 3 else ():
+            monkeypatch.setattr(limits, name, value)
+        generator = ModelledGenerator(seed, nodes, is_durable=seed % 3 != 0)
+        for number in range(1, ENTRIES + 1):
+            generator.entry()
+            if number % DRAINED_EVERY == 0:
+                nodes.check()
+                generator.drain()
+                generator.open(SESSIONS)
+        nodes.check()
+    return nodes
+
+
+@pytest.mark.parametrize("first_seed", FIRST_SEEDS)
+def test_every_command_matches_the_model_and_declares_its_format(first_seed: int) -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(first_seed, first_seed + SEEDS_PER_TEST):
+        print("seed", seed)
+        seen += run(seed).seen
+    if first_seed == 0:  # Other seeds may lack a rare command by chance.
+        expected = [*[op.name for op in c.Op], *map(repr, ModelledGenerator.outcomes)]
+        assert [name for name in expected if not seen[name]] == [], "add these to generator.py and to the model"
