@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.mutants import cluster, raft, steps
+from tests.tools.mutants import cluster, durable_state, raft, steps
 from tests.tools.mutants.plant import plant
 from tests.tools.mutants.suites import sources
 from tests.tools.torture import mutants as torture
@@ -21,6 +21,7 @@ SUITES: dict[str, list[tuple[str, Changes]]] = {
     "raft": [(one.name, one.changes) for one in raft.MUTANTS],
     "cluster": [(one.name, one.changes) for one in cluster.MUTANTS],
     "steps": [(one.name, one.changes) for one in steps.MUTANTS],
+    "durable_state": [(one.name, one.changes) for one in durable_state.MUTANTS],
     "torture": [(one.name, one.edits) for one in torture.MUTANTS],
 }
 

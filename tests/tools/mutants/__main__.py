@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from tests.tools.mutants import cluster, raft, steps
+from tests.tools.mutants import cluster, durable_state, raft, steps
 from tests.tools.mutants.plant import Mutant, plant
 from tests.tools.mutants.suites import Failure, Suite, Tests, single_test, sources
 
@@ -24,6 +24,7 @@ MUTANTS: dict[Mutant, tuple[Suite, ...]] = {
     **dict.fromkeys(raft.MUTANTS, raft.SUITES),
     **dict.fromkeys(cluster.MUTANTS, cluster.SUITES),
     **dict.fromkeys(steps.MUTANTS, steps.SUITES),
+    **dict.fromkeys(durable_state.MUTANTS, durable_state.SUITES),
 }
 RANDOM_SUITE = 1
 """The index of the randomized suite in a mutation's suites."""
