@@ -33,6 +33,7 @@ from tq.errors import NotInHandler, Unsupported, WaitTimeout
 from tq.model import signal_record
 from tq.model.task_spec import JSON
 from tq.worker.context import Context
+from tq.worker.durable.branches import IS_HANDLING_SIGNAL
 from tq.worker.durable.history import Entry
 from tq.worker.durable.unreadable import pause_unless_skipped
 from tq.worker.durable.writer import cluster_too_old
@@ -130,6 +131,7 @@ class SignalSource:
         self._peeked: UnreadSignal | None = None  # The signal that `peek` found last.
         self._reserved_number: int | None = None  # The mailbox number of the signal that this call has reserved.
         self._arrival: _Arrival | None = None  # The signal that this call has decoded last.
+        IS_HANDLING_SIGNAL.set(False)
 
     def receive(self, timeout_ms: int | None = None) -> Effects[Any]:
         """Replay this call's outcome, or else wait for a signal, record it and return its value."""
@@ -140,11 +142,14 @@ class SignalSource:
             # `is_recorded` is true if an earlier run recorded this call, or only the start of its wait.
             is_recorded = yield from operation.begin()
             if operation.has_outcome:
-                return operation.replay()
-            arrival = yield from operation.perform(_wait(operation, self, timeout_ms, is_recorded=is_recorded))
-            operation.append(_encode_receipt(operation.key, operation.name, self._signal, arrival.unread))
-            self._reserved_number = None  # The signal must stay hidden, because its record may not be stored yet.
-            return arrival.value
+                value = operation.replay()
+            else:
+                arrival = yield from operation.perform(_wait(operation, self, timeout_ms, is_recorded=is_recorded))
+                operation.append(_encode_receipt(operation.key, operation.name, self._signal, arrival.unread))
+                self._reserved_number = None  # The signal must stay hidden, because its record may not be stored yet.
+                value = arrival.value
+            IS_HANDLING_SIGNAL.set(True)
+            return value
         finally:
             self.release()
 

@@ -49,6 +49,7 @@ from tq.worker.durable.branches import (
     current_branch,
     is_cancellation,
 )
+from tq.worker.durable.continuation import note_cancelled_wait
 from tq.worker.durable.expiry import expired_timeout_depth
 from tq.worker.durable.matching import Call, EntryTest, RecordTest
 from tq.worker.durable.retry_check import CHECK
@@ -616,6 +617,8 @@ class DurableOperation(Call):
         The error counts as handled once the function has caught it and starts another operation. ``record`` is appended
         to the step history at that point. Omit ``record`` if nothing remains to be stored.
         """
+        if not self.is_step and is_cancellation(error):
+            note_cancelled_wait(self._context, self.name)
         with self.step_log.writer.lock:
             self._errors.add_pending(self.key, self.name, error, self._branch, self.is_step, record, self._extras())
 

@@ -43,6 +43,8 @@ PREVIOUS_STEP_KEY: Final[ContextVar[bytes]] = ContextVar("tq_before", default=b"
 """The key of this branch's previous step. A new branch inherits the value that its parent had when it started."""
 CURRENT_STEP: Final[ContextVar[Callable[[], bytes] | None]] = ContextVar("tq_step", default=None)
 """A function that computes the ID of the running step. It is lazy because few steps need their ID."""
+IS_HANDLING_SIGNAL: Final[ContextVar[bool]] = ContextVar("tq_handling_signal", default=False)
+"""Whether this branch has received a signal and not waited for another one since. A new branch inherits the value."""
 STARTED_OPERATIONS: Final[ContextVar[tuple[list[str], ...]]] = ContextVar("tq_started", default=())
 """Lists that collect the names of the durable operations which this branch and its descendants start."""
 
@@ -138,6 +140,7 @@ def enter_function() -> None:
     _BRANCH.set(None)
     PREVIOUS_STEP_KEY.set(b"")
     CURRENT_STEP.set(None)
+    IS_HANDLING_SIGNAL.set(False)
 
 
 def enter_thread(parent: Branch | None) -> None:

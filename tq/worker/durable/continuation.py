@@ -18,7 +18,7 @@ import attrs
 
 from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.worker.attempts.outcomes import Continuation
-from tq.worker.durable.branches import PendingError, create_stop_error, waiting_asyncio_tasks
+from tq.worker.durable.branches import IS_HANDLING_SIGNAL, PendingError, create_stop_error, waiting_asyncio_tasks
 from tq.worker.durable.flush import await_until
 from tq.worker.durable.mistakes import warn_cut_off
 
@@ -49,6 +49,7 @@ class ContinueRequest:
         earlier_errors: The step errors and cancellations that were pending at the time of the call.
         has_cancelled_function: Whether tq has cancelled the function's asyncio task because of the call.
         has_function_ended: Whether the task function has ended.
+        cut_off_wait: The name of a durable wait in which a branch was cancelled while it was handling a signal.
     """
 
     continuation: Continuation
@@ -57,6 +58,7 @@ class ContinueRequest:
     earlier_errors: set[PendingError]
     has_cancelled_function: bool = False
     has_function_ended: bool = False
+    cut_off_wait: str | None = None
 
 
 def current_branch_id() -> object:
@@ -107,13 +109,24 @@ def check_wait(context: Context, *, awaits_signal: bool) -> None:
         raise ContinueAsNew(request.continuation)
 
 
+def note_cancelled_wait(context: Context, name: str) -> None:
+    """Note that the calling branch was cancelled in the durable wait ``name``.
+
+    Cancelling an idle branch is the normal way to end it. A branch that is handling a signal loses that signal.
+    """
+    if context.continue_request is not None and IS_HANDLING_SIGNAL.get():
+        context.continue_request.cut_off_wait = name
+
+
 def end_function(context: Context, request: ContinueRequest) -> None:
-    """Note that the function has ended, and warn if that cancelled a step in one of its branches."""
+    """Note that the function has ended, and warn if that cancelled a step or the handling of a signal."""
     request.has_function_ended = True
     for error in _list_pending_errors(context):
         if error.is_step and error.is_cancelled and error not in request.earlier_errors:
             warn_cut_off(context, error.name)
             return
+    if request.cut_off_wait is not None:
+        warn_cut_off(context, request.cut_off_wait)
 
 
 def _list_pending_errors(context: Context) -> list[PendingError]:

@@ -53,7 +53,7 @@ def warn_interrupted_branch(context: Context, function: str) -> None:
 
 
 def warn_cut_off(context: Context, name: str) -> None:
-    """Warn that ``continue_as_new`` has interrupted the step or function ``name`` in another branch."""
+    """Warn that ``continue_as_new`` has interrupted the step, wait or function ``name`` in another branch."""
     hint = "the next run does not resume it. Let the task's branches finish before you call `continue_as_new()`."
     _warn(context, "continue-as-new interrupted a branch", name=name, hint=hint)
 

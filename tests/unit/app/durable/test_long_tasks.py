@@ -11,6 +11,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from typing import Any
 
+import anyio
 import pytest
 from structlog.testing import capture_logs
 
@@ -22,6 +23,7 @@ from tq import (
     WaitTimeout,
     current,
     deprecate_patch,
+    first,
     group,
     history_size,
     limits,
@@ -229,6 +231,45 @@ def test_signal_handler_finishes_or_is_reported(broker: MemoryBroker, is_detache
     first_transfer = ["debit 5 in run 1", "credit 5 in run 1"] if is_detached else []
     assert effects == [*first_transfer, "debit 7 in run 2", "credit 7 in run 2"]
     assert [line["name"] for line in logged_warnings()] == ([] if is_detached else ["slow_work"])
+
+
+@both_decorators
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+@pytest.mark.parametrize(("rotate_after", "warned"), [(1, ["sleep"]), (DAY / 2, ["sleep"]), (2 * DAY, [])])
+def test_signal_handler_that_is_cancelled_in_a_wait_is_reported(
+    broker: MemoryBroker, decorator: str, runtime: str, rotate_after: float, warned: list[str]
+) -> None:
+    app = App()
+    transfer, rotate = app.signal("transfer", int), app.signal("rotate")
+
+    async def idle() -> None:
+        await sleep(7 * DAY)
+
+    async def settle() -> None:
+        await sleep(DAY)
+
+    async def listen(branches: Any) -> None:
+        while True:
+            await first(transfer, 7 * DAY)
+            branches.start_soon(settle)
+
+    @getattr(app, decorator)(runtime=runtime)
+    async def ledger(run: int) -> int:
+        if run == 1:
+            async with anyio.create_task_group() as branches:
+                branches.start_soon(idle)
+                branches.start_soon(listen, branches)
+                await rotate.areceive()
+                ledger.continue_as_new(2)
+        return run
+
+    broker.run(app)
+    handle = ledger.submit(1)
+    transfer.send(handle, 5)
+    broker.advance(rotate_after)
+    rotate.send(handle, None)
+    assert handle.result(timeout=60) == 2
+    assert [line["name"] for line in logged_warnings()] == warned
 
 
 def test_branch_that_never_waits_delays_the_next_run_only_briefly(broker: MemoryBroker) -> None:
