@@ -45,6 +45,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 RUNTIMES: Final[dict[str, Executor]] = {"trio": "async", "asyncio": "asyncio"}
 
+REDIRECT_HOOKS: Final[list[Callable[[App], None]]] = []
+"""Called before an app uses its real brokers. A test broker adds one to redirect the apps that its tasks use."""
+
 
 class TaskDecorator(Protocol):
     """The decorator that ``app.task(...)`` returns when it is called with options."""
@@ -544,7 +547,7 @@ class App(CopiedByReference):
 
         Use it to list tasks, manage queues, or submit task types that this app does not declare.
         """
-        if self._client_overrides:
+        if self.has_stand_in:
             override: Client = self._client_overrides[-1]
             return override
         client = self._client
@@ -582,8 +585,11 @@ class App(CopiedByReference):
             self._client_overrides.remove(client)
 
     @property
-    def has_stand_in(self) -> bool:  # Whether `use` has replaced the client.
+    def has_stand_in(self) -> bool:
         """Whether ``use`` has temporarily replaced the app's client, as tests do."""
+        for redirect in REDIRECT_HOOKS:
+            if not self._client_overrides:
+                redirect(self)
         return bool(self._client_overrides)
 
     async def ask(self, verb: str, *args: Any, **kwargs: Any) -> Any:
@@ -616,7 +622,7 @@ class App(CopiedByReference):
 
     def _current_async_client(self) -> AsyncClient | None:
         """Return the ``AsyncClient`` for this event loop, or None. A client installed with ``use`` takes precedence."""
-        if self._client_overrides:
+        if self.has_stand_in:
             override: AsyncClient | None = getattr(self._client_overrides[-1], "async_client", None)
             return override
         return self._async_clients.current()

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from tq.client.async_client import AsyncClient
 
 ENDPOINT = "client"
-WORK_CREATING_REQUESTS = (m.SubmitTask, m.RetryTasks, m.RunAgain, m.Resolve, m.BeginJob, m.Signal)
+WORK_CREATING_REQUESTS = (m.SubmitTask, m.RetryTasks, m.RunAgain, m.Resolve, m.BeginJob, m.Signal, m.Settle)
 
 
 @attrs.frozen(eq=False)

@@ -7,8 +7,10 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Self
 
+from tq.app.app import App
 from tq.errors import RemoteError, TqError
 from tq.model import step_record
+from tq.model.enums import Reason
 from tq.model.step_record import Kind
 from tq.statemachine.views import queries
 from tq.testing.in_memory import MemoryBroker
@@ -17,6 +19,7 @@ from tq.verdicts import Fatal, parts_of
 
 NEVER = 0  # Writes are numbered from 1, so the worker never reaches this one.
 RUN_TIMEOUT_S = 400 * 86_400.0  # In virtual time.
+DIVERGED = Reason.DIVERGED.name.lower()
 
 
 class _CrashRun(MemoryBroker):
@@ -25,8 +28,11 @@ class _CrashRun(MemoryBroker):
     failure: TqError | None = None
     """The error that the task's result raised, or None if the task completed."""
 
+    _runs_schedules = False  # Scheduled tasks are not under test, and would run throughout the task's sleeps.
+
     def __enter__(self) -> Self:
         super().__enter__()
+        self._apps_without_workers: list[App] = []
         return self
 
     def run_task(
@@ -40,15 +46,13 @@ class _CrashRun(MemoryBroker):
         """
         injector = CrashInjector(crash_at)
         self.use(task.app)
-        # Start two workers, so that one can take over when the injector kills the other.
-        for _ in range(2):
-            self.worker(task.app).writes = injector
+        self._start_workers(task.app, injector)
         handle = task.submit(*args, **kwargs)
         injector.task_id = bytes.fromhex(handle.id.replace("-", ""))
         for signal, values in signals.items():
             for value in values:
                 signal.send(handle, value)
-        self.run_until_done(RUN_TIMEOUT_S)
+        self._run_to_end(injector)
         outcome: Any
         try:
             outcome = handle.result(timeout=0)
@@ -58,6 +62,38 @@ class _CrashRun(MemoryBroker):
             outcome = (type(error).__name__, None if remote is None else (remote.type, remote.message))
         self._check_replay(injector.task_id)
         return outcome, injector.count
+
+    def _start_workers(self, app: App, injector: CrashInjector) -> None:
+        """Start two workers, so that one can take over when the injector kills the other."""
+        for _ in range(2):
+            self.worker(app).writes = injector
+
+    def _redirect_if_in_handler(self, app: App) -> None:
+        """Also run the tasks of another app that the task uses, because the test cannot start a worker for them."""
+        super()._redirect_if_in_handler(app)
+        if self._runtime.is_in_handler and app.tasks:
+            self._apps_without_workers.append(app)
+
+    def _run_to_end(self, injector: CrashInjector) -> None:
+        """Run all tasks to their end. Raises ``AssertionError`` if one pauses, and ``WaitTimeout`` if one hangs."""
+        while True:
+            self._drive(
+                lambda: bool(self._apps_without_workers or self._find_paused()) or self._is_done(),
+                RUN_TIMEOUT_S,
+                "done",
+            )
+            if paused_id := self._find_paused():
+                divergence = self.client.get(paused_id).divergence
+                raise AssertionError(
+                    f"the task is not deterministic: it paused because {divergence and divergence.message}"
+                )
+            if not self._apps_without_workers:
+                return
+            self._start_workers(self._apps_without_workers.pop(), injector)
+
+    def _find_paused(self) -> bytes | None:
+        """Return the ID of a paused task, or None."""
+        return next((task["id"] for task in self._list_waiting() if task["reason"] == DIVERGED), None)
 
     @property
     def has_failed_unexpectedly(self) -> bool:
@@ -110,9 +146,10 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
     """Check that a durable task has the same outcome wherever its worker crashes.
 
     The task first runs without a crash. The task then runs again once for each write that it makes, including every
-    write to its step history and its final result. In each of these runs, the worker is killed just before a different
-    write. Every run uses a new in-memory broker, where sleeps pass instantly. The task's own side effects are real, and
-    are repeated in every run.
+    write to its step history, each checkpoint and its final result. In each of these runs, the worker is killed just
+    before a different write. Every run uses a new in-memory broker, where sleeps pass instantly. The task's own side
+    effects are real, and are repeated in every run. Tasks that it submits run too, even those of another app. Schedules
+    do not run.
 
     A task that always fails in the same way passes the check. Unless it fails because your code raises ``Fatal``, a
     ``UserWarning`` reports the error, because the steps after that error were not tested.

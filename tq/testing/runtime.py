@@ -47,7 +47,7 @@ from tq.worker.context import CURRENT, Context
 MONOTONIC_START_MS: Final = 1_000  # The same as each node's clock.
 ELECTION_MS: Final = limits.RAFT_ELECTION_MS_DEFAULT
 LEASE_TICK_MS: Final = 500  # Shorter than the gap that a leader treats as a pause, which stops leases from aging.
-IDLE_TICK_MS: Final = 3_600_000
+IDLE_TICK_MS: Final = 30 * 86_400_000  # Timers get their own ticks, and each idle tick costs about 2 ms.
 KEEP_ALIVE_MS: Final = 1_000  # An idle actor's wakeups beyond this are only keepalives.
 ERRORS_MAX: Final = 1_000
 ITERATIONS_AFTER_WAIT_CHANGE: Final = 20

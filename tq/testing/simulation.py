@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from tq import config, limits
+from tq.app.app import REDIRECT_HOOKS, App
 from tq.client.sync_client import Client
 from tq.errors import ConfigError, InvalidRequest, InvalidState, WaitTimeout
 from tq.model.enums import FINAL_STATES, State
@@ -39,6 +40,8 @@ class Simulation:
         seed: The random seed. The same seed and the same test produce the same run.
         check: Whether tq's guarantees are verified at the end of the block.
     """
+
+    _runs_schedules = True
 
     def __init__(
         self,
@@ -81,6 +84,8 @@ class Simulation:
         with ExitStack() as stack:
             stack.enter_context(suppress_below_error())
             self._start_nodes()
+            REDIRECT_HOOKS.append(self._redirect_if_in_handler)
+            stack.callback(REDIRECT_HOOKS.remove, self._redirect_if_in_handler)
             self._stack = stack.pop_all()
         return self
 
@@ -188,6 +193,11 @@ class Simulation:
             raise ConfigError(f"expected a `tq.App` instance, got {app!r}")
         self._stack.enter_context(app.use(self.client))
 
+    def _redirect_if_in_handler(self, app: App) -> None:
+        """Keep a task of this simulation from reaching a real cluster through an app that the test did not pass."""
+        if self._runtime.is_in_handler:
+            self.use(app)
+
     def worker(
         self, app: Any, *, queues: Iterable[str] | None = None, concurrency: int = 4, name: str | None = None
     ) -> Worker:
@@ -217,7 +227,7 @@ class Simulation:
             self.use(app)
         worker = Worker(
             self._runtime, self._history, app, queues=default_queues(app) if queues is None else queues,
-            concurrency=concurrency, name=name,
+            concurrency=concurrency, name=name, declares_schedules=self._runs_schedules,
         )  # fmt: skip
         self._workers.append(worker)
         return worker
@@ -327,16 +337,21 @@ class Simulation:
         The broker stores such a promise as a task in the ``waiting`` state with the reason ``UNANSWERED``. A task that
         waits for any other reason is unfinished. Without a leader, the result is False.
         """
-        leader = self._runtime.leader()
-        if leader is None or self._runtime.count_unfinished() > self._runtime.count_tasks(State.WAITING):
+        if not self._has_leader() or self._runtime.count_unfinished() > self._runtime.count_tasks(State.WAITING):
             return False
+        return all(task["reason"] == UNANSWERED for task in self._list_waiting())
+
+    def _list_waiting(self) -> Iterator[Mapping[str, Any]]:
+        """Yield the leader's view of each task in the ``waiting`` state."""
+        leader = self._runtime.leader()
+        if leader is None or not self._count(State.WAITING):
+            return
         txn, cursor = self._runtime.broker(leader).txn, None
         while True:
             waiting, cursor = queries.list_tasks(txn, {"state": ["waiting"]}, limits.LIST_TASKS_MAX, cursor)
-            if any(task["reason"] != UNANSWERED for task in waiting):
-                return False
+            yield from waiting
             if cursor is None:
-                return True
+                return
 
     # ---- final checks ---------------------------------------------------------------------------------
 

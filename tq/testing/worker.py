@@ -15,7 +15,7 @@ from typing import Any, Final, Literal
 import attrs
 
 from tq.errors import ConfigError, NotLeader, SessionLost, from_wire
-from tq.model.enums import COMPLETE, CONTINUE, FAIL
+from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW
 from tq.protocol import messages as m
 from tq.protocol.addresses import AddressRotation, parse
 from tq.protocol.outcomes import AttemptOutcome
@@ -40,6 +40,7 @@ STOP_TIMEOUT_S: Final = 2.0  # How long stopped handlers get to finish.
 LOG_EVENTS_MAX: Final = 1_000
 LOOPS: Final[dict[str, Callable[[SimRuntime], HandoffLoop]]] = {"async": TrioLoop, "asyncio": AsyncioLoop}
 HEARTBEAT_RID: Final = 1
+FINAL_OUTCOMES: Final = (COMPLETE, CONTINUE, FAIL, FOLLOW)  # After these, the task function does not resume.
 
 
 class CrashInjector:
@@ -59,14 +60,13 @@ class CrashInjector:
     def count_writes(self, messages: list[m.Message]) -> bool:
         """Count the writes in these messages, and return whether the worker must crash instead of sending them.
 
-        A write is a message with step records (``Remember``), or an outcome that ends the run of the task under test.
+        A write is a message with step records (``Remember``), a checkpoint, or an outcome that ends the run of the task
+        under test.
         """
         before = self.count
-        self.count += sum([isinstance(message, m.Remember) for message in messages])
+        self.count += sum([isinstance(message, (m.Remember, m.Checkpoint)) for message in messages])
         reports = [item for message in messages if isinstance(message, m.TaskResult) for item in message.items]
-        self.count += sum(
-            [id == self.task_id and outcome in (COMPLETE, CONTINUE, FAIL) for id, _fence, outcome, _body in reports]
-        )
+        self.count += sum([id == self.task_id and outcome in FINAL_OUTCOMES for id, _fence, outcome, _body in reports])
         return before < self._crash_at <= self.count
 
 
@@ -92,6 +92,7 @@ class Worker:
         queues: Iterable[str],
         concurrency: int,
         name: str,
+        declares_schedules: bool = True,
     ) -> None:
         """Start the worker in the simulation ``world``. ``history`` records its attempts for the final guarantee
         checks.
@@ -115,7 +116,7 @@ class Worker:
         settings = WorkerSettings(
             name=name, queues=self._queues, concurrency=concurrency, drain_ms=round(DRAIN_S * 1000),
             info={"host": "simulated", "pid": 1, "slots": concurrency}, has_multiple_brokers=len(brokers) > 1,
-            crons=app.cron_plans() if hasattr(app, "cron_plans") else (),
+            crons=app.cron_plans() if declares_schedules and hasattr(app, "cron_plans") else (),
             prefetch_max=0,  # No prefetching, so that a task shown as running really is.
         )  # fmt: skip
         random = world.random.fork()

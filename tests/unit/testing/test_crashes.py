@@ -205,3 +205,63 @@ def test_step_in_a_thread_without_context_is_rejected() -> None:
         with pytest.raises(TaskFailed, match="NotInHandler: step charge_here was called outside any task"):
             pays_in_a_thread_of_its_own.submit().result()
         assert charge_here("o", 1) == "o 1", "the test itself may"
+
+
+def test_children_of_a_second_app_run_on_the_test_broker() -> None:
+    main, second = App(), App("127.0.0.1:1")
+    rendered = []
+
+    @second.task(name="render", queue="second")
+    def render(text: str) -> str:
+        rendered.append(text)
+        return text.upper()
+
+    @main.durable_task(name="publish")
+    def publish(text: str) -> None:
+        assert render.task(text).result() == "HELLO"
+
+    crash_at_each_step(publish, "hello")
+    assert set(rendered) == {"hello"}
+    assert not second.has_stand_in
+
+
+def test_schedules_do_not_run() -> None:
+    scheduled = App()
+    ticks = []
+    scheduled.cron("@hourly")(scheduled.task(name="tick")(lambda: ticks.append(1)))
+
+    @scheduled.durable_task(name="nap")
+    def nap() -> None:
+        sleep(7_200)
+
+    crash_at_each_step(nap)
+    assert ticks == []
+
+
+def test_durable_task_that_pauses_fails_the_check() -> None:
+    pausing = App()
+
+    @pausing.durable_task(name="drift")
+    def drift() -> None:
+        charge_here("order", next(counter))
+
+    with pytest.raises(AssertionError, match="charge_here"):
+        crash_at_each_step(drift)
+
+
+def test_worker_also_crashes_before_a_checkpoint_and_before_returning_a_workflow() -> None:
+    delegating = App()
+    starts = []
+
+    @delegating.task(name="child")
+    def child() -> int:
+        return 1
+
+    @delegating.task(name="parent")
+    def parent() -> Workflow[int]:
+        starts.append(current().crashes)
+        current().checkpoint(b"saved")
+        return child.task()
+
+    crash_at_each_step(parent)
+    assert starts.count(1) == 2

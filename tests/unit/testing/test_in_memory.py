@@ -416,3 +416,33 @@ def test_additional_client_shares_the_broker() -> None:
         client = broker.new_client(timeout=5)
         submitted = client.submit("echo")
         assert broker.client.get(submitted.id).type == "echo"
+
+
+def test_inline_resumes_a_task_when_its_promise_is_completed() -> None:
+    approving = App()
+    approval = approving.promise("approval", bool)
+
+    @approving.durable_task(name="review")
+    def review() -> None:
+        RAN.append(approval.task(key="order-1").result())
+
+    with inline(approving):
+        review.submit()
+        approval.complete("order-1", True)
+        assert RAN == [True]
+
+
+def test_second_app_that_a_task_uses_submits_to_the_test_broker() -> None:
+    main, second = App(), App("127.0.0.1:1")
+    render = second.task(name="render")(lambda: None)
+
+    @main.task(name="publish")
+    async def publish() -> None:
+        await render.asubmit()
+
+    with inline(main) as broker:
+        publish.submit()
+        assert {task.type: task.state for task in broker.client.list().tasks} == {
+            "publish": "completed",
+            "render": "pending",
+        }

@@ -194,8 +194,8 @@ def test_idle_time_takes_few_steps() -> None:
             settle()
 
         broker._runtime._settle = counted  # type: ignore[method-assign]
-        broker.advance(10 * HOUR)
-        assert 5 < steps < 100, "each step costs a tenth of a millisecond or so"
+        broker.advance(40 * 24 * HOUR)
+        assert 0 < steps < 100, "each step costs a tenth of a millisecond or so"
 
 
 def test_worker_sends_its_apps_requests_to_the_simulation() -> None:
