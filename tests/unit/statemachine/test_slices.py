@@ -79,7 +79,7 @@ def test_failure_of_a_large_task_does_not_read_its_spec(d: Driver) -> None:
 
 def test_references_of_a_purged_task_are_deleted_in_slices(d: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(references, "_DELETED_MAX", 2)
-    monkeypatch.setattr(record_ids, "read_ids", lambda _record: [id_of(n) for n in range(2, 7)])
+    monkeypatch.setattr(record_ids, "read_ids", lambda _record, _format: [id_of(n) for n in range(2, 7)])
     d.submit(*range(1, 7))
     [grant] = d.claim()
     d.execute(c.Remember([[*grant, 0, b"row", None, False]]))

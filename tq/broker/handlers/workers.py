@@ -36,7 +36,7 @@ from tq.model.enums import COMPLETE, CONTINUE, FAIL, PAUSE, WAIT
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
 from tq.statemachine import commands
-from tq.statemachine.durable import continue_as_new, undo
+from tq.statemachine.durable import continue_as_new, record_ids, undo
 from tq.statemachine.views import last_log_lines
 from tq.store.txn import ReadTxn
 from tq.system import Random
@@ -345,8 +345,12 @@ class WorkerHandlers:
             time_ms, results = result
             return m.RememberReply(rid, index, time_ms, merge_hidden(results, hidden))
 
+        references = sum(
+            [record_ids.estimate_count(record) for _id, _fence, _number, record, _undo, _progress in items]
+        )
+        operations = min(len(items) + references, limits.ENTRY_OPERATIONS_MAX)
         self._leadership.propose(
-            commands.Remember(items), len(items), size + len(items) * ITEM_BYTES, make_responder(requester, rid, reply)
+            commands.Remember(items), operations, size + len(items) * ITEM_BYTES, make_responder(requester, rid, reply)
         )
 
     def _split_hidden(self, requester: Requester, items: list[Any]) -> tuple[list[Any], dict[int, Any]]:

@@ -88,7 +88,7 @@ def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
     # Older log formats store no such rows, and their entries must still produce the same state.
     if ctx.state_format < DURABLE_FORMAT:
         return
-    for id in record_ids.read_ids(record):
+    for id in record_ids.read_ids(record, ctx.state_format):
         # Skip the task itself, and items that do not exist.
         if id == task_id or not _mark_referenced(ctx, task_id, id):
             continue
@@ -101,7 +101,7 @@ def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
 def add_kept_for(ctx: ApplyContext, spec: Spec) -> None:
     """Add a reference to a new child or promise whose ``kept_for`` option names the running task that submits it.
 
-    Records of batches add no references. Without one, the child would be kept however often that task continues as new.
+    A record references only part of a large batch. The rest would be kept however often that task continues as new.
     """
     if spec.kept_for is None or ctx.state_format < RETENTION_FORMAT:
         return

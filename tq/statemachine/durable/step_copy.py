@@ -18,8 +18,8 @@ from typing import Final
 
 from tq import limits
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import DURABLE_FORMAT, Timer
-from tq.statemachine.durable import references, step_log
+from tq.statemachine.commands import DURABLE_FORMAT, RETENTION_FORMAT, Timer
+from tq.statemachine.durable import record_ids, references, step_log
 from tq.statemachine.durable.pending_copy import FILLER, PendingCopy, read_pending_copy
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
@@ -116,7 +116,9 @@ def _copy_slice(ctx: ApplyContext, successor: bytes, copy: PendingCopy, budget_b
         value = copy.read_source_row(txn, number)
         txn.put(Table.HISTORY, keys.step_log_row(successor, number), value)
         # The tasks that the record names must now be retained for the successor too.
-        references.add(ctx, successor, value[step_log.TIME_BYTES :])
+        references.add(ctx, successor, record := value[step_log.TIME_BYTES :])
+        if ctx.state_format >= RETENTION_FORMAT:
+            cost_bytes += record_ids.estimate_count(record) * step_log.RECORD_COST_BYTES
         # A row is a timestamp followed by the record. The size counts only the record. The cost, which ``budget_bytes``
         # limits, adds a fixed amount per record.
         size_bytes += len(value) - step_log.TIME_BYTES

@@ -119,6 +119,37 @@ def test_children_groups_and_promises_are_kept_while_their_ids_are_passed_on(
     assert handle.result(timeout=2 * DAY) == [2, "completed", True]
 
 
+@pytest.mark.parametrize("continues", [False, True])
+@pytest.mark.parametrize("kind", ["chain", "batch of duplicates", "batch before the first step"])
+def test_long_chains_and_batches_are_kept(broker: MemoryBroker, kind: str, continues: bool) -> None:
+    app = App()
+
+    @app.task(unique=(lambda number: f"key-{number}") if kind == "batch of duplicates" else None)
+    def increment(number: int) -> int:
+        return number + 1
+
+    @(app.task if kind == "batch before the first step" else app.durable_task)
+    def parent(ids: list[str]) -> list[int]:
+        if not ids:
+            if kind == "chain":
+                chain = increment.task(0)
+                for _ in range(9):
+                    chain = chain.then(increment)
+                handles = chain.submit().steps
+            else:
+                handles = increment.submit_many([(number,) for number in range(10)])
+            ids = [handle.id for handle in handles]
+            if continues:
+                parent.continue_as_new(ids)
+        sleep(3 * DAY)
+        return [increment.handle(id).result() for id in ids]
+
+    broker.run(app)
+    if kind == "batch of duplicates":
+        increment.options(delay=60).submit_many([(number,) for number in range(10)])
+    assert parent.submit([]).result(timeout=4 * DAY) == list(range(1, 11))
+
+
 def test_ids_are_found_in_any_part_of_the_arguments() -> None:
     @dataclasses.dataclass(slots=True)
     class State:
