@@ -34,7 +34,7 @@ SLOW_MARKERS := slow or hypothesis
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-worker test-all check format pages docs bench bench-peers torture sim soak mutants powerloss containers celery-guide platforms release clean
+.PHONY: help install demo cluster cluster-up cluster-down test test-slow test-worker test-all check format pages docs bench bench-peers torture sim combinations soak mutants powerloss containers celery-guide platforms release clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -118,6 +118,9 @@ torture: $(INSTALLED)  ## kill, pause and partition real brokers and workers, an
 sim: $(INSTALLED)  ## run simulation scenarios with new seeds [MINUTES=10 or RUNS=count] [SEED=first] [KIND=cluster]
 	$(BIN)/python -m tests.simulation.cluster --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) \
 		$(addprefix --kind ,$(KIND))
+
+combinations: $(INSTALLED)  ## run durable operations under random combinations of circumstances [MINUTES=10] [SEED=number]
+	$(BIN)/python -m tests.combination --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 soak: $(INSTALLED)  ## apply a steady load and report growth in resource use [MINUTES=10] [NODES=3] [RATE=tasks per second]
 	$(BIN)/python -m tests.tools.soak --nodes $(NODES) --minutes $(MINUTES) $(if $(RATE),--rate $(RATE))
