@@ -140,7 +140,7 @@ MUTANTS = (
     ),
     _steps(
         "the winner of first() is not recorded",
-        ("app/durable/first.py", "winner: int = operation.record_result(", "winner: int = int("),
+        ("app/durable/first.py", "operation.record_result(index, **extras)", "pass"),
     ),
     _steps(
         "an asyncio task does not see the errors of the branches that it waited for",
