@@ -62,7 +62,17 @@ INTERNAL_MEMBERS = {
     "TracingClient": ["after_submit", "around", "before_submit"],
     "TracingWorker": ["around", "around_async"],
     "Worker": ["close", "could_take", "has_leases", "pump"],
-    "Workflow": ["app", "asubmit_as", "asubmit_by", "known_as", "last", "new_ids", "submit_as", "submit_by"],
+    "Workflow": [
+        "app",
+        "asubmit_as",
+        "asubmit_by",
+        "handle_for",
+        "known_as",
+        "last",
+        "new_ids",
+        "submit_as",
+        "submit_by",
+    ],
     "WorkflowHandle": ["result_from"],
 }
 """Members without a leading underscore that only other parts of tq use, by class name."""

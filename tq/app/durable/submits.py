@@ -30,6 +30,7 @@ from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effec
 from tq.app.identity import TaskCall
 from tq.app.options import Undo
 from tq.app.workflows.nodes import GroupNode, Role, TaskNode
+from tq.app.workflows.submit import DuplicateCheck, submit_nodes
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import Submitted
 from tq.client.operations.outbox import all_or_nothing, call_and_await_writes, current_outbox
@@ -84,14 +85,14 @@ def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[
     context = context_outside_step()
     if context is None:
         _check_no_undo_in_step(workflow)
-        return (yield _send_workflow(workflow, workflow.new_ids(), by))
+        return workflow.handle_for((yield _send_workflow(workflow, workflow.new_ids(), by)))
     if context.step_log is None and not any(map(_get_undo, workflow.nodes)):
         ids = workflow.new_ids()
         fingerprint = fingerprint_nodes(workflow.nodes, submit_key)
-        handle = yield _send_workflow(workflow, ids, by)
+        outcomes = yield _send_workflow(workflow, ids, by)
         members = [Submitted(id) for id in _random_member_ids(workflow, ids)]
-        note_submission(context, (workflow.name, fingerprint, _handle_outcomes(workflow, handle) + members))
-        return handle
+        note_submission(context, (workflow.name, fingerprint, _handle_outcomes(workflow, outcomes) + members))
+        return workflow.handle_for(outcomes)
     return (yield from _submit_durably(context, workflow, by))
 
 
@@ -153,12 +154,12 @@ def _write_to_outbox(
     # Wait until the task's earlier records are stored, and write nothing if the run has been stopped meanwhile.
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
-    handle = yield _send_workflow(workflow, ids, by)
+    outcomes = yield _send_workflow(workflow, ids, by)
     # In an `@app.durable_task`, a call without a record counts as new, and waits until the whole history is replayed.
     # Record this call, so that a replay does not wait here.
     if operation.step_log.is_durable and not is_recorded:
-        _record_outcomes(operation, _handle_outcomes(workflow, handle))
-    return handle
+        _record_outcomes(operation, _handle_outcomes(workflow, outcomes))
+    return workflow.handle_for(outcomes)
 
 
 def begin_submission(operation: DurableOperation, workflow: Workflow[Any], *, is_step: bool) -> Effects[bool]:
@@ -218,10 +219,12 @@ def check_no_outbox(workflow: Workflow[Any]) -> None:
         )
 
 
-def _send_workflow(workflow: Workflow[Any], *args: Any) -> Effect:
+def _send_workflow(
+    workflow: Workflow[Any], ids: list[str], by: AttemptRef | None, is_duplicate: DuplicateCheck | None = None
+) -> Effect:
     """Return the I/O request (``Effect``) that submits a workflow, in both a blocking and an asynchronous form.
 
-    ``args`` are passed to ``Workflow.submit_as``, starting with the task IDs.
+    Its result is the outcome of each node. See ``submit_nodes`` for the arguments.
 
     If a transactional outbox is active, the submission is written to the application's database instead of being sent.
     A large workflow takes several requests, and ``all_or_nothing`` ensures that the outbox gets all of them or none.
@@ -230,11 +233,11 @@ def _send_workflow(workflow: Workflow[Any], *args: Any) -> Effect:
 
     def send() -> Any:
         with all_or_nothing():
-            return workflow.submit_as(*args)
+            return run_effects(submit_nodes(workflow.app, workflow.nodes, ids, by, is_duplicate=is_duplicate))
 
     async def asend() -> Any:
         with all_or_nothing():
-            return await workflow.asubmit_as(*args)
+            return await arun_effects(submit_nodes(workflow.app, workflow.nodes, ids, by, is_duplicate=is_duplicate))
 
     return Effect(send, partial(call_and_await_writes, asend))
 
@@ -262,17 +265,15 @@ def submit_and_record(
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
     # If the broker reports a conflict, `_was_submitted_before` decides whether an earlier run caused it.
-    handle = yield _send_workflow(workflow, ids, by, partial(_was_submitted_before, workflow, ids))
+    outcomes = yield _send_workflow(workflow, ids, by, partial(_was_submitted_before, workflow, ids))
     if is_awaited:  # A wait needs only the ID that it waits for.
-        awaited = [to_bytes("id", handle.id)]
+        awaited = [outcomes[workflow.last].raw_id]
         operation.append(step_record.encode_tasks(operation.key, workflow.name, awaited, timeout_ms, is_open=True))
-        return handle
-    outcomes = [
-        credit_own(item, to_bytes("id", _derive_id(operation, index)))
-        for index, item in zip(_handle_indexes(workflow), _handle_outcomes(workflow, handle), strict=True)
-    ]
-    _record_outcomes(operation, outcomes)
-    return _build_handle(operation, workflow, outcomes)
+    else:
+        for index in _handle_indexes(workflow):
+            outcomes[index] = credit_own(outcomes[index], to_bytes("id", _derive_id(operation, index)))
+        _record_outcomes(operation, _handle_outcomes(workflow, outcomes))
+    return workflow.handle_for(outcomes)
 
 
 def _record_outcomes(operation: DurableOperation, outcomes: Sequence[Submitted]) -> None:
@@ -374,15 +375,10 @@ def _get_undo(node: TaskNode | GroupNode) -> Undo | None:
 
 def restore_handle(operation: DurableOperation, workflow: Workflow[Any]) -> Any:
     """Return the handle of a workflow that an earlier run submitted, built from the IDs in the step history."""
-    return _build_handle(operation, workflow, read_outcomes(operation.record))
-
-
-def _build_handle(operation: DurableOperation, workflow: Workflow[Any], outcomes: Sequence[Submitted]) -> Any:
-    """Return a workflow's handle from ``outcomes``, which are in the order of ``_handle_indexes``."""
-    ids, names = _derive_ids(operation, workflow), [""] * len(workflow.nodes)
-    for index, item in zip(_handle_indexes(workflow), outcomes, strict=False):
-        ids[index], names[index] = item.id, item.outcome
-    return workflow.known_as(ids, names)
+    outcomes = [Submitted(to_bytes("id", id), "", None) for id in _derive_ids(operation, workflow)]
+    for index, item in zip(_handle_indexes(workflow), read_outcomes(operation.record), strict=False):
+        outcomes[index] = item
+    return workflow.handle_for(outcomes)
 
 
 def _stored_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[str]:
@@ -429,18 +425,14 @@ def owned_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[byte
     return [] if workflow.has_own_id else [to_bytes("id", _derive_ids(operation, workflow)[workflow.last])]
 
 
-def _handle_outcomes(workflow: Workflow[Any], handle: Any) -> list[Submitted]:
+def _handle_outcomes(workflow: Workflow[Any], outcomes: list[Submitted]) -> list[Submitted]:
     """Return the IDs and outcomes that a replay needs to rebuild a workflow's handle, in the order of their record.
 
     The IDs are recorded, although a replay of the same task could compute them. The reason is ``run_again``, which
     copies the record to a new task. IDs are computed from the calling task's ID, so the new task would compute
     different ones.
     """
-    handles = {Role.STEP: iter(handle.steps), Role.ERROR_HANDLER: iter(handle._error_handlers)}
-    by_index = {index: next(handles[node.role]) for index, node in enumerate(workflow.nodes) if node.role in handles}
-    return [
-        Submitted(to_bytes("id", by_index[index].id), by_index[index].outcome) for index in _handle_indexes(workflow)
-    ]
+    return [outcomes[index] for index in _handle_indexes(workflow)]
 
 
 def _handle_indexes(workflow: Workflow[Any]) -> list[int]:

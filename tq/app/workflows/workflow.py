@@ -10,9 +10,8 @@ check when the workflow is built.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, Generator, Iterable, Sequence
+from collections.abc import AsyncIterable, Generator, Iterable
 from functools import reduce
-from itertools import zip_longest
 from operator import or_
 from typing import (
     TYPE_CHECKING,
@@ -31,7 +30,8 @@ from typing import (
 
 import attrs
 
-from tq.app.effects import arun_effects, run_effects
+from tq.app.durable.fingerprints import fingerprint_nodes
+from tq.app.effects import Effects, arun_effects, run_effects
 from tq.app.options import Options
 from tq.app.serialization.compatibility import find_mismatch
 from tq.app.serialization.list_types import group_result_type
@@ -296,36 +296,36 @@ class Workflow(AttributeHints, Generic[R_co]):
         self,
         ids: list[str],
         by: AttemptRef | None,
+        keys: list[bytes] | None = None,
         is_in: DuplicateCheck | None = None,
     ) -> WorkflowHandle[R_co]:
         """Submit the workflow under the given IDs, one for each task or group in it, and return its handle.
 
-        Args:
-            by: A running task whose group the workflow joins, or None.
-            is_in: A callback for when the broker reports that an ID is already taken. It returns whether an earlier run
-                of the calling durable task submitted these same tasks, in which case the conflict is not an error.
+        Earlier releases have this method. ``keys`` receives the hash of each node. See ``submit_nodes`` for the rest.
         """
-        return self._make_handle(run_effects(submit_nodes(self.app, self.nodes, ids, by, is_duplicate=is_in)))
+        return run_effects(self._submit_as(ids, by, keys, is_in))
 
     async def asubmit_as(
         self,
         ids: list[str],
         by: AttemptRef | None,
+        keys: list[bytes] | None = None,
         is_in: DuplicateCheck | None = None,
     ) -> WorkflowHandle[R_co]:
-        """Submit the workflow from a coroutine under the given IDs, one for each task or group, and return its handle.
+        """Submit the workflow under the given IDs from a coroutine. See ``submit_as``."""
+        return await arun_effects(self._submit_as(ids, by, keys, is_in))
 
-        Args:
-            by: A running task whose group the workflow joins, or None.
-            is_in: A callback for when the broker reports that an ID is already taken. It returns whether an earlier run
-                of the calling durable task submitted these same tasks, in which case the conflict is not an error.
-        """
-        return self._make_handle(await arun_effects(submit_nodes(self.app, self.nodes, ids, by, is_duplicate=is_in)))
+    def _submit_as(
+        self, ids: list[str], by: AttemptRef | None, keys: list[bytes] | None, is_in: DuplicateCheck | None
+    ) -> Effects[WorkflowHandle[R_co]]:
+        if keys is not None:
+            keys.extend(fingerprint_nodes((node,), b"".join).encoded for node in self.nodes)
+        return self.handle_for((yield from submit_nodes(self.app, self.nodes, ids, by, is_duplicate=is_in)))
 
-    def known_as(self, ids: list[str], outcomes: Sequence[str] = ()) -> WorkflowHandle[R_co]:
-        """Return a handle for this workflow, which was already submitted with these IDs and, if known, outcomes."""
-        pairs = zip_longest(ids, outcomes, fillvalue="")
-        return self._make_handle([Submitted(to_bytes("id", id), outcome, None) for id, outcome in pairs])
+    def known_as(self, ids: list[str]) -> WorkflowHandle[R_co]:
+        """Return a handle for this workflow, which was already submitted with the given task IDs."""
+        # The outcome and state of the earlier submission are unknown here, so they are left empty.
+        return self.handle_for([Submitted(to_bytes("id", id), "", None) for id in ids])
 
     @property
     def name(self) -> str:
@@ -370,7 +370,7 @@ class Workflow(AttributeHints, Generic[R_co]):
             for explicit, generated in zip(explicit_ids, self.app.client.new_ids(len(explicit_ids)), strict=True)
         ]
 
-    def _make_handle(self, submitted: list[Submitted]) -> WorkflowHandle[R_co]:
+    def handle_for(self, submitted: list[Submitted]) -> WorkflowHandle[R_co]:
         """Build the workflow's handle from ``submitted``, which has the submission's outcome for each of ``nodes``.
 
         A node is one task or group of the workflow. The handle gives the result of the last node in the chain, and also
