@@ -6,9 +6,12 @@ sends its result back into the generator or raises its exception there.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from tq.verdicts import Stopped
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -33,10 +36,13 @@ def client_call(app: App, method: str, /, *args: Any, **kwargs: Any) -> Effect:
     return Effect(lambda: getattr(app.client, method)(*args, **kwargs), partial(app.ask, method, *args, **kwargs))
 
 
-def run_effects(effects: Effects[T]) -> T:
-    """Perform a generator's effects in the calling thread, and return the generator's result."""
+def run_effects(effects: Effects[T], interrupt: Stopped | None = None) -> T:
+    """Perform a generator's effects in the calling thread, and return the generator's result.
+
+    ``interrupt`` is first raised in the generator, which must then be suspended.
+    """
     try:
-        effect = next(effects)
+        effect = next(effects) if interrupt is None else effects.throw(interrupt)
         while True:
             try:
                 result = effect.run()
@@ -47,6 +53,11 @@ def run_effects(effects: Effects[T]) -> T:
     except StopIteration as stop:
         value: T = stop.value
         return value
+    except Stopped as stopped:
+        if inspect.getgeneratorstate(effects) != inspect.GEN_SUSPENDED:
+            raise
+        # The interrupt arrived between two effects. Without it, the generator's step would never be marked as ended.
+        return run_effects(effects, stopped)
 
 
 async def arun_effects(effects: Effects[T]) -> T:

@@ -39,7 +39,7 @@ from tq.observability.log_format import (
     values_of,
     with_fields,
 )
-from tq.util.interrupt_safe import release_if_owned
+from tq.util.interrupt_safe import new_lock, release_if_owned
 from tq.util.redact import mask_secrets
 from tq.util.shell_quote import escape_json_controls
 
@@ -242,7 +242,7 @@ class LineWriter:
         One write may accept only part of the text. A lock for each stream keeps other threads from writing in between.
         """
         remaining = memoryview(mask_secrets(text).encode(errors="backslashreplace"))
-        lock = _WRITE_LOCKS.setdefault(id(self._raw), threading.RLock())
+        lock = _WRITE_LOCKS.get(id(self._raw)) or _WRITE_LOCKS.setdefault(id(self._raw), new_lock())
         try:
             with lock:
                 while remaining:
