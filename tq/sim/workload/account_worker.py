@@ -105,6 +105,9 @@ class AccountWorker(Actor):
             self._report(run, Outcome.PAUSE, Divergence(len(run.entries) - 1, name, [name], Cause.BLOCKED).to_body())
         elif len(run.entries) >= ROWS_PER_RUN:
             self._report(run, Outcome.CONTINUE, [JSON, _encode_ledger(run)])
+        elif run.entries and not is_draining and self.chance(15):
+            # Unread signals that came with a task to start must then move to that task.
+            self._report(run, Outcome.COMPLETE, [JSON, _encode_ledger(run)])
         elif is_draining or self.chance(85):
             # A deadline that has passed makes the leader commit an entry before it reports an empty mailbox.
             until_ms = self._log_ms + self.random.below(200) if self._log_ms else None
