@@ -147,6 +147,7 @@ class Task:
     pause: Pause | None = None
     mailbox: list[Signal] = field(default_factory=list)
     signal_count: int = 0
+    has_had_start_signal: bool = False  # A signal has come with a task to start.
     references: dict[bytes, Reference] = field(default_factory=dict)  # The items that its step records name
     outlived_ids: set[bytes] = field(default_factory=set)  # Items that a finished run did not hand over
     own_promises: dict[bytes, bool] = field(default_factory=dict)  # ID -> whether the task's end has closed it
@@ -181,6 +182,7 @@ def has_prefetchable_options(task: Task) -> bool:
         and task.checkpoint is None
         and not task.step_log
         and task.first_spec is None
+        and not task.has_had_start_signal
         and task.expires is None
         and task.deadline is None
         and (task.options.timeout_ms is None or task.options.timeout_ms >= 10_000)

@@ -148,7 +148,9 @@ class Crons:
         overlap = cron["plan"]["overlap"]
         behind = [] if overlap == "allow" else self.unfinished_runs(cron)
         if behind:
-            if overlap == "skip" or any(self.model.tasks[id].state is State.WAITING for id in behind):
+            tasks = [self.model.tasks[id] for id in behind]
+            is_queued = any(t.state is State.WAITING and t.reason not in ("asleep", "diverged") for t in tasks)
+            if overlap == "skip" or is_queued:
                 cron["skipped"] += 1
                 return "skipped"
             if overlap == "cancel":

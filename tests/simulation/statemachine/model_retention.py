@@ -63,9 +63,10 @@ class Retention:
     def _evict(self, task: Task) -> None:
         model, id = self.model, task.spec.id
         outermost = self.outermost_group(id)
+        is_blocked = model.inputs.blocks_purge(id) or model.inputs.has_durable_owner(id) or model.undos.is_pending(task)
         if self._is_exempt(task):
             task.is_counted = False
-        elif outermost or self.has_referrer(id, True) or model.inputs.blocks_purge(id) or model.undos.is_pending(task):
+        elif outermost or is_blocked or self.has_referrer(id, True):
             task.recount_at = model.time + min(max(model.time - task.ended, 1_000), 3_600_000)
             if outermost and outermost.state is not State.DEAD and not self.has_referrer(outermost.id, True):
                 model.groups.purge(outermost)

@@ -95,6 +95,7 @@ class Signals:
         if len(task.mailbox) == limits.MAILBOX_SIGNALS_MAX or size > limits.MAILBOX_BYTES_MAX:
             return False
         task.signal_count += 1
+        task.has_had_start_signal |= signal.start is not None
         task.mailbox.append(replace(signal, number=task.signal_count))
         if task.reason == "asleep" and self.has_awaited(task):
             self.model.waits.wake(task)

@@ -30,7 +30,7 @@ from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.submit import submit
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.tasks.transitions import load, must_load, read_spec
+from tq.statemachine.tasks.transitions import load, must_load, read_spec, save
 from tq.statemachine.workflows.dependencies import resume
 from tq.store import keys
 from tq.store.tables import Table
@@ -141,8 +141,9 @@ def forward_unread(ctx: ApplyContext, task: Task) -> None:
     completed task's mailbox.
     """
     # Such signals are addressed by unique key, so a task without that key has none. Neither does a cluster whose log
-    # format predates signals.
-    if not task.flags & t.HAS_UNIQUE or ctx.state_format < DURABLE_FORMAT:
+    # format predates signals. The holder of a key with a fixed time gets the second flag from ``_deliver``.
+    key_flags = t.HAS_UNIQUE | (t.HAS_EXTENDED_OPTIONS if ctx.state_format >= RETENTION_FORMAT else 0)
+    if not task.flags & key_flags or ctx.state_format < DURABLE_FORMAT:
         return
     messages = [message for message in mailbox.read_all(ctx, task.id) if message.start is not None]
     if not messages:
@@ -227,6 +228,9 @@ def _deliver(ctx: ApplyContext, task: Task, message: Message) -> TqError | None:
             "the task has received some of them",
             retry_after=limits.QUEUE_FULL_RETRY_AFTER_MS / 1000,
         )
+    if message.start is not None and not task.flags & t.HAS_UNIQUE and ctx.state_format >= RETENTION_FORMAT:
+        task.flags |= t.HAS_EXTENDED_OPTIONS  # A completion in bulk would not forward the signal.
+        save(ctx, task)
     if message.name in suspension_record.awaited_signals(ctx.txn, task):
         resume(ctx, task)
     return None

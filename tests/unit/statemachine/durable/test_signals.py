@@ -152,3 +152,12 @@ def test_unread_signal_with_start_moves_to_the_next_holder_of_the_key(
     send(d, spec(3, queue=queue), b"late")
     d.report(id, fence, Outcome.COMPLETE, ["text/plain", b""])
     assert (unread(d, 1), unread(d, 3)) == (([], [b"late", b"early"]) if is_forwarded else ([b"early"], [b"late"]))
+
+
+def test_holder_of_a_timed_key_forwards_its_unread_signals_with_start(d: Driver) -> None:
+    d.execute(c.Submit([spec(1, unique_ms=1_000)]))
+    send(d, spec(2), b"early")
+    ((id, fence),) = d.claim()
+    d.now_ms += 1_000
+    d.report(id, fence, Outcome.COMPLETE, ["text/plain", b""])
+    assert (unread(d, 1), unread(d, 2)) == ([], [b"early"])
