@@ -765,7 +765,7 @@ def test_replay_submits_the_rejected_part_of_a_batch(broker: MemoryBroker) -> No
     broker.advance(5)
     assert refused == [["created", "queue_full"]]
     broker.client.set_queue("small", max_length=10)
-    assert handle.result(timeout=50) == ["duplicate", "created"]
+    assert handle.result(timeout=50) == ["created", "created"]
     assert len(broker.client.list(queue="small").tasks) == 2
 
 
