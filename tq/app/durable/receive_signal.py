@@ -8,7 +8,8 @@ Receiving has two phases, so that a call that is cancelled never takes a signal 
 2. Without yielding to the event loop again, the call records the signal and returns its value. Storing that record
    removes the signal from the mailbox (``tq/model/signal_record.py``).
 
-A history can end between the phases. The signal is then still in the mailbox, and a replay repeats both phases.
+A history can end between the phases. The signal is then still in the mailbox, and a replay repeats both phases. After
+``continue_as_new`` has been called, the second phase is delayed, so that the signal is left for the next run.
 
 ``first`` reserves a winning signal in the same way, and hands the reservation to the call that receives it.
 
@@ -21,6 +22,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tq.app.durable.context import context_for_wait, to_timeout_ms
+from tq.app.durable.effects import Alarm
 from tq.app.durable.first import Contender
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
@@ -34,6 +36,7 @@ from tq.model import signal_record
 from tq.model.task_spec import JSON
 from tq.worker.context import Context
 from tq.worker.durable.branches import IS_HANDLING_SIGNAL
+from tq.worker.durable.continuation import must_hold_signal
 from tq.worker.durable.history import Entry
 from tq.worker.durable.unreadable import pause_unless_skipped
 from tq.worker.durable.writer import cluster_too_old
@@ -42,6 +45,7 @@ if TYPE_CHECKING:
     from tq.app.signal import Signal
 
 _NAME_PREFIX: Final = "receive "
+_HOLD_POLL_S: Final = 0.05
 
 
 class _Arrival(NamedTuple):
@@ -145,6 +149,9 @@ class SignalSource:
                 value = operation.replay()
             else:
                 arrival = yield from operation.perform(_wait(operation, self, timeout_ms, is_recorded=is_recorded))
+                while must_hold_signal(self._context, self.signal_name):
+                    yield Alarm().sleep(self._step_log, _HOLD_POLL_S)
+                    self._step_log.check_open()
                 operation.append(_encode_receipt(operation.key, operation.name, self._signal, arrival.unread))
                 self._reserved_number = None  # The signal must stay hidden, because its record may not be stored yet.
                 value = arrival.value

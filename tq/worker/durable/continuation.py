@@ -6,6 +6,9 @@ The call raises an exception, which normally unwinds the task function. Branches
   request takes the place of its result.
 - If the function ends while such a branch is handling a signal, the signal has already left the mailbox. Asyncio
   branches may therefore finish their steps first, but receive no more signals.
+
+The next run's arguments are fixed by the call, so they would lack a signal that another branch receives while the
+function is still cleaning up. Such a signal is held back, and normally stays in the mailbox.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.worker.attempts.outcomes import Continuation
 from tq.worker.durable.branches import IS_HANDLING_SIGNAL, PendingError, create_stop_error, waiting_asyncio_tasks
 from tq.worker.durable.flush import await_until
-from tq.worker.durable.mistakes import warn_cut_off
+from tq.worker.durable.mistakes import warn_cut_off, warn_late_signal
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
@@ -50,6 +53,7 @@ class ContinueRequest:
         has_cancelled_function: Whether tq has cancelled the function's asyncio task because of the call.
         has_function_ended: Whether the task function has ended.
         cut_off_wait: The name of a durable wait in which a branch was cancelled while it was handling a signal.
+        signals_held_until_ms: The worker's time until which signals are held back. The first such signal sets it.
     """
 
     continuation: Continuation
@@ -59,6 +63,7 @@ class ContinueRequest:
     has_cancelled_function: bool = False
     has_function_ended: bool = False
     cut_off_wait: str | None = None
+    signals_held_until_ms: int | None = None
 
 
 def current_branch_id() -> object:
@@ -103,10 +108,32 @@ def check_wait(context: Context, *, awaits_signal: bool) -> None:
         if awaits_signal:
             raise create_stop_error()  # The signal stays in the mailbox for the next run.
         return
-    # The function may wait in a ``finally`` block while ``ContinueAsNew`` or a cancellation unwinds it.
-    is_unwinding = not isinstance(sys.exception(), Exception | None)
-    if request.is_from_branch and current_branch_id() == context.function_branch and not is_unwinding:
+    if request.is_from_branch and current_branch_id() == context.function_branch and not _is_unwinding():
         raise ContinueAsNew(request.continuation)
+
+
+def must_hold_signal(context: Context, name: str) -> bool:
+    """Return whether the calling coroutine must not take a signal yet, because the run is about to end.
+
+    The delay is limited, because the function's cleanup may be waiting for this very branch. A warning is logged when
+    the limit is reached.
+    """
+    request = context.continue_request
+    if request is None or not current_loop_library() or _is_unwinding():
+        return False
+    check_wait(context, awaits_signal=True)
+    now_ms = context.ensure_step_log().now_ms
+    if request.signals_held_until_ms is None:
+        request.signals_held_until_ms = now_ms + FINISH_MS_MAX
+    if now_ms < request.signals_held_until_ms:
+        return True
+    warn_late_signal(context, name)
+    return False
+
+
+def _is_unwinding() -> bool:
+    """Return whether the caller is in a ``finally`` block that ``ContinueAsNew`` or a cancellation is unwinding."""
+    return not isinstance(sys.exception(), Exception | None)
 
 
 def note_cancelled_wait(context: Context, name: str) -> None:

@@ -58,6 +58,11 @@ def warn_cut_off(context: Context, name: str) -> None:
     _warn(context, "continue-as-new interrupted a branch", name=name, hint=hint)
 
 
+def warn_late_signal(context: Context, name: str) -> None:
+    hint = "the next run does not receive it again. Finish the cleanup before you call `continue_as_new()`."
+    _warn(context, "signal was received after continue-as-new was called", name=name, hint=hint)
+
+
 def warn_history_nearly_full(context: Context, size: HistorySize) -> None:
     hint = (
         "the task fails when its history is full. Call `continue_as_new()` in long loops, guided by `history_size()`."

@@ -303,6 +303,59 @@ def test_signal_handler_that_is_cancelled_in_a_wait_is_reported(
     assert [line["name"] for line in logged_warnings()] == warned
 
 
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+def test_signal_that_arrives_during_the_cleanup_reaches_the_next_run(broker: MemoryBroker, runtime: str) -> None:
+    app = App()
+    item_added = app.signal("item-added", str)
+
+    @app.durable_task(runtime=runtime)
+    async def cart(run: int, items: list[str]) -> list[str]:
+        async def listen() -> None:
+            while True:
+                items.append(await item_added.areceive())
+
+        async with anyio.create_task_group() as branches:
+            branches.start_soon(listen)
+            await sleep(1)
+            if run == 1:
+                try:
+                    cart.continue_as_new(2, items)
+                finally:
+                    await sleep(10)
+            branches.cancel_scope.cancel()
+        return items
+
+    broker.run(app)
+    handle = cart.submit(1, [])
+    item_added.send(handle, "book")
+    broker.advance(1.5)
+    item_added.send(handle, "lamp")
+    assert handle.result(timeout=60) == ["book", "lamp"]
+    assert logged_warnings() == []
+
+
+def test_cleanup_can_still_wait_for_signals(broker: MemoryBroker) -> None:
+    app = App()
+    released = app.signal("released", int)
+
+    @app.durable_task(runtime="asyncio")
+    async def lease(run: int) -> None:
+        if run == 1:
+            listener = asyncio.create_task(released.areceive())
+            try:
+                lease.continue_as_new(2)
+            finally:
+                effects.extend(sorted([await released.areceive(), await listener]))
+
+    broker.run(app)
+    handle = lease.submit(1)
+    for number in (1, 2):
+        released.send(handle, number)
+    handle.result(timeout=60)
+    assert effects == [1, 2]
+    assert [line["name"] for line in logged_warnings()] == ["released"]
+
+
 def test_branch_that_never_waits_delays_the_next_run_only_briefly(broker: MemoryBroker) -> None:
     app = App()
 
