@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 ID_TIME_BYTES = 6
 KEYED_PREFIX = b"prom"
+SEARCHED_MAX = 20
 KEYED_KEEP_MS = 365 * 86_400_000
 
 
@@ -62,9 +63,23 @@ class References:
                 abandoned.append(id)
             task.outlived_ids.add(id)
             task.references[id] = reference = Reference(reference.runs_ago + 1, reference.time or now)
-            if reference.runs_ago > 1 and not (id.startswith(KEYED_PREFIX) and now - reference.time < KEYED_KEEP_MS):
+            if reference.runs_ago > 1 and not (self._holds_keyed(id) and now - reference.time < KEYED_KEEP_MS):
                 del task.references[id]
         self._cancel(task, abandoned)
+
+    def _holds_keyed(self, id: bytes) -> bool:
+        """Return whether the item is a promise with a key, or has not failed and contains or depends on one."""
+        item = self.model.edges.item(id)
+        has_failed = item is not None and item.state in FINAL_STATES and item.state is not State.COMPLETED
+        found = [id]
+        for part in [] if has_failed else found:
+            if part in self.model.tasks:
+                parts = [parent for parent, _ in self.model.tasks[part].spec.depends_on]
+            else:
+                group = self.model.groups.groups.get(part)
+                parts = [] if group is None else [member.id for member in group.members]
+            found[:] = list(dict.fromkeys(found + parts[:SEARCHED_MAX]))[:SEARCHED_MAX]
+        return any(part.startswith(KEYED_PREFIX) for part in found)
 
     def retains(self, task: Task, id: bytes) -> bool:
         """Return whether the task refers to, awaits, depends on or has submitted the item."""

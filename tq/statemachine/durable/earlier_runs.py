@@ -5,8 +5,8 @@ references in slices while the next run may already be running. It applies the f
 
 1. An item whose ID is in the new arguments (``tq/model/handover_record.py``) counts as recorded by the new run.
 2. An item of the run that has just ended is kept for one more run, because its ID may be passed on in another way.
-3. A promise with a key is kept, because any later run can request it. That ends after KEYED_KEEP_MS without a request,
-   or after the task has requested KEYED_PROMISES_MAX new ones.
+3. A promise with a key is kept, because any later run can request it, and so is a group or chain that contains one.
+   That ends after KEYED_KEEP_MS without a request, or after the task has requested KEYED_PROMISES_MAX new ones.
 4. Any other item is released.
 
 Except under the first rule, an open promise that the task owns is cancelled. What a task keeps is therefore limited by
@@ -22,7 +22,6 @@ from typing import Final, NamedTuple
 
 from tq import limits
 from tq.model import cbor, handover_record
-from tq.model.task_spec import PROMISE_ID_PREFIX
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.durable import references
 from tq.statemachine.durable.references import Stamp
@@ -119,7 +118,7 @@ def _visit(ctx: ApplyContext, task: Task, passed_hashes: bytes, rows: list[tuple
         if stamp.run == current.run - 1 or not packed:
             txn.put(Table.KEYS, keys.reference(task.id, id), stamp.pack())
             txn.put(Table.KEYS, keys.dependent(id, task.id), keys.EARLIER_RUN)
-        elif not (id.startswith(PROMISE_ID_PREFIX) and _is_recent(stamp, current)):
+        elif not (_is_recent(stamp, current) and references.holds_keyed_promise(ctx, id)):
             references.remove(txn, task.id, id)
     references.queue_cancellations(ctx, task, abandoned)
 

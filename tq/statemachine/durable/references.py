@@ -35,6 +35,7 @@ from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import group
+from tq.statemachine.workflows.dependency_edges import read_edges
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
@@ -45,6 +46,7 @@ OWNER_FLAGS: Final = t.HAS_CHECKPOINT_OR_STEPS | t.HAS_EXTENDED_OPTIONS
 _ID_TIME_BYTES: Final = 6  # A child's ID starts with the timestamp of its parent's ID.
 _ROW_COST_BYTES: Final = limits.KIB  # What one reference costs against an entry's read budget.
 _DELETED_MAX: Final = 2_000  # The references of one purged task that are deleted per entry.
+_SEARCHED_MAX: Final = 20  # One entry can search from a thousand items.
 _CLOSED: Final = b"\1"
 _STAMP: Final = struct.Struct(">QQQ")
 
@@ -54,7 +56,7 @@ class Stamp(NamedTuple):
 
     Attributes:
         run: How often the task has continued, counting from RETENTION_FORMAT on.
-        keyed_count: How many references to promises with a key the task has added since it first continued.
+        keyed_count: How many items with a keyed promise the task has referred to since it first continued.
     """
 
     run: int
@@ -114,10 +116,35 @@ def add_kept_for(ctx: ApplyContext, spec: Spec) -> None:
 
 def _put_reference(ctx: ApplyContext, task_id: bytes, id: bytes) -> None:
     txn, key, stamp = ctx.txn, keys.reference(task_id, id), read_current_stamp(ctx, task_id)
-    if stamp is not None and id.startswith(PROMISE_ID_PREFIX) and txn.get(Table.KEYS, key) is None:
+    if stamp is not None and txn.get(Table.KEYS, key) is None and holds_keyed_promise(ctx, id):
         stamp = stamp._replace(keyed_count=stamp.keyed_count + 1)
         txn.put(Table.KEYS, keys.current_run(task_id), stamp.pack())
     txn.put(Table.KEYS, key, b"" if stamp is None else stamp.pack())
+
+
+def holds_keyed_promise(ctx: ApplyContext, id: bytes) -> bool:
+    """Return whether the item is a promise with a key, or a group or chain that is retained together with one.
+
+    A group or chain that has failed does not count, so that a later run can use its keys again. The search follows
+    members and dependencies, and gives up after _SEARCHED_MAX items.
+    """
+    found, txn = [id], ctx.txn
+    for item_id in found:  # The list grows while it is traversed.
+        if item_id.startswith(PROMISE_ID_PREFIX):
+            return True
+        raw = txn.get(Table.TASKS, item_id)
+        item = group.read(txn, item_id) if raw is None else t.unpack(item_id, raw)
+        if item is None or (item_id == id and item.state in FINAL_STATES and item.state is not State.COMPLETED):
+            continue
+        if isinstance(item, Task):
+            parts = [parent for parent, _ in read_edges(txn, item_id)] if item.flags & t.HAS_PARENTS else []
+        else:
+            parts = [member.id for member in group.read_members(txn, item_id, b"", _SEARCHED_MAX)]
+        ctx.read_bytes += len(parts) * _ROW_COST_BYTES
+        found += [part for part in dict.fromkeys(parts[:_SEARCHED_MAX]) if part not in found][
+            : _SEARCHED_MAX - len(found)
+        ]
+    return False
 
 
 def retain(txn: Txn, task_id: bytes, id: bytes) -> None:

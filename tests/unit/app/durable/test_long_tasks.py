@@ -86,6 +86,33 @@ def test_answer_is_kept_for_a_run_that_looks_much_later(broker: MemoryBroker) ->
     assert handle.result(timeout=7 * DAY) == 3
 
 
+@pytest.mark.parametrize("shape", ["group", "chord", "chain"])
+def test_answers_in_a_workflow_are_kept_for_a_run_that_looks_much_later(broker: MemoryBroker, shape: str) -> None:
+    app = App()
+    approval = app.promise("approval", bool)
+
+    @app.task
+    def echo(value: Any) -> Any:
+        return value
+
+    @app.durable_task
+    def review(run: int) -> list[bool]:
+        if run == 0:
+            both = group(approval.task(key=team) for team in ("legal", "sales"))
+            {"group": both, "chord": both.then(echo), "chain": approval.task(key="legal").then(echo)}[shape].submit()
+        if run == 4:
+            return [approval.task(key="legal").result(timeout=1)]
+        sleep(DAY)
+        return review.continue_as_new(run + 1)
+
+    broker.run(app)
+    handle = review.submit(0)
+    broker.advance(60)
+    for team in ("legal", "sales"):
+        approval.complete(team, True)
+    assert handle.result(timeout=5 * DAY) == [True]
+
+
 @both_decorators
 def test_children_groups_and_promises_are_kept_while_their_ids_are_passed_on(
     broker: MemoryBroker, decorator: str
