@@ -329,6 +329,7 @@ class CommandGenerator:
     def divergence(self, step_count: int) -> Divergence:
         """Return a divergence, rarely at a record that does not exist."""
         position = step_count if self.one_in(10) else self.random.randrange(max(1, min(2, step_count)))
+        position = min(position, limits.STEP_LOG_ROWS_MAX - 1)  # A later one makes the whole report invalid.
         held = self.some(STEPS, 2)
         return Divergence(position, self.pick(*STEPS), held, "blocked", may_repeat=held[: self.pick(0, 1)])
 

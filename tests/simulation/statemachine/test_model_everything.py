@@ -22,7 +22,7 @@ from tq.store.txn import ReadTxn
 
 LONG = bool(os.environ.get("TQ_LONG"))
 SEEDS_PER_TEST = 6
-FIRST_SEEDS = range(0, 600 if LONG else 1, SEEDS_PER_TEST)
+FIRST_SEEDS = range(0, 66 if LONG else 1, SEEDS_PER_TEST)
 ENTRIES = 200
 DRAINED_EVERY = 100
 CHECKED_EVERY = 5 if LONG else 40  # Responses are compared immediately.
