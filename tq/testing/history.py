@@ -300,7 +300,7 @@ class HistoryRecorder:
             self._record_change_for_all("cancel", start=0)
             if any(change.verb == "retry" and change.error is None for change in history.changes):
                 self._record_change_for_all("retry", start=0)
-        excluded = set(self._ids_excluded_from_checks)
+        excluded = self._ids_excluded_from_checks | self._find_reused_ids(tombstone_keep_ms)
         # The results that workers reported, for completed tasks whose result the broker no longer stores.
         bodies = {(report.id, report.fence): report.body for report in history.reports if report.outcome == "complete"}
         for id, start in {submit.id: submit.start for submit in history.submits if submit.id not in excluded}.items():
@@ -320,6 +320,15 @@ class HistoryRecorder:
         checked.submits = [self._effective_submit(submit) for submit in checked.submits]
         # A test may end before its tasks do. With `drained=False`, an unfinished task does not count as lost.
         return [str(violation) for violation in check(checked, drained=False)]
+
+    def _find_reused_ids(self, tombstone_keep_ms: int) -> set[str]:
+        """Return the IDs that were submitted again so late that the broker may have forgotten their first task."""
+        first_starts: dict[str, int] = {}
+        return {
+            submit.id
+            for submit in self.records.submits
+            if submit.start - first_starts.setdefault(submit.id, submit.start) > tombstone_keep_ms * NS_PER_MS
+        }
 
     def _effective_submit(self, submit: history_records.Submit) -> history_records.Submit:
         """Return a copy of a submission's record, adjusted so that the checkers accept what the broker legitimately

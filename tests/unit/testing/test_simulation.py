@@ -210,3 +210,12 @@ def test_worker_sends_its_apps_requests_to_the_simulation() -> None:
         assert app.has_stand_in
         assert greet.submit().result() == "hello"
     assert not app.has_stand_in
+
+
+def test_id_may_be_reused_after_the_deduplication_window() -> None:
+    id = "0192f3c4-0000-7000-8000-000000000001"
+    with memory_broker() as broker:
+        broker.client.submit("echo", id=id)
+        broker.client.cancel(id)
+        broker.advance(72 * HOUR)
+        assert broker.client.submit("echo", id=id).outcome == "created"
