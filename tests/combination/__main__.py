@@ -22,7 +22,7 @@ from tests.combination.case import Case, Checker, Failure
 from tests.combination.circumstances import CIRCUMSTANCES
 from tests.combination.operations import OPERATIONS
 from tests.combination.stages import Stages
-from tests.combination.triggers import Selection, every_point
+from tests.combination.triggers import Selection, each_point
 
 PROGRESS_S = 30
 POINTS_PER_TRIPLE = 2  # Two kinds of fault can have hundreds of combined points. Naming the rows checks them all.
@@ -97,7 +97,7 @@ def raise_timeout(*_: object) -> None:
 
 def main() -> int:
     options = parse_options()
-    select = every_point
+    select = each_point
     if options.pairs:
         selected = list(chain(*options.rows)) or CIRCUMSTANCES
         cases = (Case.of([operation, row]) for row in selected for operation in OPERATIONS)

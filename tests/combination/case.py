@@ -15,9 +15,9 @@ from tests.combination.journal import Journal
 from tests.combination.operations import OPERATIONS
 from tests.combination.oracle import Trace
 from tests.combination.program import name_slots
-from tests.combination.rules import Excluded, Pauses, find_allowances
+from tests.combination.rules import Excluded, Pauses, Shared, find_allowances
 from tests.combination.stages import Stages
-from tests.combination.triggers import Selection, Triggers, every_point
+from tests.combination.triggers import Selection, Triggers, each_point
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class Checker:
         self._triggers = Triggers()
         self._plain: dict[str, Trace] = {}
 
-    def check(self, case: Case, select: Selection = every_point) -> list[Failure]:
+    def check(self, case: Case, select: Selection = each_point) -> list[Failure]:
         """Run the case with its faults at the selected points, and return the first failure with each symptom."""
         plain = {operation: self.run_plain(operation) for operation in case.operations}
         for operation, trace in plain.items():
@@ -95,8 +95,6 @@ class Checker:
         with self._stages.open(case.circumstances, setup, triggers) as stage, ExitStack() as cleanup:
             driver = Driver(stage, setup, self._stages.directory, triggers, cleanup)
             driver.run(list(case.operations))
-            if setup.crashes:
-                triggers.passed["write"] = stage.injector.count
         return driver.journal
 
     def _compare(self, case: Case, journal: Journal, plain: dict[str, Trace]) -> Iterator[str]:
@@ -120,8 +118,9 @@ class Checker:
         yield from oracle.check_compensations(journal, state == "completed", setup.generations)
         for slot, operation in name_slots(list(case.operations), setup).items():
             rows = [operation, *case.circumstances]
+            copies = 1 if find_allowances(rows, Shared) else setup.generations
             yield from oracle.check_slot(
-                Trace.read(journal, slot), plain[operation], rows, setup.generations, is_abandoned or state == "dead"
+                Trace.read(journal, slot), plain[operation], rows, copies, is_abandoned or state == "dead"
             )
 
 

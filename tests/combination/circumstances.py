@@ -23,7 +23,7 @@ def simulated(**fields) -> dict:
 
 
 def at_each_event(interruption, **fields) -> dict:
-    return simulated(interruptions=(interruption,), has_slow_children=True, **fields)
+    return simulated(interruptions=(interruption,), **fields)
 
 
 def pause(before: Release, after: Release, resolution) -> dict:
@@ -56,6 +56,8 @@ CIRCUMSTANCES: dict[str, dict] = {
     "timeout:cancellation-caught":  on("asyncio", around=concurrency.cancellation_caught),
     "timeout:wait-for":             on("asyncio", around=concurrency.wait_for),
     "timeout:cancel-task":          on("asyncio", around=concurrency.cancel_task),
+    "timeout:long-trio":            on("trio", around=concurrency.overstaying(concurrency.move_on_after)),
+    "timeout:long-as-completed":    on("asyncio", around=concurrency.overstaying(concurrency.as_completed)),
     "uncaught-timeout:trio":        on("trio", around=concurrency.fail_after_uncaught),
     "uncaught-timeout:asyncio":     on("asyncio", around=concurrency.timeout_uncaught),
 
@@ -68,11 +70,13 @@ CIRCUMSTANCES: dict[str, dict] = {
     "crash":                        simulated(crashes=True),
     "retry:automatic":              {"failure": ConnectionError},
     "retry:manual":                 {"failure": NeedsOperator, "final_state": "completed"},
-    "retry:after-cancel":           at_each_event(interventions.cancel_and_retry, final_state="completed"),
+    "retry:after-cancel":           at_each_event(interventions.cancel_and_retry, has_slow_children=True, final_state="completed"),
     "fatal":                        {"failure": Fatal, "final_state": "dead"},
-    "cancel":                       at_each_event(interventions.cancel, final_state="cancelled"),
+    "cancel":                       at_each_event(interventions.cancel, has_slow_children=True, final_state="cancelled"),
     "continue-as-new":              {"generations": 2},
-    "40-days":                      at_each_event(interventions.forty_days),
+    "continue-as-new:background":   on("asyncio", generations=2, continuation=concurrency.from_background_task),
+    "40-days:unanswered":           at_each_event(interventions.wait_then_answer, has_slow_children=True),
+    "40-days:answered":             at_each_event(interventions.answer_then_wait),
 
     "deploy:new-defaults":          at_each_event(interventions.add_defaults, releases=(ORIGINAL,)),
     "pause:use-recorded":           pause(ORIGINAL, REPRICED, interventions.use_recorded),

@@ -8,6 +8,10 @@ from tests.combination.triggers import Triggers
 from tq import JsonCodec
 
 
+class KeyServiceError(Exception):
+    """A temporary failure that is not an ``OSError``, like those of most HTTP clients."""
+
+
 class Reversed:
     """Stores JSON backwards."""
 
@@ -60,4 +64,4 @@ class FailingOnce(Reversed):
 
     def _fail_if_due(self, data: bytes) -> None:
         if b'"amount"'[::-1] in data and self._triggers.is_due("codec call"):
-            raise ConnectionError("the key service is unavailable")
+            raise KeyServiceError

@@ -10,8 +10,10 @@ from contextvars import copy_context
 import trio
 
 from tests.unit.app.durable.virtual_time import run_without_loop
+from tq import sleep
 
 SOON_S = 0.5  # During the operation's first step or wait.
+OVERSTAY_S = 8
 LATE_S = 300 * 86_400
 
 # ---- Branches ----------------------------------------------------------------------------------------
@@ -43,24 +45,24 @@ async def task_group(bodies):
 
 
 def move_on_after(seconds):
-    async def around(body, journal):
+    async def around(body, slot):
         with trio.move_on_after(seconds):
             await body()
 
     return around
 
 
-async def fail_after_caught(body, journal):
+async def fail_after_caught(body, slot):
     with suppress(trio.TooSlowError), trio.fail_after(SOON_S):
         await body()
 
 
-async def fail_after_uncaught(body, journal):
-    with trio.fail_after(SOON_S if journal.is_first_time("timeout") else LATE_S):
+async def fail_after_uncaught(body, slot):
+    with trio.fail_after(SOON_S if slot.is_first_time("timeout") else LATE_S):
         await body()
 
 
-async def cancel_nursery(body, journal):
+async def cancel_nursery(body, slot):
     async with trio.open_nursery() as branches:
         branches.start_soon(body)
         await trio.sleep(SOON_S)
@@ -71,7 +73,7 @@ async def cancel_nursery(body, journal):
 
 
 def timeout_caught(seconds):
-    async def around(body, journal):
+    async def around(body, slot):
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await body()
@@ -79,33 +81,75 @@ def timeout_caught(seconds):
     return around
 
 
-async def timeout_uncaught(body, journal):
-    async with asyncio.timeout(SOON_S if journal.is_first_time("timeout") else LATE_S):
+async def timeout_uncaught(body, slot):
+    async with asyncio.timeout(SOON_S if slot.is_first_time("timeout") else LATE_S):
         await body()
 
 
-async def cancellation_caught(body, journal):
+async def cancellation_caught(body, slot):
     async with asyncio.timeout(SOON_S):
         with suppress(asyncio.CancelledError):
             await body()
 
 
-async def wait_for(body, journal):
+async def wait_for(body, slot):
     with suppress(TimeoutError):
         await asyncio.wait_for(body(), SOON_S)
 
 
-async def cancel_task(body, journal):
+async def cancel_task(body, slot):
     task = asyncio.create_task(body())
     await asyncio.wait([task], timeout=SOON_S)
+    await _cancel(task)
+
+
+async def shield(body, slot):
+    task = asyncio.create_task(body())
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.shield(task), SOON_S)
+    await task
+
+
+def as_completed(seconds):
+    async def around(body, slot):
+        task = asyncio.create_task(body())
+        with suppress(TimeoutError):
+            await next(asyncio.as_completed([task], timeout=seconds))
+        await _cancel(task)
+
+    return around
+
+
+async def _cancel(task):
     task.cancel()
     await asyncio.wait([task])
     if not task.cancelled():
         task.result()
 
 
-async def shield(body, journal):
-    task = asyncio.create_task(body())
-    with suppress(TimeoutError):
-        await asyncio.wait_for(asyncio.shield(task), SOON_S)
-    await task
+# ---- Timeouts that outlast the delay before a suspension ---------------------------------------------
+
+
+def overstaying(build_timeout):
+    """Return a timeout that must end a durable wait after the operation. The task hangs if the timeout is lost."""
+
+    async def around(body, slot):
+        async def overstay():
+            await body()
+            await sleep(LATE_S)
+
+        await build_timeout(OVERSTAY_S)(overstay, slot)
+
+    return around
+
+
+# ---- Continue-as-new ---------------------------------------------------------------------------------
+
+
+async def from_background_task(continue_as_new):
+    async def listen():
+        continue_as_new()
+
+    listener = asyncio.create_task(listen())
+    await sleep(LATE_S)
+    await listener

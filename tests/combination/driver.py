@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from decimal import Decimal
 from itertools import chain, repeat
@@ -14,7 +14,7 @@ from tests.combination.library import MAY_STAY
 from tests.combination.program import MAIN, NeedsOperator, build_program
 from tests.combination.setup import Release, Setup
 from tests.combination.triggers import Triggers
-from tq import CronSpec, DivergenceInfo, InvalidState, TaskInfo
+from tq import CronSpec, DivergenceInfo, InvalidRequest, InvalidState, TaskInfo
 from tq.contrib.outbox import Relay, create_tables
 from tq.contrib.outbox.admin import read_status
 from tq.contrib.outbox.tables import open_database
@@ -55,14 +55,18 @@ class Driver:
         )
         self.stage.injector.task_id = UUID(self.handle.id).bytes
         for live, is_event in self._poll():
-            main = next((task for task in live if task.id == self.handle.id), None)
-            if main is not None:
-                if not (is_event and self._interrupt()):
-                    self._serve(main, live)
+            if main := self._find_main(live):
+                if is_event and self._interrupt():
+                    continue
+                self._serve(main, live)
             elif self._has_planned_failure() and self.journal.is_first_time("manual retry"):
                 self.retry()
             elif self._is_settled(live):
                 break
+            else:
+                self._answer_promises(
+                    [task for task in live if task.group]
+                )  # Only a group's promises outlive the task.
         self._record_outcome()
 
     def deploy(self, release: Release) -> None:
@@ -72,6 +76,20 @@ class Driver:
         for app in self._caller.apps:
             self._cleanup.enter_context(app.use(self.client))
 
+    def serve(self) -> None:
+        """Supply whatever the task is waiting for now."""
+        live = self.client.list(state="live").tasks
+        if main := self._find_main(live):
+            self._serve(main, live)
+
+    def wait_for_suspension(self) -> None:
+        """Serve the task until it has left its worker, whose heartbeats would otherwise have to be simulated."""
+        for live, _is_event in self._poll():
+            main = self._find_main(live)
+            if main is None or main.state != "running":
+                return
+            self._serve(main, live)
+
     def retry(self) -> None:
         try:
             self.handle.retry()
@@ -80,9 +98,14 @@ class Driver:
 
     def _schedule(self, operations: list[str]):
         """Create a schedule with a single run, and return the handle of that run."""
-        start = self.stage.now + timedelta(seconds=1)
         task = self._caller.main.spec(operations)
-        self.client.set_cron_spec(CronSpec(MAIN, "@every 1h", task, start=start, end=start + timedelta(minutes=1)))
+        for lead_s in (1, 4, 16, 64):
+            start = self.stage.now + timedelta(seconds=lead_s)
+            with suppress(InvalidRequest):  # On a busy machine, the time can pass before a real broker has the request.
+                self.client.set_cron_spec(
+                    CronSpec(MAIN, "@every 1h", task, start=start, end=start + timedelta(minutes=1))
+                )
+                break
         while not (last := self.client.get_cron(MAIN)).runs:
             if (self.stage.now - start).total_seconds() > self.stage.hang_s:
                 raise Stuck("hang: the schedule never ran")
@@ -112,6 +135,9 @@ class Driver:
                     break
         raise Stuck(f"livelock: still unfinished after {EVENTS_MAX} events")
 
+    def _find_main(self, live: list[TaskInfo]) -> TaskInfo | None:
+        return next((task for task in live if task.id == self.handle.id), None)
+
     def _interrupt(self) -> bool:
         """Perform the first interruption that is due at this event, and return whether there was one."""
         due = [action for action in self._setup.interruptions if self._triggers.is_due(action.__name__)]
@@ -120,11 +146,8 @@ class Driver:
         return bool(due)
 
     def _serve(self, main: TaskInfo, live: list[TaskInfo]) -> None:
-        """Supply whatever the task is waiting for."""
         library = self._caller.library
-        for task in live:
-            if task.reason == "unanswered":
-                self._answer(task)
+        self._answer_promises(live)
         for name, slot in self.journal.read("signal wanted"):
             if self.journal.is_first_time("signal", name):
                 library.app.signal(name, library.Item).send(self.handle, library.Item(slot, ANSWER))
@@ -141,6 +164,11 @@ class Driver:
             self._setup.resolution(self, divergence)
         elif divergence.tries > 1:
             raise Stuck(f"paused: {divergence.message}")
+
+    def _answer_promises(self, tasks: list[TaskInfo]) -> None:
+        for task in tasks:
+            if task.reason == "unanswered":
+                self._answer(task)
 
     def _answer(self, task: TaskInfo) -> None:
         """Complete a promise whose question is the name of a slot."""

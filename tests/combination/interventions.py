@@ -2,16 +2,33 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
+
 from tests.combination.program import MAIN
 from tests.combination.setup import Release
+
+FORTY_DAYS_S = 40 * 86_400  # Longer than every default retention period.
 
 # ---- Interruptions -----------------------------------------------------------------------------------
 
 
-def forty_days(driver):
-    """Keep the task from resuming for longer than every default retention period. Other tasks continue."""
+def wait_then_answer(driver):
+    with _held_back(driver):
+        driver.stage.advance(FORTY_DAYS_S)
+
+
+def answer_then_wait(driver):
+    with _held_back(driver):
+        driver.serve()
+        driver.stage.advance(FORTY_DAYS_S)
+
+
+@contextmanager
+def _held_back(driver):
+    """Keep the task from resuming during the block. Other tasks continue."""
     driver.client.pause(MAIN)
-    driver.stage.advance(40 * 86_400)
+    driver.wait_for_suspension()
+    yield
     driver.client.resume(MAIN)
 
 
@@ -21,8 +38,8 @@ def cancel(driver):
 
 
 def cancel_and_retry(driver):
-    driver.handle.cancel(wait=60)
-    driver.retry()
+    if driver.handle.cancel(wait=60) == "cancelled":
+        driver.retry()
 
 
 def add_defaults(driver):

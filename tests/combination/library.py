@@ -3,7 +3,9 @@
 The annotations refer to a class that differs between releases, so this module must not postpone their evaluation.
 """
 
+import asyncio
 import inspect
+from contextlib import suppress
 from dataclasses import field, make_dataclass
 from decimal import Decimal
 from functools import wraps
@@ -18,8 +20,11 @@ from tq import App, Fatal, Retry, Workflow, current, step
 CHILD_QUEUE = "children"
 MAY_STAY = "may-stay"
 """The tag of tasks that need not finish, such as a task that waits for a signal from a cancelled sender."""
-WORK_S = {"simulated": 1, "real": 0.01}
-"""The duration of an async step and the delay of a child task, during which a timeout can expire."""
+WORK_S = 1
+"""The duration of an async step and the delay of a child task, during which a timeout can expire or another
+branch can run."""
+LONG_WAIT_S = {"simulated": 6, "real": 0.05}
+"""A wait that suspends the task. A task in a child process is suspended by any wait."""
 SLOW_S = 10  # Long enough to suspend a task that waits for the child.
 
 
@@ -47,13 +52,18 @@ def add_default_parameter(function):
     return changed
 
 
-def as_step(function, setup: Setup, duration_s: float = 0, **options):
+async def sleep_despite_cancellation(seconds: float) -> None:
+    with suppress(asyncio.CancelledError), anyio.CancelScope(shield=True):
+        await anyio.sleep(seconds)
+
+
+def as_step(function, setup: Setup, duration_s: float = 0, wait=anyio.sleep, **options):
     """Return the function as a step of the kind that the setup's runtime calls."""
 
     @wraps(function)
     async def coroutine(*args, **kwargs):
         result = function(*args, **kwargs)
-        await anyio.sleep(duration_s)
+        await wait(duration_s)
         return result
 
     return step(name=function.__name__, **options)(function if setup.runtime == "def" else coroutine)
@@ -62,7 +72,7 @@ def as_step(function, setup: Setup, duration_s: float = 0, **options):
 def build_library(app: App, setup: Setup, release: Release, journal: Journal, codec) -> SimpleNamespace:
     """Declare the library on ``app``, and return its members by name. ``codec`` is that of its tasks, or None."""
     Item = build_item_class(release)
-    work_s = WORK_S[setup.broker]
+    work_s = WORK_S if setup.around or setup.branches else 0
     delay_s = SLOW_S if setup.has_slow_children else work_s
     library = SimpleNamespace(app=app, Item=Item)
 
@@ -94,17 +104,24 @@ def build_library(app: App, setup: Setup, release: Release, journal: Journal, co
         work("decline", item, current().step_id)
         raise Declined("no funds", 402)
 
-    @a_step(retry=Retry(max_attempts=3, backoff_base=6, jitter=0) if setup.broker == "simulated" else Retry(3, work_s))
+    @a_step(retry=Retry(max_attempts=3, backoff_base=LONG_WAIT_S[setup.broker], jitter=0))
     def reconnect(item: Item) -> Item:
         if journal.is_first_time("reconnect", current().step_id):
             raise ConnectionError("try again")
         return work("reconnect", item, current().step_id)
 
-    @a_step()
-    def narrate(item: Item) -> None:
+    def publish(item: Item) -> None:
         journal.write("streamed")
         current().stream([item.slot, "first part"])
         current().stream([item.slot, "second part"])
+
+    @a_step()
+    def narrate(item: Item) -> None:
+        publish(item)
+
+    @a_step(wait=sleep_despite_cancellation)
+    def persist(item: Item) -> Item:
+        return work("persist", item, current().step_id)
 
     @a_task()
     def unbook(item: Item) -> None:
@@ -128,6 +145,10 @@ def build_library(app: App, setup: Setup, release: Release, journal: Journal, co
     def total(items: list[Item]) -> Item:
         return work("total", Item(items[0].slot, sum(item.amount for item in items)), current().id)
 
+    @a_task(concurrency_key=lambda customer: customer)
+    def deliver(item: Item, customer: str) -> Item:
+        return work("deliver", item, current().id)
+
     @a_task()
     def delegate(item: Item) -> Workflow[Item]:
         return double.task(item)
@@ -136,6 +157,7 @@ def build_library(app: App, setup: Setup, release: Release, journal: Journal, co
     def listen(slot: str) -> Item:
         return work("listen", library.note.receive(), current().id)
 
+    library.publish = publish
     library.note = app.signal("note", Item)
     library.approval = app.promise("approval", Item, queue=CHILD_QUEUE)
     library.shared_approval = app.promise("shared_approval", Item, queue=CHILD_QUEUE, tags=[MAY_STAY])

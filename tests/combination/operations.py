@@ -10,7 +10,7 @@ from tests.combination.slot import Slot
 from tq import Debounce, TaskFailed, Unique, WaitTimeout, current, first, group, patched, sleep
 
 Operation = Callable[[Slot], Awaitable[None]]
-NEVER_S = 300 * 86_400
+NEVER_S = 9 * 365 * 86_400
 
 
 def calls(step_name: str) -> Operation:
@@ -80,6 +80,12 @@ async def debounce(s):
     await collect(s, [await s.send(task, "submit", s.item) for task in tasks])
 
 
+async def await_lasting_promise(s):
+    """Wait for a promise that all generations of the task share."""
+    await durable_sleep(s)
+    s.see("result", await s.send(s.shared_approval.task(s.name, key=f"{current().id}.{s.name}"), "result"))
+
+
 async def send_signal(s):
     handle = await s.send(s.listen, "submit", s.name)
     s.see("receiver", await s.send(s.note, "send", handle.id, s.item) == handle)
@@ -135,13 +141,16 @@ OPERATIONS: dict[str, Operation] = {
     "step:failing":         calls("decline"),
     "step:retried":         calls("reconnect"),
     "step:compensated":     calls("book"),
+    "step:uncancellable":   calls("persist"),
     "step:streaming":       calls("narrate"),
+    "stream":               calls("publish"),
     "await:child":          awaits(lambda s: s.double.task(s.item)),
     "await:failing-child":  awaits(lambda s: s.refuse.task(s.item)),
     "await:chain":          awaits(lambda s: s.delegate.task(s.item).then(s.double)),
     "await:group":          awaits(lambda s: group(doubles(s))),
     "await:promise":        awaits(lambda s: s.approval.task(s.name)),
     "await:keyed-promise":  awaits(lambda s: s.shared_approval.task(s.name, key=s.key)),
+    "await:lasting-promise": await_lasting_promise,
     "submit:child":         submits(lambda s: s.double.task(s.item)),
     "submit:chain":         submits(lambda s: s.double.task(s.item).then(s.double)),
     "submit:batch":         batch,
@@ -153,6 +162,7 @@ OPERATIONS: dict[str, Operation] = {
     "key:id":               keyed(lambda key: {"id": str(uuid5(NAMESPACE_OID, key))}, times=2),
     "key:idempotency":      keyed(lambda key: {"idempotency_key": key}, times=2),
     "key:limits":           keyed(lambda key: dict.fromkeys(["order_key", "concurrency_key", "rate_key", "fair_key"], key)),
+    "key:function":         submits(lambda s: s.double.task(s.item).then(s.deliver, s.key)),
     "key:unique":           held(Unique),
     "key:unique-pending":   held(lambda key: Unique(key, during="pending")),
     "key:unique-period":    held(lambda key: Unique(key, seconds=86_400)),

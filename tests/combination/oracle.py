@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tests.combination.journal import Journal
-from tests.combination.rules import Differs, Rejected, Repeats, StopsEarly, find_allowances
+from tests.combination.rules import Differs, Pauses, Rejected, Repeats, StopsEarly, find_allowances
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,8 @@ def check_slot(trace: Trace, plain: Trace, rows: list[str], copies: int, is_aban
     """Check one operation, which ran ``copies`` times. ``rows`` names it and the circumstances."""
     may_stop = is_abandoned or bool(find_allowances(rows, StopsEarly))
     ignored = {label for rule in find_allowances(rows, Differs) for label in rule.labels}
-    for stored, seen in trace.runs:
+    # A run that is about to pause can replay the stored observations although it has skipped some calls.
+    for stored, seen in trace.runs[-1:] if find_allowances(rows, Pauses) else trace.runs:
         if stored is not None and seen is not None:
             yield from _compare("on replay", _without(seen, ignored), _without(stored, ignored), may_stop=False)
     expected = [entry[:2] for entry in _without(plain.observations[0], ignored)]

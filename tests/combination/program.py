@@ -67,11 +67,12 @@ class Program:
         if setup.has_first_step:
             await frame.call(self._begin)
         seen = await self._run_operations(operations, generation) if self.release.has_operations or not is_last else {}
-        if setup.failure and is_last and self.journal.is_first_time("failure"):
+        if setup.failure and is_last and (setup.final_state == "dead" or self.journal.is_first_time("failure")):
             raise setup.failure("planned")
         self.journal.write("seen", generation, await frame.call(self._store, seen), seen)
         if not is_last:
-            self.main.continue_as_new(operations, generation + 1)
+            continue_as_new = partial(self.main.continue_as_new, operations, generation + 1)
+            await (setup.continuation(continue_as_new) if setup.continuation else continue_as_new())
         if len(setup.releases) > 1:
             await frame.method(self.deployed, "receive")
         elif setup.is_replayed:
@@ -83,7 +84,7 @@ class Program:
         slots = {Slot(self, name, generation): row for name, row in name_slots(operations, self.setup).items()}
         bodies = [partial(observe, OPERATIONS[row], slot) for slot, row in slots.items()]
         if self.setup.around:
-            bodies = [partial(self.setup.around, body, self.journal) for body in bodies]
+            bodies = [partial(self.setup.around, body, slot) for body, slot in zip(bodies, slots, strict=True)]
         await (self.setup.branches or one_by_one)(bodies)
         return {slot.name: slot.seen for slot in slots}
 

@@ -37,6 +37,11 @@ class Pauses:
 
 
 @dataclass(frozen=True)
+class Shared:
+    """All generations of the task share one effect."""
+
+
+@dataclass(frozen=True)
 class Excluded:
     """The documentation promises nothing that this test could check."""
 
@@ -49,7 +54,7 @@ class Rule:
     """
 
     when: str
-    allows: Repeats | StopsEarly | Differs | Rejected | Pauses | Excluded
+    allows: Repeats | StopsEarly | Differs | Rejected | Pauses | Shared | Excluded
     source: str
 
     def applies_to(self, rows: Iterable[str]) -> bool:
@@ -58,20 +63,32 @@ class Rule:
         )
 
 
+DEDUPLICATED = "key:id|key:idempotency|key:unique*"
+SUBMITTED = "submit:*|group:*|key:*|signal:send"
+OUTBOX_HANDLE = ("handle.outcome", "same task", "distinct tasks")
+WAIT_RESULT = ("result", "raised", "returned")
+
 RULES = [
-    Rule("crash",                                       Repeats(),      "guarantees.md#exactly-once-effects"),
-    Rule("codec:failing-once",                          Repeats(),      "guarantees.md#exactly-once-effects"),
-    Rule("codec:failing-once",                          Pauses(),       "worker-reference.md#checked-replay"),
-    Rule("pause:*",                                     Pauses(),       "durable-execution.md#deploying-changes"),
-    Rule("step* uncaught-timeout:*|retry:after-cancel", Repeats(), "durable-execution.md#the-replay-guarantee"),
-    Rule("step:failing retry:*",                        Repeats(),      "worker-reference.md#step-errors"),
-    Rule("step:failing plain-task",                     Differs(("error.cause",)), "worker-reference.md#step-errors"),
-    Rule("patched pause:run-new",                       Differs(("patched",)), "durable-execution.md#versioning"),
-    Rule("timeout:*",                                   StopsEarly(),   "worker-reference.md#order-of-outcomes"),
-    Rule("cancel",                                      StopsEarly(),   "guarantees.md#cancellation"),
-    Rule("outbox await:*",                              Rejected(("InvalidState", "wait", "outbox")), "outbox.md#durable-tasks"),
-    Rule("outbox signal:send*",                         Rejected(("InvalidState", "signal", "outbox")), "outbox.md#durable-tasks"),
-    Rule("step:compensated retry:*",                    Rejected(("InvalidState", "retr", "compensat")), "durable-execution.md#compensation-sagas"),
+    Rule("crash|codec:failing-once",                    Repeats(),                  "guarantees.md#exactly-once-effects"),
+    Rule("step* uncaught-timeout:*|retry:after-cancel", Repeats(),                  "durable-execution.md#the-replay-guarantee"),
+    Rule("step:failing retry:*",                        Repeats(),                  "worker-reference.md#step-errors"),
+    Rule("timeout:*",                                   StopsEarly(),               "worker-reference.md#order-of-outcomes"),
+    Rule("cancel",                                      StopsEarly(),               "guarantees.md#cancellation"),
+    Rule("*stream* child-process",                      StopsEarly(),               "guarantees.md#partial-results"),
+    Rule("key:id crash",                                Differs(("handle.outcome",)), "task-reference.md#handles-and-errors"),
+    Rule("key:unique-period crash 40-days:*",           Differs(("handle.outcome", "same task")), "guarantees.md#unique-keys"),
+    Rule("await:*|first:child retry:after-cancel",      Rejected(("TaskCancelled",)), "guarantees.md#manual-retries"),
+    Rule("await:lasting-promise",                       Shared(),                   "durable-execution.md#promises-and-approvals"),
+    Rule("pause:*",                                     Pauses(),                   "durable-execution.md#deploying-changes"),
+    Rule("codec:failing-once",                          Pauses(),                   "guarantees.md#undecodable-values"),
+    Rule("step:failing plain-task",                     Differs(("error.cause",)),  "worker-reference.md#step-errors"),
+    Rule("patched pause:run-new",                       Differs(("patched",)),      "durable-execution.md#versioning"),
+    Rule(f"outbox {DEDUPLICATED}",                      Differs(OUTBOX_HANDLE),     "outbox.md#delivery"),
+    Rule("outbox key:idempotency",                      Differs(WAIT_RESULT),       "outbox.md#delivery"),
+    Rule(f"outbox 40-days:* {SUBMITTED}",               Excluded(),                 "outbox.md#durable-tasks"),
+    Rule("outbox await:*",                              Rejected(("wait", "outbox")),       "outbox.md#durable-tasks"),
+    Rule("outbox signal:send*",                         Rejected(("signal", "outbox")),     "outbox.md#durable-tasks"),
+    Rule("step:compensated retry:*",                    Rejected(("retr", "compensat")),    "durable-execution.md#compensation-sagas"),
 ]  # fmt: skip
 
 

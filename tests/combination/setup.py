@@ -24,7 +24,8 @@ class Setup:
         around: Runs one operation, for example inside a timeout.
         branches: Runs several operations concurrently.
         generations: How often the operations run, with continue-as-new in between.
-        failure: The error that the task raises once, directly after the operations.
+        continuation: Makes the call that continues as new, instead of the task function.
+        failure: The error that the task raises directly after the operations. A retry does not raise it again.
         is_replayed: Whether the task is suspended after the operations, so that it has to replay them.
         releases: The first version of the code, and the version that is deployed during that suspension.
         resolution: Called with the driver whenever the task is paused.
@@ -45,6 +46,7 @@ class Setup:
     has_restricted_key: bool = False
     has_outbox: bool = False
     generations: int = 1
+    continuation: Callable | None = None
     failure: type[Exception] | None = None
     is_replayed: bool = False
     releases: tuple[Release, ...] = (Release(),)

@@ -8,14 +8,13 @@ from contextlib import closing
 from decimal import Decimal
 from typing import TYPE_CHECKING
 
+from tests.combination.library import LONG_WAIT_S
 from tq import current, sleep
 from tq.contrib.outbox import outbox
 
 if TYPE_CHECKING:
     from tests.combination.program import Program
 
-LONG_WAIT_S = {"simulated": 6, "real": 0.05}
-"""A wait that suspends the task. A task in a child process is suspended by any wait."""
 RELAY_WAIT_S = 60  # The driver runs the relay several times in this period.
 
 
@@ -53,6 +52,9 @@ class Slot:
         self.see("handle.outcome", handle.outcome)
         self.see_stable("handle.id", handle.id)
         self.see_stable("handle.steps", [step.id for step in getattr(handle, "steps", ())])
+
+    def is_first_time(self, event: str) -> bool:
+        return self._program.journal.is_first_time(event, self.key)
 
     def request_signal(self) -> None:
         """Ask the driver to send ``signal`` to the task."""

@@ -21,6 +21,26 @@ LEASE_S = 8
 SLOTS = 20
 
 
+class TriggeredCrashes(CrashInjector):
+    """Kills a worker before each write of the task that the triggers choose, except the write after a crash."""
+
+    def __init__(self, triggers: Triggers) -> None:
+        super().__init__(0)
+        self._triggers = triggers
+        self._has_just_crashed = False
+
+    def count_writes(self, messages) -> bool:
+        before = self.count
+        super().count_writes([message for message in messages if self._concerns_task(message)])
+        if self.count == before:
+            return False
+        self._has_just_crashed = self._triggers.is_due("write") and not self._has_just_crashed
+        return self._has_just_crashed
+
+    def _concerns_task(self, message) -> bool:
+        return any(item[0] == self.task_id for item in getattr(message, "items", ()))
+
+
 class SimulatedStage:
     """A test broker for one run."""
 
@@ -29,7 +49,7 @@ class SimulatedStage:
     def __init__(self, broker: MemoryBroker, setup: Setup, triggers: Triggers) -> None:
         self.client = broker.client
         self.advance = broker.advance
-        self.injector = CrashInjector(triggers.points.get("write", 0))
+        self.injector = TriggeredCrashes(triggers) if setup.crashes else CrashInjector(0)
         self._broker = broker
         self._workers = {}
         self._task_client = broker.client
@@ -62,7 +82,7 @@ class SimulatedStage:
 class RealStage:
     """A broker and a worker that the runs of one setup share, because a test broker starts no child processes."""
 
-    hang_s = 60
+    hang_s = 120
 
     def __init__(self, circumstances: tuple[str, ...], directory: Path, cleanup: ExitStack) -> None:
         sandbox = Sandbox()

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
+EVERY_POINT = 0
+"""Stands for all points of a kind in a single run."""
 Selection = Callable[[str, Sequence[int]], Sequence[int]]
 """Receives a kind of fault and its points, and returns the points to check."""
 
 
-def every_point(kind: str, points: Sequence[int]) -> Sequence[int]:
+def each_point(kind: str, points: Sequence[int]) -> Sequence[int]:
     return points
 
 
@@ -34,7 +36,7 @@ class Triggers:
     def is_due(self, kind: str) -> bool:
         """Count one point of this kind, and return whether the fault happens there."""
         self.passed[kind] += 1
-        return self.passed[kind] == self.points.get(kind)
+        return self.points.get(kind) in (self.passed[kind], EVERY_POINT)
 
     def sweep(self, select: Selection, points: dict[str, int], done: frozenset[str] = frozenset()) -> Iterator[None]:
         """Choose every combination of the selected points in turn. The caller makes one run for each iteration.

@@ -1,0 +1,45 @@
+"""Every operation under every circumstance.
+
+Starting and ending a run costs more than most operations, so several operations share a program. To check each pair on
+its own and with faults at each point, run ``python -m tests.combination --pairs``.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from tests.combination.case import Case, Checker
+from tests.combination.circumstances import CIRCUMSTANCES, compose
+from tests.combination.operations import OPERATIONS
+from tests.combination.stages import Stages
+from tests.combination.triggers import EVERY_POINT
+
+OPERATIONS_PER_PROGRAM = 10
+FAULTS_DURING_OPERATIONS = ("codec call", "cancel_and_retry", "wait_then_answer")
+"""The other faults come at the end, where they affect the replay or compensation of every operation in the program."""
+
+
+@pytest.fixture(scope="module")
+def checker(tmp_path_factory):
+    with closing(Stages(tmp_path_factory.mktemp("combination"))) as stages:
+        yield Checker(stages)
+
+
+def one_run(kind, points):
+    """Crash at every write in a single run. Inject any other fault at one point."""
+    if kind == "write":
+        return [EVERY_POINT]
+    return [points[len(points) // 2] if kind in FAULTS_DURING_OPERATIONS else points[-1]]
+
+
+@pytest.mark.parametrize("circumstance", CIRCUMSTANCES)
+def test_operations_behave_as_in_their_plain_runs(checker, circumstance):
+    operations = [operation for operation in OPERATIONS if Case((operation,), (circumstance,)).is_checkable]
+    size = OPERATIONS_PER_PROGRAM if compose([circumstance]).has_first_step else 1
+    cases = [
+        Case(tuple(operations[start : start + size]), (circumstance,)) for start in range(0, len(operations), size)
+    ]
+    failures = [failure for case in cases for failure in checker.check(case, one_run)]
+    assert not failures, "\n".join(map(str, failures))
