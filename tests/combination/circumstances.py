@@ -56,6 +56,7 @@ CIRCUMSTANCES: dict[str, dict] = {
     "timeout:cancellation-caught":  on("asyncio", around=concurrency.cancellation_caught),
     "timeout:wait-for":             on("asyncio", around=concurrency.wait_for),
     "timeout:cancel-task":          on("asyncio", around=concurrency.cancel_task),
+    "timeout:durable-sleep":        on("asyncio", around=concurrency.cancel_after_durable_sleep),
     "timeout:long-trio":            on("trio", around=concurrency.overstaying(concurrency.move_on_after)),
     "timeout:long-as-completed":    on("asyncio", around=concurrency.overstaying(concurrency.as_completed)),
     "uncaught-timeout:trio":        on("trio", around=concurrency.fail_after_uncaught),

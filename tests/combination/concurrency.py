@@ -103,6 +103,12 @@ async def cancel_task(body, slot):
     await _cancel(task)
 
 
+async def cancel_after_durable_sleep(body, slot):
+    task = asyncio.create_task(body())
+    await sleep(SOON_S)
+    await _cancel(task)
+
+
 async def shield(body, slot):
     task = asyncio.create_task(body())
     with suppress(TimeoutError):
