@@ -8,7 +8,7 @@ from typing import Any
 import cbor2
 
 TASKS, PASSED, FIRST_DURABLE, RESOLUTION, SIGNAL = 4, 6, 7, 9, 15  # Record kinds
-TRACKED_IDS_MAX = 8
+TRACKED_IDS_MAX = 1_000
 
 
 def is_durable(row: bytes) -> bool:
@@ -25,7 +25,7 @@ def received_signal(row: bytes) -> tuple[str, int] | None:
 def referenced_ids(row: bytes) -> list[bytes]:
     """Return the tasks, groups and promises that the record has submitted or awaited."""
     fields = _fields(row)
-    return fields[4] if fields[:1] == [TASKS] and len(fields[4]) <= TRACKED_IDS_MAX else []
+    return fields[4][:TRACKED_IDS_MAX] if fields[:1] == [TASKS] else []
 
 
 def is_handed_over(row: bytes, id: bytes) -> bool:
