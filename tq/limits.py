@@ -176,6 +176,7 @@ APPEND_BATCH_BYTES: Final = 48 * MIB
 PROPOSER_QUEUE_COMMANDS_MAX: Final = 20_000
 PROPOSER_QUEUE_BYTES_MAX: Final = 128 * MIB
 JOB_SLICE_TASKS: Final = 500  # Tasks per entry of a bulk retry, purge or cancellation.
+MISMATCH_TIMEOUT_MS: Final = 300_000  # How long a task waits for a worker with a matching version of the app.
 AWAITED_MAX: Final = 1_000  # Tasks and groups, or signal names, in one wait of a durable task.
 DEPENDENTS_SLICE: Final = 1_000  # Dependency edges of finished or retried tasks that are resolved per entry.
 GROUP_WORK_COST: Final = 2  # The cost, in edges, of cancelling, retrying or purging one group member.

@@ -159,7 +159,7 @@ def warn_self_duplicate(context: Context) -> None:
 
 def warn_invalid_signal(context: Context, name: str, error: str) -> None:
     get_log().warning(
-        "signal was discarded because its value has the wrong type",
+        "signal was discarded because its value cannot be decoded",
         **_task_fields(context),
         signal=name,
         error=error,

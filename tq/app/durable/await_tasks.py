@@ -52,7 +52,7 @@ from tq.util.event_loop import current_loop_library
 from tq.worker.attempts.outcomes import is_futile
 from tq.worker.context import Context
 from tq.worker.durable.suspension import WaitFailure
-from tq.worker.durable.unreadable import pause_unless_skipped
+from tq.worker.durable.unreadable import has_mismatch_expired, pause_unless_skipped
 
 if TYPE_CHECKING:
     from tq.app.handle import TaskHandle
@@ -272,14 +272,19 @@ def _wait_durably(
 
 
 def _read_result(operation: DurableOperation, handle: TaskHandle[Any], info: TaskInfo) -> Effects[Any]:
-    """Return a finished task's result or raise its error. A durable caller pauses if the result cannot be decoded."""
+    """Return a finished task's result or raise its error. A durable caller pauses if the result cannot be decoded.
+
+    The pause for a result of the wrong type is limited, unless an earlier run has already continued with that result.
+    """
     try:
         return (yield from handle.result_from(info))
     except Exception as error:  # A custom codec can raise anything.
         # The handle raises a codec's `InvalidRequest` as the cause of its own.
-        is_from_codec = not isinstance(error, TqError) or isinstance(error.__cause__, InvalidRequest)
-        if is_from_codec and operation.step_log.is_durable:
-            pause_unless_skipped(operation.step_log, digest(b"result of\0", operation.key), operation.name, error)
+        is_mismatch = isinstance(error, TqError) and isinstance(error.__cause__, InvalidRequest)
+        step_log, key = operation.step_log, digest(b"result of\0", operation.key)
+        is_given_up = is_mismatch and not operation.has_ended and has_mismatch_expired(step_log, key)
+        if (is_mismatch or not isinstance(error, TqError)) and step_log.is_durable and not is_given_up:
+            pause_unless_skipped(step_log, key, operation.name, error)
         raise
 
 

@@ -36,6 +36,7 @@ from typing import Any, Final
 
 import attrs
 
+from tq import limits
 from tq.errors import TqError
 from tq.limits import SESSION_TASKS_MAX
 from tq.model.divergence import Divergence
@@ -67,7 +68,6 @@ from tq.worker.handlers import Handlers
 from tq.worker.session.retransmit import RetransmitQueue
 
 STOP_GRACE_MS: Final = 2_000  # How long a handler may take to stop after a timeout or lost lease.
-MISMATCH_TIMEOUT_MS: Final = 300_000  # How long a task waits for a worker with a matching version of the app.
 MISMATCH_SNOOZE_MS_MIN: Final = 1_000
 UPGRADE_SNOOZE_MS: Final = 60_000
 MISMATCHES_MAX: Final = 10_000
@@ -540,7 +540,7 @@ class AttemptTracker:
         """
         now_ms = self._clock.monotonic_ms()
         waited_ms = now_ms - self._mismatched_since_ms.setdefault(attempt.id, now_ms)
-        if waited_ms >= MISMATCH_TIMEOUT_MS:
+        if waited_ms >= limits.MISMATCH_TIMEOUT_MS:
             del self._mismatched_since_ms[attempt.id]
             return (FAIL, failure)
         # This is the task's first mismatch. Log it, and forget the oldest task if too many are tracked.

@@ -101,6 +101,7 @@ class History:
         self.run_permissions: dict[int, StepRecord] = {}
         # The row numbers of the notes about values that a worker could not decode, by the value's key.
         self.unreadable_notes: dict[bytes, int] = {}
+        self.unreadable_since_ms: dict[bytes, int] = {}  # The log times of those notes.
         # The `undo_key` of each compensation that a step has registered, oldest first, by the step's key.
         self.undo_keys: dict[bytes, list[bytes]] = {}
         # The keys of the steps whose result was withdrawn because it made an attempt fail (`rejected_result.py`).
@@ -136,6 +137,7 @@ class History:
                     self.encoded_secrets.setdefault(name, (content_type, data))
                 if step.is_unreadable:
                     self.unreadable_notes[step.key] = number
+                    self.unreadable_since_ms[step.key] = time_ms
             # An operator's decision about how the paused task continues.
             case Kind.RESOLUTION:
                 self._add_resolution(number, step)

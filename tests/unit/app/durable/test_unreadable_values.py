@@ -125,6 +125,27 @@ def test_skipped_result_raises_its_error(broker: MemoryBroker) -> None:
     assert handle.status().result == b'"RuntimeError"'
 
 
+@app.durable_task
+def ask_again() -> int:
+    try:
+        return answer.task(key="first").result()
+    except InvalidRequest:
+        work("ask again")
+        return answer.task(key="second").result()
+
+
+def test_result_of_the_wrong_type_raises_after_five_minutes(broker: MemoryBroker) -> None:
+    sender = App(codec=codec)
+    broker.use(sender)
+    sender.promise(answer.name, str).complete("first", "seven")
+    handle = ask_again.submit()
+    broker.advance(290)
+    assert (handle.status().reason, calls) == ("diverged", [])
+    broker.advance(600)
+    answer.complete("second", 7)
+    assert (handle.result(timeout=60), calls) == (7, ["ask again"])
+
+
 @app.task
 def plain() -> int:
     try:
