@@ -8,12 +8,14 @@ objects that its callback refers to.
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from contextvars import Context as Variables
 from contextvars import copy_context
 from dataclasses import dataclass
+from pathlib import PurePath
 from typing import Any, Final
 from weakref import ref
 
@@ -23,6 +25,8 @@ from tq.runtime.capability import Capability
 
 _TRACKED: Final = "tq_tracked_timers"  # The attribute of a wrapped loop that holds its timers.
 _PROBE_DELAY_S: Final = 3600
+_PACKAGE_DIRECTORIES: Final = frozenset({"site-packages", "dist-packages"})
+_WAKING_MODULES: Final = ("asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "asyncio.timeouts", "anyio.")
 _sleep_callbacks: Final[list[object]] = []  # Filled by the probe.
 
 
@@ -39,6 +43,20 @@ class Timer:
     def is_sleep(self) -> bool:
         """Return whether the timer is known to end an ``asyncio.sleep``."""
         return SLEEPS.is_available() and any(self.callback is callback for callback in _sleep_callbacks)
+
+    def is_housekeeping(self) -> bool:
+        """Return whether an installed library has set the timer for its own purposes, such as closing idle connections.
+
+        A library's timeout must refer to what it interrupts or wakes: a task, future, event, queue or cancel scope.
+        """
+        filename = getattr(getattr(self.callback, "__code__", None), "co_filename", "")
+        if _PACKAGE_DIRECTORIES.isdisjoint(PurePath(filename).parts):
+            return False
+        values = [*self.args, *callback_referents(self.callback)]
+        values += gc.get_referents(*values)  # This finds attributes also in slots, without running a property.
+        values += [item for value in values if type(value) is dict for item in value.values()]
+        is_future = sys.modules["asyncio"].isfuture
+        return not any(is_future(value) or type(value).__module__.startswith(_WAKING_MODULES) for value in values)
 
     def interrupts(self) -> list[Any]:
         """Return the tasks and futures that the timer cancels or wakes, if it is a timeout of asyncio or anyio.

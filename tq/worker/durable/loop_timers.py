@@ -1,8 +1,8 @@
 """Finds the event loop timeouts of a durable task's function.
 
 A timeout such as ``asyncio.timeout`` would restart on every replay, so a task must not be suspended while it has one.
-Every timer that the function has set outside its steps counts as a timeout, unless it is known to be a plain sleep. A
-form of timeout that tq has never seen therefore costs a worker slot, but is not lost.
+Every timer that the function has set outside its steps counts as a timeout, unless it is known to be a plain sleep or
+a library's housekeeping. A form of timeout that tq has never seen therefore costs a worker slot, but is not lost.
 """
 
 from __future__ import annotations
@@ -57,16 +57,20 @@ def has_loop_timeout(context: Context) -> bool:
         return _has_trio_timeout(trio_branches(context), context)
     if library == "asyncio":
         timers = attempt_timers(sys.modules["asyncio"].get_running_loop(), context)
-        return timers is None or not all(timer.is_sleep() for timer in timers)
+        return timers is None or any(map(_may_be_timeout, timers))
     timers = [timer for loop in list(_handler_loops) for timer in attempt_timers(loop, context) or ()]
     tasks = with_descendants(task for nursery in list(_handler_nurseries) for task in nursery.child_tasks)
-    return not all(timer.is_sleep() for timer in timers) or _has_trio_timeout(tasks, context)
+    return any(map(_may_be_timeout, timers)) or _has_trio_timeout(tasks, context)
 
 
 def attempt_timers(loop: Any, context: object) -> list[Timer] | None:
     """Return the asyncio timers that this attempt's function has set outside its steps, or None if they are unknown."""
     timers = list_timers(loop)
     return None if timers is None else [timer for timer in timers if attempt_context_of(timer.variables) is context]
+
+
+def _may_be_timeout(timer: Timer) -> bool:
+    return not timer.is_sleep() and not timer.is_housekeeping()
 
 
 def _has_trio_timeout(tasks: Iterable[Any], context: Context) -> bool:

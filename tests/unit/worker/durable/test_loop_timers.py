@@ -223,6 +223,39 @@ def test_branch_in_a_plain_sleep_does_not_prevent_a_suspension(runtime):
         assert handle.status().state == "waiting"
 
 
+LIBRARY = """
+class Pool:
+    __slots__ = ("task",)
+
+    def tick(self):
+        if self.task is not None:
+            self.task.cancel()
+"""
+
+
+@pytest.mark.parametrize(
+    ("directory", "has_task", "state"),
+    [("site-packages", False, "waiting"), ("site-packages", True, "running"), ("project", False, "running")],
+)
+def test_housekeeping_timer_of_a_library_does_not_prevent_a_suspension(directory, has_task, state):
+    app, library = App(), {}
+    exec(compile(LIBRARY, f"/{directory}/pool.py", "exec"), library)
+
+    @app.durable_task(name="nap", runtime="asyncio")
+    async def nap() -> None:
+        pool = library["Pool"]()
+        pool.task = asyncio.current_task() if has_task else None
+        asyncio.get_running_loop().call_later(HOUR, pool.tick)
+        await sleep(20)
+
+    with memory_broker(lease=HOUR) as broker, app.use(broker.client):
+        broker.worker(app)
+        handle = nap.submit()
+        broker.advance(10)
+        assert handle.status().state == state
+        handle.result()
+
+
 # ---- Real loops --------------------------------------------------------------------------------------
 
 
