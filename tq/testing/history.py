@@ -157,7 +157,7 @@ class HistoryRecorder:
             if isinstance(item, list):
                 outcome = SUBMIT_OUTCOMES[item[SUBMIT_ITEM_OUTCOME]]
                 existing_id = item[SUBMIT_ITEM_ID].hex() if item[SUBMIT_ITEM_ID] else None
-            self.records.submits.append(_submit_record(request.start, end, index, raw, spec, outcome, existing_id))
+            self.records.submits.append(_submit_record(request.start, end, index, spec, outcome, existing_id))
 
     def _record_change(self, request: PendingRequest, call: Call, end: int | None) -> None:
         """Record a request to cancel, retry or purge tasks, with its result for each task.
@@ -247,7 +247,7 @@ class HistoryRecorder:
         unrequested cancellation.
         """
         spec = Spec(attempt.id, attempt.context.type, attempt.payload, attempt.context.queue)
-        submit = _submit_record(self.next_timestamp(), self.next_timestamp(), None, encode(spec), spec, "created", None)
+        submit = _submit_record(self.next_timestamp(), self.next_timestamp(), None, spec, "created", None)
         self.records.submits.append(attrs.evolve(submit, timed=True, expires=True, deadline=True))
         self.records.changes.append(
             history_records.Change("cancel", CLIENT, self.next_timestamp(), None, attempt.id.hex())
@@ -353,7 +353,7 @@ class HistoryRecorder:
 
 
 def _submit_record(
-    start: int, end: int | None, index: int | None, raw: bytes, spec: Spec, answer: str | None, holder: str | None
+    start: int, end: int | None, index: int | None, spec: Spec, answer: str | None, holder: str | None
 ) -> history_records.Submit:
     """Build the record of one submitted task for the guarantee checkers.
 
@@ -373,8 +373,9 @@ def _submit_record(
         or spec.depends_on
         or has_limits
     )
+    content = encode(spec).hex()  # The broker compares by value, and equal specs can arrive as different bytes.
     return history_records.Submit(
-        CLIENT, start, end, index, spec.id.hex(), raw.hex(), spec.type, spec.queue, spec.priority, is_timed, answer,
+        CLIENT, start, end, index, spec.id.hex(), content, spec.type, spec.queue, spec.priority, is_timed, answer,
         holder, spec.delay_ms, bool(spec.expires_in_ms), bool(spec.deadline_ms),
         after=[(parent.hex(), on) for parent, on in spec.depends_on],
     )  # fmt: skip

@@ -65,7 +65,8 @@ def run_with_corrupted_history(case: str) -> None:
             case "read":
                 records.reads.append(attrs.evolve(records.reads[1], state="pending"))
             case "duplicate":
-                records.submits.append(attrs.evolve(records.submits[1], start=10**18, end=10**18 + 1))
+                start = history_of(broker).next_timestamp()
+                records.submits.append(attrs.evolve(records.submits[1], start=start, end=start + 1))
             case "count":
                 records.grants[1] = attrs.evolve(records.grants[1], attempt=7)
 
