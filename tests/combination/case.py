@@ -114,7 +114,8 @@ class Checker:
         if not find_allowances(case.rows, Pauses):
             yield from (f"paused: {message}" for (message,) in journal.read("paused"))
         for (error,) in journal.read("outbox rejected"):
-            yield f"the outbox row was rejected with {error}"
+            if not oracle.is_rejection(error, case.rows):
+                yield f"the outbox row was rejected with {error}"
         yield from oracle.check_compensations(journal, state == "completed", setup.generations)
         for slot, operation in name_slots(list(case.operations), setup).items():
             rows = [operation, *case.circumstances]

@@ -80,7 +80,7 @@ async def debounce(s):
     await collect(s, [await s.send(task, "submit", s.item) for task in tasks])
 
 
-async def await_lasting_promise(s):
+async def await_shared_promise(s):
     """Wait for a promise that all generations of the task share."""
     await durable_sleep(s)
     s.see("result", await s.send(s.shared_approval.task(s.name, key=f"{current().id}.{s.name}"), "result"))
@@ -150,7 +150,7 @@ OPERATIONS: dict[str, Operation] = {
     "await:group":          awaits(lambda s: group(doubles(s))),
     "await:promise":        awaits(lambda s: s.approval.task(s.name)),
     "await:keyed-promise":  awaits(lambda s: s.shared_approval.task(s.name, key=s.key)),
-    "await:lasting-promise": await_lasting_promise,
+    "await:shared-promise": await_shared_promise,
     "submit:child":         submits(lambda s: s.double.task(s.item)),
     "submit:chain":         submits(lambda s: s.double.task(s.item).then(s.double)),
     "submit:batch":         batch,

@@ -6,25 +6,16 @@ its own and with faults at each point, run ``python -m tests.combination --pairs
 
 from __future__ import annotations
 
-from contextlib import closing
-
 import pytest
 
-from tests.combination.case import Case, Checker
+from tests.combination.case import Case
 from tests.combination.circumstances import CIRCUMSTANCES, compose
 from tests.combination.operations import OPERATIONS
-from tests.combination.stages import Stages
 from tests.combination.triggers import EVERY_POINT
 
 OPERATIONS_PER_PROGRAM = 10
 FAULTS_DURING_OPERATIONS = ("codec call", "cancel_and_retry", "wait_then_answer")
 """The other faults come at the end, where they affect the replay or compensation of every operation in the program."""
-
-
-@pytest.fixture(scope="module")
-def checker(tmp_path_factory):
-    with closing(Stages(tmp_path_factory.mktemp("combination"))) as stages:
-        yield Checker(stages)
 
 
 def one_run(kind, points):

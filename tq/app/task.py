@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, Type
 
 from tq.app import duplicates
 from tq.app.definition import Definition
+from tq.app.durable.context import context_outside_step
 from tq.app.durable.continue_as_new import continue_as_new
 from tq.app.durable.early_submits import note_submission
 from tq.app.durable.fingerprints import Fingerprint, Fingerprinter
@@ -311,8 +312,9 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
             for name, limit in (("concurrency_key", "concurrency"), ("rate_key", "rate")):
                 if name in computed and computed[name] is None:  # This call has no key, so the limit does not apply.
                     fields.pop(limit, None)
-        if self._has_custom_codec_in_outbox() and is_randomized(
-            definition.codec, *definition.bind_call(args, kwargs, takes), payload
+        if _is_rewritten_by_replay(fields) or (
+            self._has_custom_codec_in_outbox()
+            and is_randomized(definition.codec, *definition.bind_call(args, kwargs, takes), payload)
         ):
             fields = {**fields, "headers": {**fields.get("headers", {}), RANDOMIZED_HEADER: "1"}}
         return TaskSpec(definition.name, payload, content_type=content_type, **fields)
@@ -331,7 +333,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
 
         The cache is not used if the task has options that can differ between calls.
         """
-        if self._per_call_options or self._has_custom_codec_in_outbox():
+        if self._per_call_options or self._has_custom_codec_in_outbox() or _is_rewritten_by_replay(self._static_fields):
             return self._build_spec(args, kwargs)
         content_type, payload = self.definition.encode_call(args, kwargs)
         cached = self._template
@@ -492,3 +494,14 @@ class AsyncTask(_DeclaredTask[P, R]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         return self.function(*args, **kwargs)
+
+
+def _is_rewritten_by_replay(fields: Mapping[str, Any]) -> bool:
+    """Return whether each replay of the running task writes this call to an outbox again, under an ID that tq derives.
+
+    That ID identifies the call, whereas a deploy can change its payload, for example by adding a field with a default.
+    """
+    if current_outbox() is None or fields.get("id") or fields.get("idempotency_key"):
+        return False
+    context = context_outside_step()
+    return context is not None and context.step_log is not None

@@ -1,0 +1,14 @@
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from tests.combination.case import Checker
+from tests.combination.stages import Stages
+
+
+@pytest.fixture(scope="module")
+def checker(tmp_path_factory):
+    with closing(Stages(tmp_path_factory.mktemp("combination"))) as stages:
+        yield Checker(stages)

@@ -1,0 +1,20 @@
+"""Triples that have found a fault. Only the long run covers the others."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.combination.case import Case
+
+TRIPLES = [
+    "submit:child outbox deploy:new-defaults",
+    "submit:batch outbox pause:use-recorded",
+    "submit:child outbox codec:nonce",
+    "await:chain timeout:asyncio pause:use-recorded",
+]
+
+
+@pytest.mark.parametrize("rows", TRIPLES)
+def test_operation_behaves_as_in_its_plain_run(checker, rows):
+    failures = checker.check(Case.of(rows.split()))
+    assert not failures, "\n".join(map(str, failures))
