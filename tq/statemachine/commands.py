@@ -22,7 +22,7 @@ from tq import limits
 from tq.model.divergence import is_durable_row
 from tq.model.enums import CONTINUE, FAIL, FOLLOW, PAUSE, UNSTARTED, WAIT
 from tq.model.positions import ITEM_BODY, ITEM_OUTCOME
-from tq.model.task_spec import PREFERRED_FORMAT, format_of
+from tq.model.task_spec import PREFERRED_FORMAT, PROMISE_ID_PREFIX, format_of
 from tq.statemachine import command_fields as f
 from tq.statemachine.queues.queue_settings import required_format as required_settings_format
 
@@ -683,7 +683,17 @@ class SubmitGroups(Command):
     @property
     def format(self) -> int:
         """The oldest version of the log format that has this command and all options of its tasks."""
-        return max(self.SINCE, format_of(self.specs))
+        return max(self.SINCE, format_of(self.specs), _format_of_groups(self.groups))
+
+
+def _format_of_groups(groups: list[list[Any]]) -> int:
+    """Return the format that these groups need.
+
+    Callers share a group of promises with keys. Only from RETENTION_FORMAT on is the order of its members compared, so
+    that no caller receives one promise's value in place of another's.
+    """
+    is_shared = any(id.startswith(PROMISE_ID_PREFIX) for *_, members, steps in groups for id in (*members, *steps))
+    return RETENTION_FORMAT if is_shared else 1
 
 
 @attrs.frozen
@@ -695,10 +705,15 @@ class SubmitScoped(Submit):
 
     OP = Op.SUBMIT_SCOPED
     SINCE = DURABLE_FORMAT
-    format = preferred_format = DURABLE_FORMAT
+    preferred_format = DURABLE_FORMAT
     queues: f.Patterns = attrs.Factory(list)
     groups: f.Groups = attrs.Factory(list)
     by: f.Lease = None
+
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that has this command and supports its groups."""
+        return max(self.SINCE, _format_of_groups(self.groups))
 
 
 # ---- API keys, draining and the audit log ----

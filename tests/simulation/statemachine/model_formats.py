@@ -51,6 +51,8 @@ def _content_formats(command: Any) -> Iterator[int]:
                 yield LONGER_BODIES.get((outcome, len(body)), 1) if isinstance(body, list) else 1
         case c.Remember():
             yield from [5 for item in command.items if model_records.is_durable(item[3])]
+        case c.SubmitGroups() | c.SubmitScoped():
+            yield from [6 for group in command.groups for id in group[3] + group[4] if id.startswith(b"prom")]
         case c.JobStart():
             yield FILTERS[len(command.filter)]
         case c.QueueSet():

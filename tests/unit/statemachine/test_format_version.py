@@ -149,3 +149,9 @@ def test_schedule_submits_a_task_whose_options_are_newer_than_the_entry(state_fo
     d.execute(c.CronSet(id_of(1), "n", {"expression": "@daily", "task": task}, "ana"))
     d.execute(c.CronRun(id_of(2), "n"))
     assert d.txn.count(Table.TASKS) == task_count
+
+
+def test_group_of_keyed_promises_needs_the_format_that_compares_their_order() -> None:
+    for member, expected in ((id_of(2), [3, 5]), (b"prom" + bytes(12), [6, 6])):
+        groups = [[id_of(1), "group", None, [member], []]]
+        assert [c.SubmitGroups([], groups).format, c.SubmitScoped([], True, ["*"], groups).format] == expected
