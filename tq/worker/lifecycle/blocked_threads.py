@@ -7,6 +7,9 @@ can be expected to end it. Python's locks have no owner, so any thread counts as
 - It runs the function that is waiting, or code that uses a name from the waiting line, such as the lock's.
 - It is not a handler that started after the wait did, that was abandoned, or whose own wait is orphaned.
 
+A thread that appeared between a handler's start and its wait for a queue or semaphore may also end that wait, because
+it is probably the handler's own producer or pool.
+
 A long task therefore causes no restart, and neither does a task that waits for a long task's lock. A wrong guess costs
 one restart, which uses no attempts. A task that is blocked again after a restart may simply always hang. It must
 therefore wait longer before it causes another restart, and it causes only a few.
@@ -42,6 +45,7 @@ WAITS_MAX: Final = 100  # Only the oldest waits are compared with the other thre
 CAUSES_MAX: Final = 200
 CAUSES_VARIABLE: Final = "TQ_WORKER_BLOCKED_TASKS"
 """The environment variable that lists, across restarts, the ID of each task that has caused one."""
+OWN_THREAD_PREFIX: Final = "tq-"
 _NAME: Final = re.compile(r"(?<![.\w])\w+|(?<=\.)\w+\b(?!\()")  # Methods are left out, because `get` is everywhere.
 
 Stack = dict[tuple[CodeType, int], FrameType]
@@ -81,15 +85,21 @@ class BlockedThreadDetector:
         self.blocked: list[BlockedThread] = []
         self._clock = clock
         self._positions: dict[int, Position] = {}
+        self._helpers: dict[threading.Thread, int] = {}  # When each of the application's threads was first seen.
         self._suspects: list[BlockedThread] = []  # The blocked threads that may cause a restart.
         self._failure_count = 0
         self._causes = os.environ.get(CAUSES_VARIABLE, "").split()
 
     def poll(self, running: Collection[RunningAttempt], interrupt_count: int) -> bool:
         """Return whether the worker should restart. ``interrupt_count`` is the number of interrupts so far."""
+        now_ms = self._clock.monotonic_ms()
+        self._helpers = {
+            thread: self._helpers.get(thread, now_ms)
+            for thread in threading.enumerate()
+            if thread is not threading.main_thread() and not thread.name.startswith(OWN_THREAD_PREFIX)
+        }
         if not interrupt_count:
             return False
-        now_ms = self._clock.monotonic_ms()
         attempts = {
             thread.ident: attempt
             for attempt in running
@@ -144,18 +154,25 @@ class BlockedThreadDetector:
             id for id, at in positions.items() if at.wait is LockWait.MUTEX or (at.wait is not None and id in attempts)
         ]
         waiting = sorted(waiting, key=lambda id: positions[id].since_ms)[:WAITS_MAX]
-        orphans = {id: _application_stack(id, positions[id].frame) for id in waiting}
+        orphans = {id: application_stack(id, positions[id].frame) for id in waiting}
         holders = [id for id, at in positions.items() if at.wait is None]
+        helpers = {thread.ident: seen_ms for thread, seen_ms in self._helpers.items()}
         while orphans and holders:
             holder = holders.pop()
             attempt = attempts.get(holder)
             if attempt is not None and attempt.is_abandoned:
                 continue
-            holder_stack = _application_stack(holder, positions[holder].frame)
-            for id, stack in list(orphans.items()) if holder_stack else ():
+            holder_stack = application_stack(holder, positions[holder].frame)
+            seen_ms = helpers.get(holder)
+            for id, stack in list(orphans.items()):
                 since_ms = positions[id].since_ms
                 is_older = attempt is None or attempt.started_ms <= since_ms
-                if is_older and now_ms - since_ms < HELD_MS_MAX and _may_hold(holder_stack, stack):
+                is_own_helper = (
+                    seen_ms is not None
+                    and positions[id].wait is LockWait.RESOURCE
+                    and attempts[id].started_ms < seen_ms <= since_ms
+                )
+                if now_ms - since_ms < HELD_MS_MAX and (is_own_helper or (is_older and _may_hold(holder_stack, stack))):
                     del orphans[id]
                     positions[id].orphaned_since_ms = None
                     holders.append(id)  # It will continue, and may hold another lock.
@@ -168,7 +185,7 @@ class BlockedThreadDetector:
         return blocked
 
 
-def _application_stack(thread_id: int, innermost: FrameType) -> Stack:
+def application_stack(thread_id: int, innermost: FrameType) -> Stack:
     """Return the application's frames on a thread's stack, without those that started the worker."""
     stack: Stack = {}
     for frame, line in traceback.walk_stack(innermost):

@@ -8,7 +8,9 @@ loop. The longer a ping stays unanswered, the stronger the reaction:
 - After ``BLOCKED_UNHEALTHY_MS``, the liveness check fails and heartbeats report the loop.
 - After ``--max-blocked``, the worker restarts.
 
-Time in which the watchdog itself could not run does not count, because a paused process is not a blocked loop.
+Time in which the watchdog itself could not run does not count, because a paused process is not a blocked loop. Neither
+does time in which a loop advances through the worker's own code, which is slow while many threads compete for the GIL.
+A loop that is stopped in a debugger becomes unhealthy, but causes no restart.
 
 A signal handler only puts a command into a queue that is safe to use there.
 """
@@ -19,15 +21,18 @@ import threading
 import traceback
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
+from types import FrameType
 from typing import Final
 
 import attrs
 
-from tq.runtime.frames import argument_of, frames_from, thread_frame
+from tq.runtime.frames import argument_of, frames_from, module_of, thread_frame
+from tq.runtime.lock_waits import instruction_of
 from tq.runtime.running_task import scheduled_variables
 from tq.system import Clock
 from tq.worker.context import CURRENT, Context
 from tq.worker.executors import invoke
+from tq.worker.lifecycle.blocked_threads import application_stack
 from tq.worker.lifecycle.reload import is_installed
 from tq.worker.log import get_log
 
@@ -54,6 +59,7 @@ class WatchedLoop:
     post: Post
     is_pinged: bool = False  # Whether a ping is unanswered.
     blocked_ms: int = 0  # For how long the latest ping has been unanswered. Only the watchdog thread changes it.
+    position: tuple[FrameType, int] | None = None  # The frame and instruction at the last poll without an answer.
 
     def pong(self) -> None:
         """Answer the watchdog's ping. This runs on the watched loop, which proves that the loop is not blocked."""
@@ -164,6 +170,8 @@ class Watchdog(threading.Thread):
     def _on_unanswered(self, loop: WatchedLoop, elapsed_ms: int) -> None:
         """Add to the time for which a loop has been blocked, and react to each threshold that it passes."""
         before_ms = loop.blocked_ms
+        if _is_starved(loop) or (before_ms >= BLOCKED_UNHEALTHY_MS and _is_in_debugger(loop.thread_id)):
+            return
         loop.blocked_ms += elapsed_ms
         if before_ms < BLOCKED_WARNING_MS <= loop.blocked_ms:
             self._log.warning("handler is blocking the event loop", loop=loop.name, **describe_blocker(loop.thread_id))
@@ -174,11 +182,27 @@ class Watchdog(threading.Thread):
 
     def _on_answered(self, loop: WatchedLoop) -> None:
         """Mark a loop as responsive, and report its recovery if it was reported as blocked."""
-        blocked_ms, loop.blocked_ms = loop.blocked_ms, 0
+        blocked_ms, loop.blocked_ms, loop.position = loop.blocked_ms, 0, None
         if blocked_ms >= BLOCKED_WARNING_MS:
             self._log.info("event loop is no longer blocked", loop=loop.name)
         if blocked_ms >= BLOCKED_UNHEALTHY_MS:
             self._on_status_change()
+
+
+def _is_starved(loop: WatchedLoop) -> bool:
+    """Record the loop's position, and return whether it has moved since the last poll and runs no application code."""
+    frame = thread_frame(loop.thread_id)
+    if frame is None:
+        return False
+    previous, loop.position = loop.position, (frame, instruction_of(frame))
+    if previous is None or previous == loop.position:
+        return False
+    return not application_stack(loop.thread_id, frame) and find_blocker(loop.thread_id) is None
+
+
+def _is_in_debugger(thread_id: int) -> bool:
+    """Return whether the thread has stopped in pdb, or in another debugger that is built on ``bdb``."""
+    return any(module_of(frame) == "bdb" for frame in frames_from(thread_frame(thread_id)))
 
 
 def describe_blocker(thread_id: int) -> dict[str, str]:

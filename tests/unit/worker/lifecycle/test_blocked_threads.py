@@ -176,3 +176,29 @@ def test_tasks_that_fail_while_waiting_for_a_drained_pool_restart_the_worker(rig
         rig.detector.on_failure(waiting.context)
     assert rig.poll_after(1)
     repair()
+
+
+@pytest.mark.parametrize("is_interrupted_before", [True, False])
+def test_waiting_for_the_tasks_own_thread_causes_no_restart(is_interrupted_before: bool, rig: Rig) -> None:
+    rows, produced = queue.Queue(), threading.Event()
+    producer = threading.Thread(target=produced.wait, daemon=True)
+    rig.start(lambda: (producer.start(), rows.get()))
+    rig.now_ms += 1
+    assert not rig.poll_after(1_000, interrupt_count=int(is_interrupted_before))
+    assert not rig.poll_after(HELD_MS_MAX // 2)
+    produced.set()
+    producer.join()
+    assert rig.poll_after(RESTART_DELAYS_MS[0])
+    rows.put(1)
+
+
+def test_older_and_newer_threads_do_not_hide_a_drained_pool(rig: Rig) -> None:
+    blocks, repair = broken_objects()["empty pool"]
+    threading.Thread(target=rig.finish.wait).start()
+    rig.poll_after(1, interrupt_count=0)
+    rig.start(blocks)
+    assert not rig.poll_after(1)
+    rig.now_ms += 1
+    threading.Thread(target=rig.finish.wait).start()
+    assert rig.poll_after(RESTART_DELAYS_MS[0])
+    repair()

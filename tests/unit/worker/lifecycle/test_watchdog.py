@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import bdb
+import queue
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -145,3 +147,28 @@ def test_describe_blocker_finds_the_task_whose_subtask_blocks(library: str) -> N
     cancelled = trio.Cancelled if library == "trio" else asyncio.CancelledError
     anyio.run(ainvoke, Handler("t", handler, "async", ""), b"", create_context(7), cancelled, backend=library)
     assert [fields["id"] for fields in results] == [create_context(7).id]
+
+
+@pytest.mark.parametrize(("module", "calls"), [("tq.worker.driver", []), ("shop", ["heartbeat", "restart trio"])])
+def test_slow_loop_is_blocked_only_if_it_runs_the_applications_code(module: str, calls: list[str]) -> None:
+    rig, arrived, proceed = Rig(blocked_ms_max=10_000), queue.SimpleQueue(), queue.SimpleQueue()
+    namespace = {"__name__": module, "arrived": arrived, "proceed": proceed}
+    exec("def step():\n arrived.put(0)\n return proceed.get()\ndef run():\n while step(): pass", namespace)
+    thread = threading.Thread(target=namespace["run"], daemon=True)
+    thread.start()
+    rig.watch.loops[0].thread_id = thread.ident
+    for _ in range(20):
+        arrived.get(timeout=20)
+        rig.after(1_000)
+        proceed.put(True)
+    assert rig.calls == calls
+    for _ in range(20):  # A loop that stands still is blocked, whatever code it runs.
+        rig.after(1_000)
+    assert rig.calls == ["heartbeat", "restart trio"]
+    proceed.put(False)
+
+
+def test_loop_in_a_debugger_is_unhealthy_but_causes_no_restart() -> None:
+    rig = Rig(blocked_ms_max=10_000)
+    bdb.Bdb().runcall(lambda: [rig.after(1_000) for _ in range(20)])
+    assert rig.calls == ["heartbeat"]
