@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import sys
 
 import django
@@ -52,6 +53,21 @@ def test_examples_work(sandbox: Sandbox) -> None:
     reader.run([*manage, "shell", "-v", "0", "-c", source], [f"SUCCESSFUL Ciao Ada 1 ['{worker}']"])
     reader.run([*manage, "check"], ["System check identified no issues (0 silenced)."])
     reader.close()
+
+
+def test_worker_command_opens_the_metrics_endpoint(sandbox: Sandbox) -> None:
+    (sandbox.folder / "settings.py").write_text(
+        f'INSTALLED_APPS = ["tq.contrib.django"{"" if HAS_TASKS else ", " + repr("django_tasks")}]\n'
+        'TASKS = {"default": {"BACKEND": "tq.contrib.django.TqBackend"}}\n'
+    )
+    with socket.socket() as unreachable, socket.create_server(("127.0.0.1", 0)) as taken:
+        unreachable.bind(("127.0.0.1", 0))
+        brokers, metrics = (f"127.0.0.1:{each.getsockname()[1]}" for each in (unreachable, taken))
+        argv = [sys.executable, "-m", "django", "tq_worker", "--settings", "settings", "--brokers", brokers]
+        process = sandbox.process("worker", [*argv, "--metrics", metrics], [sandbox.folder, ROOT])
+        process.start()
+        assert process.wait(60) != 0
+    assert f"cannot serve --metrics on {metrics}" in process.log.read_text()
 
 
 def test_worker_command_reports_invalid_settings_and_options(sandbox: Sandbox) -> None:

@@ -81,10 +81,12 @@ def multiprocess_directory() -> Iterator[MetricsDirectory]:
             f"--metrics needs a temporary directory, but cannot create one: {error}. Set TMPDIR to a writable directory"
         ) from error
     owner = os.getpid()
+    configured = os.environ.get(VARIABLE)
+    if configured and Path(configured).name.startswith(PREFIX):  # A forced restart has left the worker's old value.
+        configured = None
     try:
         _delete_abandoned(directory.path.parent)
-        configured = os.environ.get(VARIABLE)
-        if configured and not Path(configured).name.startswith(PREFIX):  # A restarted worker inherits its old value.
+        if configured:
             get_log().info(f"ignoring {VARIABLE}, because --metrics uses a private directory", ignored=configured)
         os.environ[VARIABLE] = str(directory.path)
         values = sys.modules.get("prometheus_client.values")
@@ -96,6 +98,10 @@ def multiprocess_directory() -> Iterator[MetricsDirectory]:
     finally:
         if os.getpid() == owner:  # A process that the app forked during its import may exit through here too.
             directory.delete()
+            # After a restart, Django defines its apps' metrics before the worker has created a new directory.
+            os.environ.pop(VARIABLE, None)
+            if configured:
+                os.environ[VARIABLE] = configured
 
 
 def _lock_own_directory(path: Path) -> int:

@@ -81,6 +81,10 @@ class Command(BaseCommand):  # type: ignore[misc]
             help="Restart the worker when your code changes (default: on if the DEBUG setting is true).",
         )  # fmt: skip
         add(
+            "--metrics", metavar="HOST:PORT", default=os.environ.get("TQ_WORKER_METRICS") or None,
+            help="Serve health checks and Prometheus metrics on this address (default: TQ_WORKER_METRICS).",
+        )  # fmt: skip
+        add(
             "--log-level",
             metavar="LEVEL",
             default="info",
@@ -124,6 +128,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             memory_bytes_max=None if memory_mb is None else memory_mb * limits.MIB,
             should_reload=options["reload"],
             prefetch_max=options["ahead"],
+            metrics_address=options["metrics"],
             blocked_ms_max=options["max_blocked"] * 1000,
         )
         try:
