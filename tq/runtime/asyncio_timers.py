@@ -15,7 +15,6 @@ from contextlib import suppress
 from contextvars import Context as Variables
 from contextvars import copy_context
 from dataclasses import dataclass
-from pathlib import PurePath
 from typing import Any, Final
 from weakref import ref
 
@@ -50,7 +49,7 @@ class Timer:
         A library's timeout must refer to what it interrupts or wakes: a task, future, event, queue or cancel scope.
         """
         filename = getattr(getattr(self.callback, "__code__", None), "co_filename", "")
-        if _PACKAGE_DIRECTORIES.isdisjoint(PurePath(filename).parts):
+        if _PACKAGE_DIRECTORIES.isdisjoint(filename.replace("\\", "/").split("/")):
             return False
         values = [*self.args, *callback_referents(self.callback)]
         values += gc.get_referents(*values)  # This finds attributes also in slots, without running a property.

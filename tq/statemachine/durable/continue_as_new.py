@@ -31,7 +31,7 @@ from tq.statemachine.tasks.retention import content_hash, original_content_hash
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import read_spec, release_inputs, to_pending
 from tq.statemachine.workflows import inputs
-from tq.statemachine.workflows.dependency_edges import read_edges
+from tq.statemachine.workflows.edge_rows import read_edges
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn

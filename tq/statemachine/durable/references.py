@@ -35,7 +35,7 @@ from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.workflows import group
-from tq.statemachine.workflows.dependency_edges import read_edges
+from tq.statemachine.workflows.edge_rows import read_edges
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn

@@ -38,7 +38,8 @@ from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import PARENT_ENDED, emit, save, to_suspended
 from tq.statemachine.workflows import deadlocks, delegation
 from tq.statemachine.workflows.dependencies import NO_TIMES, mark_parent, resume
-from tq.statemachine.workflows.dependency_edges import read_edges, read_state
+from tq.statemachine.workflows.dependency_edges import read_state
+from tq.statemachine.workflows.edge_rows import read_edges
 from tq.store import keys
 from tq.store.tables import Table
 

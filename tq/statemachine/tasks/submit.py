@@ -65,7 +65,7 @@ from tq.statemachine.tasks.task import (
 from tq.statemachine.tasks.transitions import emit, enqueue, load, to_final
 from tq.statemachine.workflows import group
 from tq.statemachine.workflows.dependencies import begin_waiting, retain_replacement
-from tq.statemachine.workflows.dependency_edges import read_edges
+from tq.statemachine.workflows.edge_rows import read_edges
 from tq.statemachine.workflows.inputs import is_result_gone, read_inputs
 from tq.statemachine.workflows.submit_groups import GroupSubmission, inherit_membership
 from tq.store import keys

@@ -18,7 +18,7 @@ from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views import last_log_lines
 from tq.statemachine.views.durable_status import add_durable_fields
-from tq.statemachine.workflows import dependency_edges
+from tq.statemachine.workflows import edge_rows
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -75,7 +75,7 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> T
         "cancelling": task.is_cancelling,
         "worker": task.worker or None,
         "checkpoint_bytes": None if saved_checkpoint is None else len(saved_checkpoint),
-        "depends_on": [[parent, ON_NAMES[condition]] for parent, condition in dependency_edges.read_edges(txn, task.id)]
+        "depends_on": [[parent, ON_NAMES[condition]] for parent, condition in edge_rows.read_edges(txn, task.id)]
         if task.flags & t.HAS_PARENTS
         else [],
         "group": None if task.member is None else task.member.group,

@@ -48,19 +48,16 @@ from tq.statemachine.tasks.transitions import (
 )
 from tq.statemachine.workflows import deadlocks, group, inputs
 from tq.statemachine.workflows.dependency_edges import (
-    EDGE,
     NOTIFICATIONS_END,
-    TIMES,
-    Edges,
     SkipCause,
     evaluate,
     has_open_dependencies,
     notification_range,
-    read_edges,
     read_skip_cause,
     skip_reason,
     with_replacements,
 )
+from tq.statemachine.workflows.edge_rows import EDGE, TIMES, Edges, read_edges
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import Txn

@@ -18,7 +18,6 @@ notification deletes them.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
@@ -33,16 +32,11 @@ from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import PARENT_ENDED, PARENT_RETRIED
 from tq.statemachine.workflows import group, inputs
+from tq.statemachine.workflows.edge_rows import Edges, read_edges
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-Edges = tuple[tuple[bytes, int], ...]
-"""``(parent, condition)`` pairs."""
-
-TIMES: Final = struct.Struct(">QQQQ")
-"""delay_ms, not_before_ms, expires_in_ms and deadline_ms. 0 means unset."""
-EDGE: Final = struct.Struct(">16sB")
 NOTIFICATIONS_END: Final = keys.prefix_end(keys.PROPAGATION_PREFIX) or b""
 _FAILED_STATES: Final = (State.DEAD, State.CANCELLED, State.EXPIRED)
 _CAUSES_MAX: Final = 1_000
@@ -54,13 +48,6 @@ class SkipCause(NamedTuple):
     parent: bytes
     condition: int  # ON_SUCCESS, ON_FAILURE or ON_DONE.
     state: State
-
-
-def read_edges(txn: ReadTxn, id: bytes) -> Edges:
-    """Return a task's dependencies as ``(parent ID, condition)`` pairs."""
-    raw = txn.get(Table.KEYS, keys.parents(id))
-    # The row starts with the task's delays and time limits (TIMES), which are skipped here.
-    return () if raw is None else tuple(EDGE.iter_unpack(raw[TIMES.size :]))
 
 
 def read_skip_cause(txn: ReadTxn, id: bytes) -> SkipCause | None:

@@ -26,7 +26,7 @@ from tq.statemachine.durable import pause_record, step_log
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.task_view import task_error
-from tq.statemachine.workflows import dependency_edges, group, inputs
+from tq.statemachine.workflows import dependency_edges, edge_rows, group, inputs
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -87,9 +87,7 @@ def _parameter_names(txn: ReadTxn, spec: bytes, task_inputs: Inputs) -> list[str
             and parameter[0] not in (OMIT_FAILED, INCLUDE_FAILED, DELEGATED)
             and txn.get(Table.TASKS, id) is None  # A parent that is not a task is a group.
         ):
-            conditions = (
-                conditions if conditions is not None else dict(dependency_edges.read_edges(txn, parse(spec).id))
-            )
+            conditions = conditions if conditions is not None else dict(edge_rows.read_edges(txn, parse(spec).id))
             parameter = (OMIT_FAILED if conditions.get(id) == ON_SUCCESS else INCLUDE_FAILED) + parameter
         names.append(parameter)
     return names
