@@ -62,6 +62,6 @@ MUTANTS = (
     ),
     _state(
         "a group does not declare the format of its tasks",
-        ("commands.py", "return max(self.SINCE, format_of(self.specs))", "return self.SINCE"),
+        ("commands.py", "max(self.SINCE, format_of(self.specs), ", "max(self.SINCE, "),
     ),
 )
