@@ -30,6 +30,7 @@ from tq.client.middleware import ClientMiddleware
 from tq.client.models import Submitted, TaskInfo
 from tq.client.operations.outbox import SUBMIT_METHODS, call_and_await_writes, current_outbox
 from tq.client.operations.schedules import CronSpec
+from tq.client.redirect_hooks import REDIRECT_HOOKS
 from tq.client.sync_client import TIMEOUT_DEFAULT, Client, brokers_default
 from tq.errors import ConfigError, InvalidRequest, InvalidState
 from tq.net.options import Key, Pins
@@ -44,9 +45,6 @@ R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
 
 RUNTIMES: Final[dict[str, Executor]] = {"trio": "async", "asyncio": "asyncio"}
-
-REDIRECT_HOOKS: Final[list[Callable[[App], None]]] = []
-"""Called before an app uses its real brokers. A test broker adds one to redirect the apps that its tasks use."""
 
 
 class TaskDecorator(Protocol):

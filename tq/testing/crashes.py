@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Self
 
-from tq.app.app import App
 from tq.errors import RemoteError, TqError
 from tq.model import step_record
 from tq.model.enums import Reason
@@ -32,7 +31,7 @@ class _CrashRun(MemoryBroker):
 
     def __enter__(self) -> Self:
         super().__enter__()
-        self._apps_without_workers: list[App] = []
+        self._apps_without_workers: list[Any] = []
         return self
 
     def run_task(
@@ -63,12 +62,12 @@ class _CrashRun(MemoryBroker):
         self._check_replay(injector.task_id)
         return outcome, injector.count
 
-    def _start_workers(self, app: App, injector: CrashInjector) -> None:
+    def _start_workers(self, app: Any, injector: CrashInjector) -> None:
         """Start two workers, so that one can take over when the injector kills the other."""
         for _ in range(2):
             self.worker(app).writes = injector
 
-    def _redirect_if_in_handler(self, app: App) -> None:
+    def _redirect_if_in_handler(self, app: Any) -> None:
         """Also run the tasks of another app that the task uses, because the test cannot start a worker for them."""
         super()._redirect_if_in_handler(app)
         if self._runtime.is_in_handler and app.tasks:

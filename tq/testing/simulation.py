@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from tq import config, limits
-from tq.app.app import REDIRECT_HOOKS, App
+from tq.client.redirect_hooks import REDIRECT_HOOKS
 from tq.client.sync_client import Client
 from tq.errors import ConfigError, InvalidRequest, InvalidState, WaitTimeout
 from tq.model.enums import FINAL_STATES, State
@@ -193,7 +193,7 @@ class Simulation:
             raise ConfigError(f"expected a `tq.App` instance, got {app!r}")
         self._stack.enter_context(app.use(self.client))
 
-    def _redirect_if_in_handler(self, app: App) -> None:
+    def _redirect_if_in_handler(self, app: Any) -> None:
         """Keep a task of this simulation from reaching a real cluster through an app that the test did not pass."""
         if self._runtime.is_in_handler:
             self.use(app)
