@@ -27,6 +27,7 @@ from typing import IO, Final, Protocol
 if sys.platform != "win32":
     import fcntl
     import resource
+    import termios
 
 IS_LINUX: Final = sys.platform == "linux"
 IS_MACOS: Final = sys.platform == "darwin"
@@ -431,6 +432,16 @@ def kill_when_parent_dies() -> None:
         import ctypes
 
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+
+
+def leave_terminal() -> None:
+    """Detach this process and its future subprocesses from their controlling terminal, if they have one.
+
+    Descriptors that refer to the terminal stay usable. Only Linux can do this without starting a new session.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:  # It fails if there is no terminal.
+            fcntl.ioctl(terminal, termios.TIOCNOTTY)
 
 
 def kill_process_group(leader_pid: int) -> None:

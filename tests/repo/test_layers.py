@@ -135,7 +135,7 @@ PURE = {
 ALLOWED_IO: dict[str, set[str]] = {
     "system": {"time.monotonic", "time.monotonic_ns", "time.thread_time", "time.time_ns", "random.SystemRandom", "os"},
     "portability": {
-        "builtins.open", "ctypes", "fcntl", "mmap", "os", "psutil", "resource", "select", "signal", "socket", "stat", "sys", "tempfile",
+        "builtins.open", "ctypes", "fcntl", "mmap", "os", "psutil", "resource", "select", "signal", "socket", "stat", "sys", "tempfile", "termios",
         "time.CLOCK_MONOTONIC", "time.clock_gettime_ns", "time.monotonic_ns", "time.tzset",
     },
     "runtime": {"_imp", "anyio", "asyncio", "concurrent.futures", "contextvars", "ctypes", "dis", "gc", "importlib", "logging", "queue", "sys", "threading", "trio", "warnings", "weakref"},

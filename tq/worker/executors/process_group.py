@@ -12,13 +12,19 @@ from typing import Final
 
 import trio
 
+from tq import portability
+
 TERMINATE_TIMEOUT_S: Final = 1.0
 POLL_S: Final = 0.05
 
 
 def lead_new_group() -> None:
-    """Make this process the leader of a process group, unless it already is."""
+    """Make this process the leader of a process group, unless it already is.
+
+    The new group is in the background, so the kernel would stop all of it as soon as one member used the terminal.
+    """
     if os.getpgrp() != os.getpid():
+        portability.leave_terminal()
         os.setpgid(0, 0)
 
 
