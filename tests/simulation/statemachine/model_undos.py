@@ -40,6 +40,8 @@ class Undos:
             self.start(task)
 
     def hold(self, task: Task) -> None:
+        while task.successor in self.model.tasks:
+            task = self.model.tasks[task.successor]
         if task.undos and not task.is_undone:
             task.held_until = self.model.time + self.model.cluster_settings.lease_ms
             if task.undo_at is not None:
@@ -106,6 +108,7 @@ class Undos:
         successor.undos = {number: task.undos[row] for number, row in enumerate(rows) if row in task.undos}
         if successor.undos and not task.is_undone:
             task.undo_at, task.is_undone, task.successor = None, True, successor.spec.id
+            successor.held_until = task.held_until
 
     @staticmethod
     def _is_failure_final(task: Task) -> bool:

@@ -9,7 +9,7 @@ or its deadline passed. After other failures, such as exhausted attempts, a fail
 stored, an operator has time to fix the cause and retry the task. That time is ``undo_after``, which defaults to a day.
 An attempt that the broker interrupted may still be running a step, so compensation waits at least one lease for the
 worker to notice. If the step does not stop, the worker's heartbeats keep extending this *hold*. A hold also applies if
-a later attempt or a cancellation finishes the task.
+a later attempt or a cancellation finishes the task, and passes to a rerun that takes over the undos.
 
 A task cannot be retried once compensation has started, and it cannot be purged until all its undos are submitted.
 
@@ -94,7 +94,7 @@ def start_early(ctx: ApplyContext, task: Task) -> None:
 def hold_all(ctx: ApplyContext, command: UndosHold) -> None:
     """Hold the compensation of each of the command's tasks that exists."""
     for id in command.ids:
-        if (task := _read_task(ctx.txn, id)) is not None:
+        if (task := _find_owner(ctx.txn, id)) is not None:
             hold(ctx, task)
 
 
@@ -108,13 +108,18 @@ def hold(ctx: ApplyContext, task: Task) -> None:
 
 
 def can_hold(txn: ReadTxn, id: bytes) -> bool:
-    """Return whether the task exists, and has a compensation that may still start."""
-    task = _read_task(txn, id)
+    """Return whether the task exists, and it or its rerun has a compensation that may still start."""
+    task = _find_owner(txn, id)
     return task is not None and _can_hold(task, step_log.read_header(txn, task))
 
 
 def _can_hold(task: Task, header: step_log.Header) -> bool:
     return bool(header.undo_count) and not header.is_undone and task.state is not State.COMPLETED
+
+
+def _find_owner(txn: ReadTxn, id: bytes) -> Task | None:
+    """Return the task that is responsible for the undos of task ``id``: its last rerun, or else that task itself."""
+    return _find_last_successor(txn, step_log.read_header_of(txn, id)) or _read_task(txn, id)
 
 
 def _read_task(txn: ReadTxn, id: bytes) -> Task | None:
@@ -216,7 +221,9 @@ def transfer(ctx: ApplyContext, task: Task, successor: Task) -> None:
     Nothing changes if ``is_undone`` is already set, or if the successor has no step with a compensation.
     """
     header = step_log.read_header(ctx.txn, task)
-    if not header.is_undone and step_log.read_header(ctx.txn, successor).undo_count:
+    successor_header = step_log.read_header(ctx.txn, successor)
+    if not header.is_undone and successor_header.undo_count:
+        step_log.write_header(ctx.txn, successor.id, successor_header._replace(held_until_ms=header.held_until_ms))
         _save_header_and_timer(ctx, task.id, header._replace(is_undone=True, successor=successor.id), 0)
 
 

@@ -235,3 +235,18 @@ def test_resuspended_rerun_counts_attempts_normally() -> None:
     ((id, fence),) = d.claim()
     assert d.report(id, fence, Outcome.WAIT, [[], d.now_ms + 5, True]) == 0
     assert d.state(2) == "waiting"
+
+
+@pytest.mark.parametrize("is_held_before", [True, False])
+def test_successors_compensation_waits_for_the_old_tasks_running_step(is_held_before: bool) -> None:
+    d = ended("exhausted", 10)
+    if is_held_before:
+        d.execute(c.UndosHold([id_of(1)]))
+    again(d, 2, 0)
+    if not is_held_before:
+        d.execute(c.UndosHold([id_of(1)]))
+    d.execute(c.Cancel([id_of(2)], 0))
+    assert there(d, 10) == []
+    d.now_ms += d.settings.lease_ms
+    d.advance(Timer.UNDO)
+    assert run(d) == [10]
