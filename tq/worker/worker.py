@@ -358,12 +358,14 @@ class Worker:
 
     def _exit_without_loop(self, culprit_id: str | None = None, failure: AttemptOutcome = STOPPED_OUTCOME) -> None:
         """Report finished tasks, release the others, and end the process. The task ``culprit_id`` gets ``failure``."""
-        try:
-            if self._processes is not None:
-                run_before_exit(self._processes.kill_all)
-            run_before_exit(lambda: self._send_final_messages(culprit_id, failure), CLOSE_TIMEOUT_S)
-        finally:
-            self._stop_timer.exit_now(self._exit_code)
+        # If only the asyncio loop is blocked, the worker's own loop would report the killed children as crashes.
+        with self._call_soon.pause_loop(STOP_TIMEOUT_S / 2):
+            try:
+                if self._processes is not None:
+                    run_before_exit(self._processes.kill_all)
+                run_before_exit(lambda: self._send_final_messages(culprit_id, failure), CLOSE_TIMEOUT_S)
+            finally:
+                self._stop_timer.exit_now(self._exit_code)
 
     def _send_final_messages(self, culprit_id: str | None, failure: AttemptOutcome) -> None:
         """Report the remaining task outcomes to the broker and close the session, while the event loop is blocked.

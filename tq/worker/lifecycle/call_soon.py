@@ -7,8 +7,10 @@ which no thread could reach the loop. This version has no lock: a caller appends
 from __future__ import annotations
 
 import socket
+import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import trio
@@ -40,6 +42,25 @@ class CallSoon:
             sender.send(b"\0")
         except OSError:  # Either the socket is full of wakeups already, or the loop has just ended.
             return
+
+    @contextmanager
+    def pause_loop(self, timeout_s: float) -> Iterator[None]:
+        """Keep the loop from running during the block. Call this on another thread.
+
+        If the loop does not respond within ``timeout_s``, the block starts anyway, and the loop pauses when it can.
+        """
+        paused, resumed = threading.Event(), threading.Event()
+
+        def pause() -> None:
+            paused.set()
+            resumed.wait()
+
+        self(pause)
+        paused.wait(timeout_s)
+        try:
+            yield
+        finally:
+            resumed.set()
 
     async def _serve(self, receiver: socket.socket, sender: socket.socket) -> None:
         pending = self._pending
