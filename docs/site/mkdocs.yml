@@ -43,7 +43,17 @@ nav:
       - docs/troubleshooting.md
   - Reference:
       - docs/guarantees.md
-      - docs/api.md
+      - Python API:
+          - docs/api.md
+          - docs/api/tasks.md
+          - docs/api/workflows.md
+          - docs/api/inside-a-task.md
+          - docs/api/clients.md
+          - docs/api/requests.md
+          - docs/api/responses.md
+          - docs/api/errors.md
+          - docs/api/testing.md
+          - docs/api/integrations.md
       - docs/cli.md
       - docs/configuration.md
       - docs/task-reference.md
@@ -54,12 +64,12 @@ nav:
       - docs/logging.md
       - docs/operations.md
       - docs/http.md
-      - docs/protocol.md
       - docs/performance.md
       - docs/platforms.md
       - docs/changelog.md
-  - Internals:
+  - For contributors:
       - docs/architecture.md
+      - docs/protocol.md
       - docs/raft.md
       - docs/decisions/README.md
       - docs/contributing.md
@@ -92,7 +102,7 @@ plugins:
               returns_multiple_items: false
               returns_named_value: false
             filters: ["!^_"]
-            heading_level: 3
+            heading_level: 2
             inherited_members: true
             members_order: source
             merge_init_into_class: true

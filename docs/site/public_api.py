@@ -13,69 +13,39 @@ from typing import Any
 import griffe
 
 INTERNAL_MEMBERS = {
-    "App": ["ask", "begin_anew", "cron_plans", "decode", "has_stand_in"],
-    "AsyncClient": ["tls_settings"],
-    "AttemptState": ["cancel", "has_submitted", "side_state", "use_cancel_event"],
-    "BoundTask": ["call", "check", "decode"],
-    "CancelRequest": ["of"],
-    "Changed": ["of"],
-    "Client": ["tls_settings"],
-    "Connections": ["after", "around", "before"],
-    "Context": [
-        "cancel",
-        "channel",
-        "codec",
-        "compensated_steps",
-        "early_submissions",
-        "ensure_step_log",
-        "gives_up",
-        "id_bytes",
-        "id_seed",
-        "inputs",
-        "latest_progress",
-        "log_capture",
-        "remembering",
-        "side_state",
-        "step_log",
-        "stream_publisher",
-        "take_early_submissions",
-        "take_submitted",
-        "task_waits",
-        "teller",
-        "timeout_ms",
-        "use_cancel_event",
-        "wait_by",
-    ],
-    "Fatal": ["may_fit_elsewhere"],
-    "GroupHandle": ["blaming_member", "result_from", "returns"],
-    "GroupInfo": ["of"],
-    "GroupSpec": ["row"],
-    "Handlers": ["add", "get", "mark_durable"],
-    "Inline": ["begin"],
-    "Job": ["of"],
-    "JsonCodec": ["check"],
-    "Promise": ["encoded", "question"],
-    "Signal": ["check_raw", "contend"],
-    "Submitted": ["of"],
-    "TaskEvent": ["of"],
-    "TaskHandle": ["aresult_here", "definition", "result_from", "result_here", "submitted_as"],
-    "TracingClient": ["after_submit", "around", "before_submit"],
-    "TracingWorker": ["around", "around_async"],
-    "Worker": ["close", "could_take", "has_leases", "pump"],
-    "Workflow": [
-        "app",
-        "asubmit_as",
-        "asubmit_by",
-        "handle_for",
-        "known_as",
-        "last",
-        "new_ids",
-        "submit_as",
-        "submit_by",
-    ],
-    "WorkflowHandle": ["result_from"],
+    "App": "access ask begin_anew cron_plans decode has_stand_in pins",
+    "AsyncClient": "pins tls_settings",
+    "AttemptState": "cancel has_submitted side_state use_cancel_event",
+    "BoundTask": "call check decode",
+    "CancelRequest": "of",
+    "Changed": "of",
+    "Client": "pins tls_settings",
+    "Connections": "after around before",
+    "Context": """abandon aside cancel channel codec compensated_steps continue_request early_submissions
+        ensure_step_log function_branch gives_up has_submitted id_bytes id_seed inputs latest_progress
+        log_capture logged remembering side_state step_log stream_publisher take_early_submissions
+        take_submitted task_waits teller timeout_ms undone use_cancel_event wait_by word""",
+    "Fatal": "may_fit_elsewhere",
+    "Group": "handle_for",
+    "GroupHandle": "blaming_member returns",
+    "GroupInfo": "of",
+    "GroupSpec": "row",
+    "Handlers": "add get mark_durable",
+    "Inline": "begin",
+    "Job": "of",
+    "JsonCodec": "check",
+    "Promise": "encoded question",
+    "Signal": "check_raw contend",
+    "Submitted": "of",
+    "Task": "stands_as",
+    "TaskEvent": "of",
+    "TaskHandle": "aresult_here definition result_from result_here submitted_as",
+    "TracingClient": "after_submit around before_submit",
+    "TracingWorker": "around around_async",
+    "Worker": "close could_take has_leases pump",
+    "Workflow": """app asubmit_as asubmit_by handle_for has_own_id is_empty known_as last new_ids submit_as submit_by""",
 }
-"""Members without a leading underscore that only other parts of tq use, by class name."""
+"""Members without a leading underscore that only other parts of tq use, by class name. Subclasses hide them too."""
 INTERNAL_CONSTRUCTORS = """Task AsyncTask BoundTask TaskHandle Workflow Group WorkflowHandle GroupHandle Context Events
     AsyncEvents Session AsyncSession Promise Signal Inline MemoryBroker Cluster Worker Stopped OwnGroup"""
 """Classes whose instances users receive from tq and never construct."""
@@ -181,7 +151,7 @@ def _add_error_code(cls: griffe.Class) -> None:
 
 
 def _hide_internals(cls: griffe.Class) -> None:
-    for name in INTERNAL_MEMBERS.get(cls.name, ()):
+    for name in " ".join(INTERNAL_MEMBERS.get(owner.name, "") for owner in (cls, *cls.mro())).split():
         if name in cls.all_members:
             # Undocumented members are left out. This one also shadows an inherited member of the same name.
             cls.set_member(name, griffe.Attribute(name))

@@ -1,4 +1,4 @@
-"""docs/api.md has an entry for every public name, and every entry has a docstring for the site to display."""
+"""docs/api/ has an entry for every public name, and every entry has a docstring for the site to display."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import tq
 from tq import testing
 from tq.app.options import DECLARATION_OPTIONS, SUBMISSION_OPTIONS, Options, TaskOptions
 
-PAGE = (Path(__file__).parents[2] / "docs" / "api.md").read_text(encoding="utf-8")
-ENTRIES = re.findall(r"^::: (\S+)$", PAGE, re.MULTILINE)
+PAGES = sorted((Path(__file__).parents[2] / "docs" / "api").glob("*.md"))
+ENTRIES = [entry for page in PAGES for entry in re.findall(r"^::: (\S+)$", page.read_text("utf-8"), re.MULTILINE)]
 
 
 def test_every_public_name_has_one_entry() -> None:
