@@ -175,7 +175,7 @@ class Driver:
         library = self._caller.library
         stored = self.client.get(task.id)
         slot = library.app.codec.decode(stored.payload, stored.content_type, dict[str, str])["question"]
-        if slot != "ignore":
+        if not slot.startswith("ignore"):
             self.journal.effect(task.type, library.Item(slot, ANSWER), task.id)
             promise = getattr(library, task.type)
             content_type, data = promise.encoded(library.Item(slot, ANSWER))

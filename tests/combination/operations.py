@@ -107,7 +107,7 @@ async def receive_signal(s):
 
 async def first_of_signal(s):
     s.request_signal()
-    s.see("winner", await s.call(first, s.approval.task("ignore"), s.signal, NEVER_S))
+    s.see("winner", await s.call(first, s.approval.task(f"ignore {s.name}"), s.signal, NEVER_S))
 
 
 async def first_of_child(s):

@@ -86,6 +86,7 @@ RULES = [
     Rule("outbox key:idempotency",                           Differs(WAIT_RESULT),                     "outbox.md#delivery"),
     Rule("await:*|first:child retry:after-cancel",           Rejected(("TaskCancelled",)),             "guarantees.md#manual-retries"),
     Rule("outbox pause:use-recorded key:id|key:idempotency", Rejected(("CONFLICT", "arguments")),      "outbox.md#rejected-tasks"),
+    Rule("outbox deploy:new-defaults key:id|key:idempotency", Rejected(("CONFLICT", "arguments")),     "outbox.md#durable-tasks"),
     Rule("outbox await:*",                                   Rejected(("wait", "outbox")),             "outbox.md#durable-tasks"),
     Rule("outbox signal:send*",                              Rejected(("signal", "outbox")),           "outbox.md#durable-tasks"),
     Rule("step:compensated retry:*",                         Rejected(("retr", "compensat")),          "durable-execution.md#compensation-sagas"),
