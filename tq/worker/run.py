@@ -27,7 +27,8 @@ from tq.worker.executors.recycling import RecyclingLimits
 from tq.worker.handlers import LoadedApp, load
 from tq.worker.lifecycle import reload
 from tq.worker.lifecycle.import_errors import load_or_explain
-from tq.worker.lifecycle.signals import ExitTimer, run_before_exit
+from tq.worker.lifecycle.signals import ExitTimer
+from tq.worker.lifecycle.time_limit import run_with_time_limit
 from tq.worker.log import configure_logging, get_log, pinned_logger, warn_missing_capability
 from tq.worker.process_state.green_threads import blame_green_patches
 from tq.worker.process_state.usage import child_pids, versions
@@ -206,7 +207,7 @@ def _exit_or_restart(directory: str, code: int) -> NoReturn:
     if code == RESTART:
         for stream in (sys.stdout, sys.stderr):
             if stream is not None and not stream.closed:
-                run_before_exit(stream.flush)
+                run_with_time_limit(stream.flush)
         reload.restart_process(directory)
     os._exit(code)
 

@@ -53,9 +53,10 @@ from tq.worker.lifecycle.blocked_threads import BlockedThreadDetector
 from tq.worker.lifecycle.call_soon import CallSoon
 from tq.worker.lifecycle.health import WorkerHealth
 from tq.worker.lifecycle.reload import HAS_REGISTERED_VARIABLE, FileWatcher
-from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals, run_before_exit
+from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
 from tq.worker.lifecycle.stacks import format_stacks
 from tq.worker.lifecycle.stuck_slots import StuckSlotDetector
+from tq.worker.lifecycle.time_limit import run_with_time_limit
 from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop, describe_blocker
 from tq.worker.log import get_log
 from tq.worker.middleware import create_failure_notifier, prepare_handlers, validate_middleware
@@ -247,11 +248,9 @@ class Worker:
         """
         restored = self._process_state.restore()
         if restored:
-            self._log.warning(
-                "restored process state that a handler changed",
-                restored=restored,
-                hint='run handlers that close standard streams or lower resource limits with executor="process"',
-            )
+            event = "restored process state that a handler changed"
+            hint = 'run handlers that close standard streams or lower resource limits with executor="process"'
+            run_with_time_limit(lambda: self._log.warning(event, restored=restored, hint=hint))
         if self._signals.is_overridden:
             self._call_soon(self._reinstall_signals)
         self._release_stuck_prefetched()
@@ -302,7 +301,7 @@ class Worker:
         hint = 'run tasks that can time out or be cancelled with executor="process"'
         # If the waits have ended with errors, their tracebacks are already in the log.
         stacks = {"exception": format_stacks(thread_ids)} if thread_ids else {}
-        run_before_exit(lambda: self._log.error("threads are blocked after an interrupt", hint=hint, **stacks))
+        run_with_time_limit(lambda: self._log.error("threads are blocked after an interrupt", hint=hint, **stacks))
         if self._watchdog.loops[0].thread_id in thread_ids:
             self.restart_now(reason)
         else:
@@ -342,7 +341,7 @@ class Worker:
         """
         self._plan_restart()
         stacks = format_stacks(loop.thread_id for loop in self._watchdog.loops)
-        run_before_exit(lambda: self._log.error("worker restarting immediately", reason=reason, exception=stacks))
+        run_with_time_limit(lambda: self._log.error("worker restarting immediately", reason=reason, exception=stacks))
         self._exit_without_loop(culprit_id, build_failure("WorkerRestarted", f"the worker restarted: {reason}", stacks))
 
     def _restart_blocked(self, loop: WatchedLoop) -> None:
@@ -353,7 +352,7 @@ class Worker:
     def _force_exit(self) -> None:
         """Exit because the event loop is still blocked when the time for a graceful shutdown is up."""
         event = "event loop is still blocked after draining, forcing exit"
-        run_before_exit(lambda: self._log.error(event, code=self._exit_code))
+        run_with_time_limit(lambda: self._log.error(event, code=self._exit_code))
         self._exit_without_loop()
 
     def _exit_without_loop(self, culprit_id: str | None = None, failure: AttemptOutcome = STOPPED_OUTCOME) -> None:
@@ -362,8 +361,8 @@ class Worker:
         with self._call_soon.pause_loop(STOP_TIMEOUT_S / 2):
             try:
                 if self._processes is not None:
-                    run_before_exit(self._processes.kill_all)
-                run_before_exit(lambda: self._send_final_messages(culprit_id, failure), CLOSE_TIMEOUT_S)
+                    run_with_time_limit(self._processes.kill_all)
+                run_with_time_limit(lambda: self._send_final_messages(culprit_id, failure), CLOSE_TIMEOUT_S)
             finally:
                 self._stop_timer.exit_now(self._exit_code)
 

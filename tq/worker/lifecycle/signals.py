@@ -16,13 +16,13 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final, Self
 
+from tq.worker.lifecycle.time_limit import ACTION_TIMEOUT_S, run_with_time_limit
 from tq.worker.lifecycle.watchdog import user_code_location
 from tq.worker.log import get_log
 from tq.worker.process_state import telemetry
 from tq.worker.process_state.forks import SHUTDOWN_SIGNALS
 
 TIMER_SIGNALS: Final = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF)
-LAST_ACTION_TIMEOUT_S: Final = 2.0
 
 
 class ShutdownSignals:
@@ -99,7 +99,7 @@ class ExitTimer:
     def exit_now(self, code: int) -> None:
         """Flush telemetry and terminate the process."""
         try:
-            run_before_exit(telemetry.flush, telemetry.FLUSH_MS / 1000 + LAST_ACTION_TIMEOUT_S)
+            run_with_time_limit(telemetry.flush, telemetry.FLUSH_MS / 1000 + ACTION_TIMEOUT_S)
         finally:
             self._exit(code)
 
@@ -113,19 +113,5 @@ class ExitTimer:
         if not self._disarmed.wait(self._timeout_s):
             location = user_code_location(threading.main_thread().ident or 0)
             event = "handlers or resources did not stop in time, forcing exit"
-            run_before_exit(lambda: get_log().error(event, code=code, **location))
+            run_with_time_limit(lambda: get_log().error(event, code=code, **location))
             self.exit_now(code)
-
-
-def run_before_exit(action: Callable[[], object], timeout_s: float = LAST_ACTION_TIMEOUT_S) -> None:
-    """Run one of the last actions of this process, and return after at most ``timeout_s``.
-
-    The action runs on its own thread, so that a lock that is never released or a full pipe cannot prevent the exit.
-    """
-    thread = threading.Thread(target=action, name="tq-before-exit", daemon=True)
-    try:
-        thread.start()
-    except RuntimeError:  # Handlers have used up all threads.
-        action()
-    else:
-        thread.join(timeout_s)

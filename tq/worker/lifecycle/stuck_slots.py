@@ -12,6 +12,7 @@ from typing import Final
 
 from tq.system import Clock
 from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.lifecycle.time_limit import run_with_time_limit
 from tq.worker.log import get_log
 
 STUCK_RESTART_MS: Final = 30_000
@@ -62,4 +63,5 @@ class StuckSlotDetector:
             # None prevents another warning until the attempts in the slots change.
             self._unchanged_since_ms = None
             types = sorted({attempt.context.type for attempt in running})
-            get_log().warning("all slots are blocked waiting for other tasks", types=types, hint=HINT)
+            event = "all slots are blocked waiting for other tasks"
+            run_with_time_limit(lambda: get_log().warning(event, types=types, hint=HINT))

@@ -34,6 +34,7 @@ from tq.worker.context import CURRENT, Context
 from tq.worker.executors import invoke
 from tq.worker.lifecycle.blocked_threads import application_stack
 from tq.worker.lifecycle.reload import is_installed
+from tq.worker.lifecycle.time_limit import run_with_time_limit
 from tq.worker.log import get_log
 
 POLL_S: Final = 0.25
@@ -174,7 +175,11 @@ class Watchdog(threading.Thread):
             return
         loop.blocked_ms += elapsed_ms
         if before_ms < BLOCKED_WARNING_MS <= loop.blocked_ms:
-            self._log.warning("handler is blocking the event loop", loop=loop.name, **describe_blocker(loop.thread_id))
+            blocker = describe_blocker(loop.thread_id)
+            # The log may be what blocks the loop, for example if nothing reads standard error.
+            run_with_time_limit(
+                lambda: self._log.warning("handler is blocking the event loop", loop=loop.name, **blocker)
+            )
         if before_ms < BLOCKED_UNHEALTHY_MS <= loop.blocked_ms:
             self._on_status_change()
         if before_ms < self._blocked_ms_max <= loop.blocked_ms:
@@ -184,7 +189,7 @@ class Watchdog(threading.Thread):
         """Mark a loop as responsive, and report its recovery if it was reported as blocked."""
         blocked_ms, loop.blocked_ms, loop.position = loop.blocked_ms, 0, None
         if blocked_ms >= BLOCKED_WARNING_MS:
-            self._log.info("event loop is no longer blocked", loop=loop.name)
+            run_with_time_limit(lambda: self._log.info("event loop is no longer blocked", loop=loop.name))
         if blocked_ms >= BLOCKED_UNHEALTHY_MS:
             self._on_status_change()
 

@@ -7,6 +7,7 @@ import bdb
 import queue
 import threading
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import anyio
@@ -172,3 +173,14 @@ def test_loop_in_a_debugger_is_unhealthy_but_causes_no_restart() -> None:
     rig = Rig(blocked_ms_max=10_000)
     bdb.Bdb().runcall(lambda: [rig.after(1_000) for _ in range(20)])
     assert rig.calls == ["heartbeat"]
+
+
+def test_blocked_log_does_not_block_the_watchdog(monkeypatch: pytest.MonkeyPatch) -> None:
+    writable, written = threading.Event(), []
+    log = SimpleNamespace(warning=lambda event, **_fields: (writable.wait(20), written.append(event)))
+    monkeypatch.setattr("tq.worker.lifecycle.watchdog.get_log", lambda: log)
+    rig = Rig(blocked_ms_max=10_000)
+    for _ in range(12):
+        rig.after(1_000)
+    assert (rig.calls, written) == (["heartbeat", "restart trio"], [])
+    writable.set()
