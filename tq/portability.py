@@ -458,6 +458,24 @@ def kill_process_group(leader_pid: int) -> None:
         require_unix("killing a process group")
 
 
+def kill_session(leader_pid: int) -> None:
+    """Kill all processes in a session, including those in other process groups. This needs Unix."""
+    kill_process_group(leader_pid)
+    if sys.platform != "win32":
+        for pid in _list_pids():
+            with suppress(ProcessLookupError, PermissionError):  # The process has exited, or is another user's.
+                if pid and os.getsid(pid) == leader_pid:
+                    os.killpg(os.getpgid(pid), signal.SIGKILL)
+
+
+def _list_pids() -> list[int]:
+    if IS_LINUX:
+        return [int(name) for name in os.listdir("/proc") if name.isdecimal()]
+    import psutil
+
+    return psutil.pids()
+
+
 def has_child_exited(pid: int) -> bool:
     """Return whether a child process has exited, without collecting its exit status."""
     if sys.platform == "linux":

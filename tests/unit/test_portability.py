@@ -155,3 +155,12 @@ def test_kernel_ticks_do_not_depend_on_os_times(platform: str, monkeypatch: pyte
     monkeypatch.setattr(sys, "platform", platform)
     before_ms = time.monotonic_ns() // 1_000_000
     assert before_ms <= portability.kernel_ticks_ms() <= time.monotonic_ns() // 1_000_000
+
+
+@pytest.mark.skipif(portability.IS_WINDOWS, reason="Windows has no sessions")
+def test_killing_a_session_reaches_its_other_process_groups() -> None:
+    source = "import subprocess; p = subprocess.Popen(['sleep', '60'], process_group=0); print(flush=True); p.wait()"
+    with subprocess.Popen([sys.executable, "-c", source], stdout=subprocess.PIPE, start_new_session=True) as leader:
+        leader.stdout.readline()
+        portability.kill_session(leader.pid)
+        leader.communicate(timeout=20)  # The output ends only when `sleep` has exited too.

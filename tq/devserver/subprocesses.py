@@ -87,17 +87,17 @@ class Subprocess:
             await process.wait()
         if scope.cancelled_caught:
             self._print_line("dev", f"{self.name} did not exit within {STOP_TIMEOUT_S:g} s, sending SIGKILL")
-        # Kill the process group even after a clean exit, so that no child of the process is left behind.
+        # Kill the session even after a clean exit, so that no child of the process is left behind.
         self.kill()
         await process.wait()
         with trio.move_on_after(OUTPUT_TIMEOUT_S):
             await self._output_closed.wait()
 
     def kill(self) -> None:
-        """Kill the process and its process group."""
+        """Kill the process and its session, which includes the process groups of a worker's children."""
         self._is_stopping = True
         if self._process is not None:
-            portability.kill_process_group(self._process.pid)
+            portability.kill_session(self._process.pid)
 
     async def _watch_exit(self, process: trio.Process, pipe_fd: int) -> None:
         """Wait for the child process to exit, and report the exit unless it was requested.
