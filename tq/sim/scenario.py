@@ -13,10 +13,10 @@ from typing import Any
 from tq.broker.broker import Broker
 from tq.errors import NotFound, StorageFailed, from_wire
 from tq.protocol import messages as m
-from tq.sim.checkers.accounts import FinalAccount, check_accounts
 from tq.sim.checkers.groups import check_groups
 from tq.sim.checkers.history import Violation, check
 from tq.sim.checkers.history_records import parse
+from tq.sim.checkers.ledgers import FinalAccount, check_accounts
 from tq.sim.checkers.limits import KeyLimitChecker, find_leftover_limits
 from tq.sim.checkers.permissions import check_permissions
 from tq.sim.checkers.queues import QueueChecker

@@ -14,7 +14,7 @@ import pytest
 from tq import limits
 from tq.broker.cluster.format_gate import FormatGate
 from tq.model import cbor
-from tq.sim.checkers.accounts import RESOLUTION, RUN, SIGNAL
+from tq.sim.checkers.ledgers import RESOLUTION, RUN, SIGNAL
 from tq.sim.scenario import Scenario
 from tq.sim.scenario import play as play_scenario
 from tq.statemachine.commands import Op

@@ -16,7 +16,7 @@ from tq.model.divergence import Cause, Divergence
 from tq.model.enums import RUN_HEADER, Feature, Outcome, ReportOutcome
 from tq.model.task_spec import parse
 from tq.protocol import messages as m
-from tq.sim.checkers.accounts import RESOLUTION, RUN, Attempt
+from tq.sim.checkers.ledgers import RESOLUTION, RUN, Attempt
 from tq.sim.workload.accounts import QUEUE, SIGNAL_NAME, TYPE
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.shared import ERROR_CODE, ERROR_IS_RETRYABLE, Workload

@@ -1,6 +1,6 @@
 """The users of *accounts*, which are durable tasks that receive signals, pause and continue as new.
 
-``account_worker.py`` runs the tasks, and ``checkers/accounts.py`` checks the recorded history. Every account completes
+``account_worker.py`` runs the tasks, and ``checkers/ledgers.py`` checks the recorded history. Every account completes
 in the end, because the operator retries those that were cancelled or are dead.
 """
 
@@ -14,7 +14,7 @@ from tq.model.divergence import ACTIONS, Action
 from tq.model.enums import State
 from tq.model.task_spec import UNIQUE_RUNNING, Retry, Spec, encode
 from tq.protocol import messages as m
-from tq.sim.checkers.accounts import RESOLUTION, SIGNAL, AccountHistory, FinalAccount, Intervention, Request, SentSignal
+from tq.sim.checkers.ledgers import RESOLUTION, SIGNAL, AccountHistory, FinalAccount, Intervention, Request, SentSignal
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.shared import ERROR_CODE, ERROR_IS_RETRYABLE, Workload
 from tq.statemachine.durable import mailbox

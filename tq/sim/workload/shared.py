@@ -11,7 +11,7 @@ from tq.model.enums import State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_OUTCOME
 from tq.model.task_spec import Spec
 from tq.protocol.messages import SubmitReply
-from tq.sim.checkers.accounts import AccountHistory
+from tq.sim.checkers.ledgers import AccountHistory
 from tq.sim.client import SimClient
 from tq.sim.cluster import SimCluster
 from tq.sim.random import SeededRandom

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tq.limits import FENCE_ORDINALS
-from tq.sim.checkers.accounts import AccountHistory, Attempt, FinalAccount, Intervention, SentSignal, check_accounts
+from tq.sim.checkers.ledgers import AccountHistory, Attempt, FinalAccount, Intervention, SentSignal, check_accounts
 
 ID, NEXT_ID = b"1", b"2"
 A, B = "signal a", "signal b"
