@@ -62,9 +62,14 @@ class Rig:
 def rig(monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
     monkeypatch.setenv(blocked_threads.CAUSES_VARIABLE, "")
     rig = Rig()
-    earlier = set(sys._current_frames())  # Other tests leave threads behind.
-    frames = sys._current_frames
-    monkeypatch.setattr(sys, "_current_frames", lambda: {id: at for id, at in frames().items() if id not in earlier})
+    earlier, all_frames = set(threading.enumerate()), sys._current_frames
+
+    def own_frames():
+        """Hide the threads that other tests have left behind. A new thread can get the ID of one that exits."""
+        own = {thread.ident for thread in threading.enumerate() if thread not in earlier}
+        return {id: frame for id, frame in all_frames().items() if id in own}
+
+    monkeypatch.setattr(sys, "_current_frames", own_frames)
     yield rig
     rig.finish.set()
     rig.threads.close()
