@@ -31,6 +31,8 @@ DEVELOPMENT_TOOLS = {
     "tq.sim.weather",
 }
 """These modules moved out of the package and have no alias."""
+DELETED = {"tq.worker.executors.leaked_lock"}
+"""These undocumented modules have no successor."""
 
 ON_THIRD_RELEASE = pytest.mark.parametrize("old", [THIRD], ids=[THIRD.commit], indirect=True)
 
@@ -71,7 +73,7 @@ def run_python(program: str, *arguments: str, path: Path | None = None, strict: 
 
 def test_every_released_module_exists_or_has_an_alias(old: Old) -> None:
     paths = [path.relative_to(old.code).with_suffix("") for path in old.code.rglob("*.py")]
-    modules = {".".join(path.parts).removesuffix(".__init__") for path in paths} - DEVELOPMENT_TOOLS
+    modules = {".".join(path.parts).removesuffix(".__init__") for path in paths} - DEVELOPMENT_TOOLS - DELETED
     files = {name: ROOT / current_path(name).replace(".", "/") for name in modules}
     assert len(modules) > 200
     assert [
