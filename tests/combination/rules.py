@@ -90,6 +90,7 @@ RULES = [
     Rule("outbox await:*",                                   Rejected(("wait", "outbox")),             "outbox.md#durable-tasks"),
     Rule("outbox signal:send*",                              Rejected(("signal", "outbox")),           "outbox.md#durable-tasks"),
     Rule("step:compensated retry:*",                         Rejected(("retr", "compensat")),          "durable-execution.md#compensation-sagas"),
+    Rule("timeout:*-now pause:use-recorded|pause:run-new",   Excluded(),                               "guarantees.md#paused-tasks"),
     Rule(f"outbox 40-days:* {SUBMITTED}",                    Excluded(),                               "outbox.md#durable-tasks"),
 ]  # fmt: skip
 
