@@ -156,6 +156,7 @@ def test_cluster_grows_shrinks_and_replaces_all_nodes(tmp_path: Path) -> None:
                 machines.type(line)
             machines.lose("broker2")
             machines.type(remove)
+            machines.type("tq cluster wait-ready")
             assert client_host.call(nodes) == voters(1, 3, 6)
 
             first.processes[0].kill()
