@@ -24,7 +24,7 @@ SLOW_TESTS := $(addprefix --ignore=,$(FAST_TESTS)) --deselect=$(FAILOVER_TEST)
 # These depend the most on the version of Python.
 WORKER_TESTS := tests/unit/app tests/unit/runtime tests/unit/testing tests/unit/worker \
 	$(addprefix tests/integration/cluster/,test_app.py test_durable_execution.py test_timeout_stress.py test_worker.py \
-		test_worker_lifecycle.py)
+		test_worker_lifecycle.py) --ignore=tests/unit/app/workflows --ignore=tests/unit/testing/test_documented.py
 # RETRY=1 runs failed tests of real processes once more, but only after a complete run (exit status 1).
 RETRY_FAILED := $(if $(RETRY),--cache-clear || { test $$? = 1 && $(BIN)/python -m tests.tools.retry; })
 # Hypothesis adds its marker to every property test.
