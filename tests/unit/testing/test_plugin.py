@@ -41,7 +41,7 @@ def play(pytester: pytest.Pytester) -> Callable[..., pytest.RunResult]:
     def run(test: str, conftest: str = CONFTEST) -> pytest.RunResult:
         pytester.makepyfile(conftest=conftest, test_it=test)
         pytester.makeini("[pytest]\nfilterwarnings = error\n")
-        return pytester.runpytest_inprocess("-p", PLUGIN, "-p", "no:cacheprovider")
+        return pytester.runpytest_inprocess("-p", PLUGIN, "-p", "no:cacheprovider", "-p", "no:schemathesis")
 
     return run
 
