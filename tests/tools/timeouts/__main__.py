@@ -17,7 +17,7 @@ from pathlib import Path
 import attrs
 import psutil
 
-from tq import Client
+from tq import Client, Stopped
 from tq.bench.processes import Process, Sandbox, interrupt_on_sigterm
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -62,7 +62,9 @@ def run(sandbox: Sandbox, in_threads: int, in_processes: int) -> Report:
             info = client.wait(id, STALL_S)
             completed += info.state == "completed"
             outcomes = [attempt.outcome for attempt in info.history]
-            if info.state != expected or info.crashes or (expected == "dead" and "timed_out" not in outcomes):
+            # An interrupted library can raise an error of its own, which may reach the broker before the timeout.
+            was_stopped = "timed_out" in outcomes or Stopped.__name__ in str(info.error)
+            if info.state != expected or info.crashes or (expected == "dead" and not was_stopped):
                 problems[f"{info.type} with {kind} is {info.state} after {outcomes}: {info.error}"] += 1
     problems.update(f"{process.cmdline()} is still running" for process in _wait_for_subprocesses(sandbox))
     logs = "".join(_stop(worker, problems) for worker in workers)
