@@ -68,6 +68,8 @@ def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
     unconfirmed_fences = {step.fence for step in progress_steps if step.answer is None}
     if unconfirmed_fences.difference(reset_fences):
         return  # A step that got no response may or may not have reset the counters.
+    # A pause also resets the crash count. Repeated pauses have no rows, so the count then has only an upper bound.
+    has_paused = "paused" in final.outcomes
     for grant in task.grants:
         last_reset_fence = max([fence for fence in reset_fences if fence < grant.fence], default=0)
         earlier = [
@@ -75,11 +77,11 @@ def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
             for fence, outcome in {**no_progress, **outcome_by_fence}.items()
             if last_reset_fence <= fence < grant.fence
         ]
-        yield from _check_grant_counts(id, grant, earlier)
+        yield from _check_grant_counts(id, grant, earlier, has_paused=has_paused)
     crashes = sum(
         outcome == "crashed" for fence, outcome in outcome_by_fence.items() if fence >= max(reset_fences, default=0)
     )
-    if final.crashes != crashes:
+    if final.crashes > crashes or (final.crashes < crashes and not has_paused):
         yield Violation("count", id, f"the final crash count is {final.crashes}, but the attempt history has {crashes}")
 
 
@@ -99,7 +101,7 @@ def _check_history_row(id: str, report: Report, rows: dict[int, str]) -> Iterato
         )
 
 
-def _check_grant_counts(id: str, grant: Grant, earlier: list[str]) -> Iterator[Violation]:
+def _check_grant_counts(id: str, grant: Grant, earlier: list[str], *, has_paused: bool) -> Iterator[Violation]:
     """Check the attempt number and crash count that a worker received with a task against the ``earlier`` outcomes."""
     # Only some outcomes use up an attempt. A crash, a release or a snooze does not.
     attempt = 1 + sum(outcome in COUNTED_OUTCOMES for outcome in earlier)
@@ -108,7 +110,7 @@ def _check_grant_counts(id: str, grant: Grant, earlier: list[str]) -> Iterator[V
             "count", id, f"the grant with fence {grant.fence} has attempt number {grant.attempt}, expected {attempt}"
         )
     crashes = sum(outcome == "crashed" for outcome in earlier)
-    if grant.crashes != crashes:
+    if grant.crashes > crashes or (grant.crashes < crashes and not has_paused):
         yield Violation(
             "count", id, f"the grant with fence {grant.fence} has crash count {grant.crashes}, expected {crashes}"
         )
