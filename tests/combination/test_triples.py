@@ -11,7 +11,7 @@ TRIPLES = [
     "submit:batch outbox pause:use-recorded",
     "submit:child outbox codec:nonce",
     "await:chain timeout:asyncio pause:use-recorded",
-    "step crash pause:run-new",
+    "key:id crash pause:run-new",
 ]
 
 
