@@ -106,7 +106,7 @@ def _wait(
 
 
 def _is_receive(entry: Entry) -> bool:
-    """Return whether the entry is that of a wait for a signal. Any other result would be a signal that nobody sent."""
+    """Return whether the entry records a ``receive`` call. Only such an entry can supply a signal's value."""
     return entry.first_record.name.startswith(_NAME_PREFIX)
 
 
