@@ -5,6 +5,7 @@ By default, only instructions in tq count. An injected exception simulates one f
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import sys
@@ -48,12 +49,18 @@ def inject_at(
                 do()
         return trace
 
+    # A collection would run other tests' finalizers in this thread. They would shift the positions, and Python ignores
+    # an exception in them.
+    was_collecting = gc.isenabled()
+    gc.disable()
     before = sys.gettrace()
     sys.settrace(trace)
     try:
         call()
     finally:
         sys.settrace(before)
+        if was_collecting:
+            gc.enable()
     return seen
 
 
