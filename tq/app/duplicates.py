@@ -28,7 +28,7 @@ from tq.client.models import Submitted, TaskInfo
 from tq.client.operations.groups import PARTS_RESULT
 from tq.client.specs import TaskSpec
 from tq.errors import BatchRefused, Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
-from tq.model.enums import RANDOMIZED_HEADER, RUN_HEADER
+from tq.model.enums import RUN_HEADER, VARIABLE_PAYLOAD_HEADER
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -145,6 +145,6 @@ def _resolve(app: App, spec: TaskSpec, call: TaskCall, conflict: TqError) -> Eff
         return Submitted(to_bytes("id", id), "duplicate", conflict.detail.get("state"))
     if task.payload == spec.payload or not has_same_call(task, call):
         return None
-    outbox_mark = {name: value for name, value in task.headers.items() if name == RANDOMIZED_HEADER}
+    outbox_mark = {name: value for name, value in task.headers.items() if name == VARIABLE_PAYLOAD_HEADER}
     headers = {**(spec.headers or {}), **outbox_mark}
     return attrs.evolve(spec, payload=task.payload or b"", content_type=task.content_type or "", headers=headers)

@@ -39,7 +39,7 @@ from tq.client.operations.outbox import current_outbox
 from tq.client.option_conflicts import warn_about_conflicts
 from tq.client.specs import SpecTemplate, TaskSpec, encode
 from tq.errors import BatchRefused, Conflict, InvalidRequest, PayloadTooLarge
-from tq.model.enums import RANDOMIZED_HEADER
+from tq.model.enums import VARIABLE_PAYLOAD_HEADER
 from tq.model.task_spec import parse
 from tq.runtime.frames import caller_frame
 from tq.worker.context import CURRENT
@@ -316,7 +316,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
             self._has_custom_codec_in_outbox()
             and is_randomized(definition.codec, *definition.bind_call(args, kwargs, takes), payload)
         ):
-            fields = {**fields, "headers": {**fields.get("headers", {}), RANDOMIZED_HEADER: "1"}}
+            fields = {**fields, "headers": {**fields.get("headers", {}), VARIABLE_PAYLOAD_HEADER: "1"}}
         return TaskSpec(definition.name, payload, content_type=content_type, **fields)
 
     def _has_custom_codec_in_outbox(self) -> bool:

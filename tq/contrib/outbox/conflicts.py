@@ -10,7 +10,7 @@ from tq.client.models import Submitted
 from tq.client.operations.outbox import unpack, with_specs
 from tq.client.sync_client import Client
 from tq.errors import NotFound, PermissionDenied
-from tq.model.enums import RANDOMIZED_HEADER, RUN_HEADER
+from tq.model.enums import RUN_HEADER, VARIABLE_PAYLOAD_HEADER
 from tq.model.task_spec import Spec, encode, parse
 
 REVOKED_TYPE: Final = "tq.revoked"
@@ -27,7 +27,7 @@ def with_existing_payloads(client: Client, data: bytes, items: Sequence[Submitte
     encoded_specs, _groups = unpack(data)
     replaced = list(encoded_specs)
     for index, (raw, item) in enumerate(zip(encoded_specs, items, strict=False)):
-        if not _is_randomized_conflict(raw, item):
+        if not _is_variable_payload_conflict(raw, item):
             continue
         try:
             task = client.get(item.id, parts=_PAYLOAD, linearizable=True, timeout=timeout)
@@ -35,7 +35,7 @@ def with_existing_payloads(client: Client, data: bytes, items: Sequence[Submitte
             continue
         spec = parse(raw)
         # A task that was submitted directly does not have the header.
-        headers = tuple(pair for pair in spec.headers if pair[0] != RANDOMIZED_HEADER or pair[0] in task.headers)
+        headers = tuple(pair for pair in spec.headers if pair[0] != VARIABLE_PAYLOAD_HEADER or pair[0] in task.headers)
         adopted = spec._replace(payload=task.payload or b"", content_type=task.content_type or "", headers=headers)
         if adopted != spec:
             replaced[index] = encode(adopted)
@@ -43,9 +43,9 @@ def with_existing_payloads(client: Client, data: bytes, items: Sequence[Submitte
 
 
 def repeats_replaced_task(client: Client, data: bytes, items: Sequence[Submitted], timeout: float) -> bool:
-    """Return whether a row's only task has a randomized codec, and conflicts with a task whose payload is gone."""
+    """Return whether a row's only task has a variable payload, and conflicts with a task whose payload is gone."""
     encoded_specs, _groups = unpack(data)
-    if len(items) != 1 or not encoded_specs or not _is_randomized_conflict(encoded_specs[0], items[0]):
+    if len(items) != 1 or not encoded_specs or not _is_variable_payload_conflict(encoded_specs[0], items[0]):
         return False
     try:
         task = client.get(items[0].id, parts=0, linearizable=True, timeout=timeout)
@@ -56,9 +56,9 @@ def repeats_replaced_task(client: Client, data: bytes, items: Sequence[Submitted
     return RUN_HEADER in task.headers and task.type == parse(encoded_specs[0]).type
 
 
-def _is_randomized_conflict(raw: bytes, item: Submitted) -> bool:
+def _is_variable_payload_conflict(raw: bytes, item: Submitted) -> bool:
     names_task = item.outcome == "conflict" and item.error is not None and "id" in item.error.detail
-    return names_task and RANDOMIZED_HEADER in dict(parse(raw).headers)
+    return names_task and VARIABLE_PAYLOAD_HEADER in dict(parse(raw).headers)
 
 
 def is_obsolete(client: Client, data: bytes, timeout: float) -> bool:
