@@ -14,8 +14,7 @@ PAGE_ROWS: Final = 1_000
 
 def scan(txn: ReadTxn, table: Table, prefix: bytes = b"") -> Iterator[Pair]:
     """Iterate over all rows whose keys start with ``prefix``. Use this only where the number of rows is bounded."""
-    # Keys are never empty, so a zero byte is the lowest possible key.
-    return scan_range(txn, table, prefix or b"\x00", keys.prefix_end(prefix) if prefix else None, PAGE_ROWS)
+    return scan_range(txn, table, prefix or keys.LOWEST, keys.prefix_end(prefix) if prefix else None, PAGE_ROWS)
 
 
 def scan_range(
@@ -28,9 +27,7 @@ def scan_range(
         yield from page
         if len(page) < page_rows:
             return
-        # Continue beyond the last key of this page. Appending a zero byte gives the smallest key that is greater than
-        # it.
         if is_reversed:
             stop = page[-1][0]
         else:
-            start = page[-1][0] + b"\x00"
+            start = keys.after(page[-1][0])

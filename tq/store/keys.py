@@ -3,6 +3,9 @@
 All numbers are big-endian, so byte order matches numeric order. Ids (tasks, sessions, operations)
 are 16 bytes. User-chosen keys are stored as fixed-length hashes, because LMDB limits the key size.
 
+Each builder is followed by its parsers. Most are ``slice`` constants, as in ``key[keys.TIMER_ID]``, because the state
+machine's loops cannot afford a call for each row.
+
 | table      | key                                                              | value                              |
 |------------|------------------------------------------------------------------|------------------------------------|
 | META       | text                                                             | see the constants below            |
@@ -71,9 +74,6 @@ NAME_PLAIN_BYTES_MAX: Final = 256
 
 U64: Final = struct.Struct(">Q")
 U32: Final = struct.Struct(">I")
-READY: Final = struct.Struct(">IIBQI")
-READY_PAIR: Final = struct.Struct(">II")
-READY_POSITION: Final = struct.Struct(">BQI")
 TIMER: Final = struct.Struct(">BQ16s")
 ENDED: Final = struct.Struct(">BQ16s")
 POSITION: Final = struct.Struct(">QI")
@@ -89,8 +89,8 @@ COUNT_READY: Final = struct.Struct(">cII")
 LAST_CLAIM: Final = struct.Struct(">QQI")
 
 pack_u64 = U64.pack
-pack_ready = READY.pack
 pack_ended = ENDED.pack
+READY_COUNTS: Final = b"r"
 COUNT_FINISHED: Final = b"f"
 COUNT_FINISHED_BYTES: Final = b"b"
 COUNTED: Final = b"b"
@@ -99,8 +99,10 @@ COUNT_GROUPS: Final = b"g"
 _STEP_LOG_BASE: Final = 1 << 31
 _UNDO_BASE: Final = 3 << 30
 _REJECTED_UNDO_BASE: Final = 7 << 29
-LAST_CLAIM_MARK: Final = b"\x01"
-DRAIN_MARK: Final = b"\x02"
+_LAST_ID: Final = slice(-16, None)
+
+LOWEST: Final = b"\0"
+"""The lowest possible key, since keys are never empty."""
 
 
 def unpack_u64(value: bytes | None) -> int:
@@ -112,6 +114,60 @@ def prefix_end(prefix: bytes) -> bytes | None:
     """Return the smallest key above all keys that start with ``prefix``, or None if there is no such key."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else None
+
+
+def after(key: bytes) -> bytes:
+    """Return the smallest key above ``key``, which is ``key`` followed by a zero byte.
+
+    A scan includes its start, so a scan that continues after ``key`` starts here.
+    """
+    return key + b"\0"
+
+
+READY: Final = struct.Struct(">IIBQI")
+READY_PAIR: Final = struct.Struct(">II")
+READY_POSITION: Final = struct.Struct(">BQI")
+pack_ready = READY.pack
+# The two halves of a READY key, which READY_PAIR and READY_POSITION pack.
+READY_KEY_LANE: Final = slice(READY_PAIR.size)
+READY_KEY_POSITION: Final = slice(READY_PAIR.size, None)
+# The same key, divided after the priority.
+READY_KEY_LANE_AND_PRIORITY: Final = slice(READY_PAIR.size + 1)
+READY_KEY_ARRIVAL: Final = slice(READY_PAIR.size + 1, None)
+# The parts of a READY_POSITION.
+POSITION_PRIORITY: Final = slice(1)
+POSITION_ARRIVAL: Final = slice(1, None)
+
+
+def unpack_queue(key: bytes) -> int:
+    """Return the queue number that starts a READY key, the ID of a key limit, or the ID of a queue's timer."""
+    queue: int = U32.unpack_from(key)[0]
+    return queue
+
+
+def held(session: bytes, id: bytes) -> bytes:
+    """Return the key that records that ``session`` holds the lease on task ``id``. The bulk paths inline this."""
+    return session + id
+
+
+HELD_SESSION: Final = slice(16)
+HELD_ID: Final = _LAST_ID
+
+
+def last_claim(session: bytes) -> bytes:
+    """Return the key that stores a session's last successful claim."""
+    return session + LAST_CLAIM_MARK
+
+
+def drain_request(session: bytes) -> bytes:
+    """Return the key whose presence asks a session's worker to drain."""
+    return session + DRAIN_MARK
+
+
+LAST_CLAIM_MARK: Final = b"\x01"
+DRAIN_MARK: Final = b"\x02"
+SESSION_ID: Final = slice(16)
+SESSION_MARK: Final = slice(16, None)  # Empty in the key of a session's main row.
 
 
 def hash_key(key: str) -> bytes:
@@ -313,6 +369,10 @@ def key_limit(id: bytes) -> bytes:
     return b"lg" + id
 
 
+KEY_LIMIT_ID: Final = _LAST_ID
+LIMIT_ID_QUEUE: Final = slice(U32.size)
+
+
 def limit_head(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"") -> bytes:
     """Return the key that lists a task as next in line for the concurrency or rate limit with the ID ``limit``.
 
@@ -322,11 +382,19 @@ def limit_head(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"")
     return b"lh" + limit + queue_and_type + position
 
 
+# These parse the keys of `limit_head`, `limit_parked` and `subqueue`, which all end with a READY key.
+WAITING_LANE: Final = slice(-READY.size, -READY_POSITION.size)
+WAITING_POSITION: Final = slice(-READY_POSITION.size, None)
+
+
 def limit_holder(limit: bytes, id: bytes = b"") -> bytes:
     """Return the key that records that task ``id`` holds a slot of a concurrency limit, or the prefix of all
     holders.
     """
     return b"lr" + limit + id
+
+
+LIMIT_HOLDER_ID: Final = _LAST_ID
 
 
 def limit_parked(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"") -> bytes:
@@ -389,6 +457,11 @@ def fair_mark(queue: int | None = None) -> bytes:
     If ``queue`` is None, return the prefix of the keys of all such queues.
     """
     return b"fq" if queue is None else b"fq" + U32.pack(queue)
+
+
+def unpack_fair_mark(key: bytes) -> int:
+    """Return the queue number in a key from ``fair_mark``."""
+    return int.from_bytes(key[-U32.size :])
 
 
 def fair_round(queue: int, priority: int) -> bytes:
@@ -505,6 +578,11 @@ def unpack_number(value: bytes) -> tuple[int, int]:
     return int.from_bytes(value[:4], "big"), int.from_bytes(value[4:], "big")
 
 
+def queue_timer_id(queue: int) -> bytes:
+    """Pad a queue number to the 16 bytes of a timer's ID. ``unpack_queue`` reverses this."""
+    return U32.pack(queue).ljust(16, b"\0")
+
+
 def timer(kind: int, time_ms: int, id: bytes) -> bytes:
     """Return the key of the timer for ``id`` that is due at ``time_ms``. Timers of one kind sort by their due time."""
     return TIMER.pack(kind, time_ms, id)
@@ -592,4 +670,4 @@ def count_paused(queue: int) -> bytes:
 
 def count_ready(queue: int, type_: int) -> bytes:
     """Return the key of the counter of a queue's ready tasks of one task type."""
-    return COUNT_READY.pack(b"r", queue, type_)
+    return COUNT_READY.pack(READY_COUNTS, queue, type_)
