@@ -49,7 +49,6 @@ _PENDING: Final = int(State.PENDING)
 _RUNNING: Final = int(State.RUNNING)
 # A result's time to live matters only at completion.
 _GENERAL_PATH_FLAGS: Final = ~(t.FAST_PATH_FLAGS | t.OWN_RESULT_TTL | t.LIMITED)
-_PAIR_BYTES: Final = keys.READY_PAIR.size
 _LAST_POSITION: Final = b"\xff" * keys.READY_POSITION.size
 
 
@@ -155,9 +154,10 @@ def _grant_batch(
     slots = max(0, slots - earlier_grants)
     if settings.limited:
         ready_rows = queue_limits.limit_prefetch(ctx, ready_rows, slots)
-    # With a single queue, the selected rows include every candidate up to the last row's position. The position is the
-    # part of the row's key that follows the queue and lane numbers (``_PAIR_BYTES``).
-    last_position = ready_rows[-1][0][_PAIR_BYTES:] if len(ranked_queues) == 1 and ready_rows else _LAST_POSITION
+    # With a single queue, the selected rows include every candidate up to the last row's position.
+    last_position = (
+        ready_rows[-1][0][keys.READY_KEY_POSITION] if len(ranked_queues) == 1 and ready_rows else _LAST_POSITION
+    )
     is_limited = _grant_rows(ctx, session, seq, ready_rows, last_position, slots, response)
     granted_count = len(response.grants) - earlier_grants
     if settings.limited:
@@ -212,20 +212,20 @@ def _merge_lanes(
     A lane holds a queue's ready tasks of one type that require the same worker features. A lane is read only when its
     first task is next, so the cost does not depend on the number of lanes.
 
-    The heap holds ``(priority, queue rank, position, lane key, first_tasks)``. The priority is the first byte of a
-    position. The heap has two kinds of entries:
+    The heap holds ``(priority, queue rank, arrival, lane key, first_tasks)``. It has two kinds of entries:
 
     - The next task of each lane that has been read. ``first_tasks`` is None.
     - For each queue, the first task of its next unread lane. ``first_tasks`` iterates over the lanes after that.
     """
     txn = ctx.txn
-    heap: list[tuple[int, int, bytes, bytes, _FirstTasks | None]] = []
+    heap: list[tuple[bytes, int, bytes, bytes, _FirstTasks | None]] = []
 
     def push_next_lane(rank: int, queue: int, first_tasks: _FirstTasks) -> None:
         first_task = next(first_tasks, None)
         if first_task is not None:
             position, lane = first_task
-            heapq.heappush(heap, (position[0], rank, position[1:], keys.READY_PAIR.pack(queue, lane), first_tasks))
+            priority, arrival = position[keys.POSITION_PRIORITY], position[keys.POSITION_ARRIVAL]
+            heapq.heappush(heap, (priority, rank, arrival, keys.READY_PAIR.pack(queue, lane), first_tasks))
 
     for rank, queue in ranked_queues:
         push_next_lane(rank, queue, ctx.ready_index.heads_in_order(txn, queue, lanes))
@@ -234,7 +234,7 @@ def _merge_lanes(
     selected: list[Pair] = []
     while heap and len(selected) < max_count:
         _, rank, _, lane_key, first_tasks = heapq.heappop(heap)
-        queue = int.from_bytes(lane_key[:4], "big")
+        queue, _lane = keys.READY_PAIR.unpack(lane_key)
         # This holds how many more tasks each queue's limits allow. It is empty if no queue is limited.
         if queue_capacity:
             if not queue_capacity[queue]:
@@ -251,8 +251,10 @@ def _merge_lanes(
                 ::-1
             ]
         if rows:
-            position = rows[-1][0][_PAIR_BYTES:]
-            heapq.heappush(heap, (position[0], rank, position[1:], lane_key, None))
+            position = rows[-1][0][keys.READY_KEY_POSITION]
+            heapq.heappush(
+                heap, (position[keys.POSITION_PRIORITY], rank, position[keys.POSITION_ARRIVAL], lane_key, None)
+            )
     return selected
 
 
@@ -261,7 +263,7 @@ def _scan_lane(txn: ReadTxn, lane_key: bytes, after_key: bytes, limit: int) -> l
 
     A lane holds one queue's ready tasks that have the same type and need the same worker features.
     """
-    return txn.scan(Table.READY, after_key + b"\x00" if after_key else lane_key, keys.prefix_end(lane_key), limit)
+    return txn.scan(Table.READY, keys.after(after_key) if after_key else lane_key, keys.prefix_end(lane_key), limit)
 
 
 # ---- Granting tasks ----
@@ -438,7 +440,7 @@ def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
 
     A lane holds one queue's ready tasks that have the same type and need the same worker features.
     """
-    return key[:_PAIR_BYTES], key[_PAIR_BYTES:]
+    return key[keys.READY_KEY_LANE], key[keys.READY_KEY_POSITION]
 
 
 def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int) -> list[bytes]:

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 AGED_GRANT_INTERVAL: Final = 10
 _PENDING_SINCE_MS: Final = 0  # An index into `_FirstTask`.
-_PREFIX_BYTES: Final = keys.READY_PAIR.size + 1  # The queue, lane and priority at the start of a READY key.
 _FirstTask = tuple[int, bytes, Pair]
 """The first task of a lane and priority, as ``(pending since, position, READY row)``."""
 
@@ -60,9 +59,8 @@ class FirstTaskCache:
         """
         if is_limited:
             self._by_queue.clear()
-        # Tasks with the same queue, type and priority share a key prefix, which starts with the queue's number.
-        for prefix in sorted({key[:_PREFIX_BYTES] for key, _ in rows}):
-            first_tasks = self._by_queue.get(keys.U32.unpack_from(prefix)[0])
+        for prefix in sorted({key[keys.READY_KEY_LANE_AND_PRIORITY] for key, _ in rows}):
+            first_tasks = self._by_queue.get(keys.unpack_queue(prefix))
             if first_tasks is not None:
                 del first_tasks[prefix]
                 first_tasks.update(_read_first_task(ctx, prefix, keys.prefix_end(prefix) or b""))
@@ -97,7 +95,7 @@ def _read_first_task(ctx: ApplyContext, start: bytes, stop: bytes) -> list[tuple
     key, id = row
     # The due time in the header of a pending task is the time at which it became pending.
     since_ms = int(keys.U64.unpack_from(ctx.txn.get(Table.TASKS, id) or b"", t.DUE_OFFSET)[0])
-    return [(key[:_PREFIX_BYTES], (since_ms, key[_PREFIX_BYTES:], row))]
+    return [(key[keys.READY_KEY_LANE_AND_PRIORITY], (since_ms, key[keys.READY_KEY_ARRIVAL], row))]
 
 
 class AgingDecision:

@@ -80,7 +80,7 @@ class ReadyIndex:
         self._counts = counts
         # The first task of each lane, by queue. A queue is added when a claim first takes from several of its lanes.
         self._heads_by_queue: dict[int, _QueueHeads] = {}
-        for key, value in scan(txn, Table.COUNTS, b"r"):  # The prefix of the `keys.count_ready` counters.
+        for key, value in scan(txn, Table.COUNTS, keys.READY_COUNTS):
             _, queue, lane = keys.COUNT_READY.unpack(key)
             self.counts_by_lane[queue, lane] = keys.unpack_u64(value)
             self.lanes_by_queue.setdefault(queue, {})[lane] = None
@@ -185,7 +185,7 @@ class ReadyIndex:
         for lane in lanes:
             prefix = keys.READY_PAIR.pack(queue, lane)
             first_key, _id = txn.scan(Table.READY, prefix, keys.prefix_end(prefix), 1)[0]
-            position = first_key[keys.READY_PAIR.size :]
+            position = first_key[keys.READY_KEY_POSITION]
             queue_heads.heads[lane] = position
             queue_heads.order.add((position, lane))
             del queue_heads.stale[lane]

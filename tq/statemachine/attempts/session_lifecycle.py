@@ -74,7 +74,7 @@ def drain_session(ctx: ApplyContext, command: SessionDrain) -> NotFound | None:
         return NotFound(f"worker session {command.session.hex()} is not open. `tq workers` lists the connected workers")
     if not session.should_drain:
         session.should_drain = True
-        ctx.txn.put(Table.SESSIONS, session.id + keys.DRAIN_MARK, b"")
+        ctx.txn.put(Table.SESSIONS, keys.drain_request(session.id), b"")
     return None
 
 
@@ -121,9 +121,9 @@ def _end_session(ctx: ApplyContext, id: bytes, end_attempt: Callable[[ApplyConte
     del ctx.sessions[id]
     txn.delete(Table.SESSIONS, id)
     # The session's last claim and its shutdown request (drain) are stored in separate rows.
-    txn.delete(Table.SESSIONS, id + keys.LAST_CLAIM_MARK)
+    txn.delete(Table.SESSIONS, keys.last_claim(id))
     if session.should_drain:
-        txn.delete(Table.SESSIONS, id + keys.DRAIN_MARK)
+        txn.delete(Table.SESSIONS, keys.drain_request(id))
     ctx.sessions_ended.append(id)
     # The worker no longer counts as declaring the schedules that its app defines.
     app_declared.on_session_end(ctx, id)

@@ -74,35 +74,31 @@ class Session:
 
     def save_last_claim(self, txn: Txn) -> None:
         """Store the last claim's number and fencing tokens, so that a repeated claim can return the same grants."""
-        txn.put(
-            Table.SESSIONS, self.id + keys.LAST_CLAIM_MARK, keys.LAST_CLAIM.pack(self.seq, self.first_fence, self.grant_count)
-        )  # fmt: skip
+        row = keys.LAST_CLAIM.pack(self.seq, self.first_fence, self.grant_count)
+        txn.put(Table.SESSIONS, keys.last_claim(self.id), row)
 
 
 def load_sessions(txn: ReadTxn) -> dict[bytes, Session]:
-    """Load all open sessions by ID, with their lease counts.
-
-    A session's main row has its 16-byte ID as the key. Rows with a suffix hold its drain request and its last claim.
-    """
+    """Load all open sessions by ID, with their lease counts."""
     sessions: dict[bytes, Session] = {}
     for key, value in scan(txn, Table.SESSIONS):
-        if len(key) == 16:
-            sessions[key] = Session(key, *cbor.loads(value))
-        elif key.endswith(keys.DRAIN_MARK, 16):
-            sessions[key[:16]].should_drain = True
+        id, mark = key[keys.SESSION_ID], key[keys.SESSION_MARK]
+        if not mark:
+            sessions[id] = Session(id, *cbor.loads(value))
+        elif mark == keys.DRAIN_MARK:
+            sessions[id].should_drain = True
         else:
-            session = sessions[key[:16]]
+            session = sessions[id]
             session.seq, session.first_fence, session.grant_count = keys.LAST_CLAIM.unpack(value)
     for key, _ in scan(txn, Table.HELD):
-        sessions[key[:16]].held_count += 1
+        sessions[key[keys.HELD_SESSION]].held_count += 1
     return sessions
 
 
 def read_leases(txn: ReadTxn, session: bytes) -> list[tuple[bytes, int]]:
     """Return ``(task ID, fence)`` for each task that the session holds."""
     rows = txn.scan(Table.HELD, session, keys.prefix_end(session), limits.SESSION_TASKS_MAX)
-    # Each key is the 16-byte session ID followed by a task ID, and each value is the lease's fencing token.
-    return [(key[16:], keys.unpack_u64(fence)) for key, fence in rows]
+    return [(key[keys.HELD_ID], keys.unpack_u64(fence)) for key, fence in rows]
 
 
 def read_worker_name(txn: ReadTxn, session: bytes) -> str | None:

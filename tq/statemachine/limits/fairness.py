@@ -37,12 +37,11 @@ def load_fair_queues(txn: ReadTxn) -> dict[int, int]:
     """Return the queues whose tasks start in round-robin order, each with the arrival number for its next task.
 
     A queue switches to that order when it first receives a task with a fair key, such as a customer ID. From then on,
-    it has a row under ``keys.fair_mark``, whose key ends with the queue's number and whose value is the arrival
-    counter.
+    it has a row under ``keys.fair_mark``, whose value is the arrival counter.
     """
     prefix = keys.fair_mark()
     rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), _QUEUES_SCANNED_MAX)
-    return {int(keys.U32.unpack(key[len(prefix) :])[0]): int(keys.U32.unpack(value)[0]) for key, value in rows}
+    return {keys.unpack_fair_mark(key): int(keys.U32.unpack(value)[0]) for key, value in rows}
 
 
 def enable(ctx: ApplyContext, queue: int) -> None:
@@ -159,6 +158,6 @@ def _delete_stale_keys(ctx: ApplyContext, queue: int, priority: int, after_key: 
     anyway, so a row with an earlier round is useless.
     """
     stop = keys.prefix_end(keys.fair_last(queue, priority))
-    for key, last_round in ctx.txn.scan(Table.KEYS, after_key + b"\0", stop, _SWEEP_ROWS):
+    for key, last_round in ctx.txn.scan(Table.KEYS, keys.after(after_key), stop, _SWEEP_ROWS):
         if last_round < current_round:
             ctx.txn.delete(Table.KEYS, key)

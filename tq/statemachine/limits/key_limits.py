@@ -199,7 +199,7 @@ def list_limited_tasks(txn: ReadTxn, max_count: int) -> list[bytes]:
 def list_slot_holders(txn: ReadTxn, concurrency_limit_id: bytes, max_count: int) -> list[bytes]:
     """Return up to ``max_count`` IDs of the tasks that are running with a concurrency key."""
     prefix = keys.limit_holder(concurrency_limit_id)
-    return [key[len(prefix) :] for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count)]
+    return [key[keys.LIMIT_HOLDER_ID] for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count)]
 
 
 def find_order_holder(txn: ReadTxn, order_limit_id: bytes) -> bytes | None:
@@ -354,10 +354,11 @@ def leave_subqueue(
     if is_granted and limit_ids.slots != NO_LIMIT:
         txn.put(Table.KEYS, keys.limit_holder(limit_ids.slots, id), b"")
     # The next task of the same priority becomes the head. It is claimable unless one of its limits blocks it.
-    next_row = txn.first(Table.KEYS, subqueue + position[:1], keys.prefix_end(subqueue + position[:1]) or b"")
+    same_priority = subqueue + position[keys.POSITION_PRIORITY]
+    next_row = txn.first(Table.KEYS, same_priority, keys.prefix_end(same_priority) or b"")
     if next_row is not None:
         key, next_id = next_row
-        blocker = _put_head(ctx, next_id, task_limits, lane_key, key[len(subqueue) :])
+        blocker = _put_head(ctx, next_id, task_limits, lane_key, key[keys.WAITING_POSITION])
         _set_status(ctx, next_id, _head_status(blocker))
 
 
@@ -466,10 +467,8 @@ def apply_queue_settings(ctx: ApplyContext, after_id: bytes) -> None:
     limit of the previous slice, or the packed queue number for the first slice.
     """
     flush(ctx)  # The scan must see new limits, and cached limits still have the old settings.
-    # Scan from just after `after_id` to the end of its queue's limits. The appended zero byte excludes `after_id`.
-    start, stop = keys.key_limit(after_id) + b"\0", keys.prefix_end(keys.key_limit(after_id[:4])) or b""
-    # A limit's ID starts with its 4-byte queue number, and its row key is a 2-byte prefix followed by the ID.
-    ids = [key[2:] for key, _ in ctx.txn.scan(Table.KEYS, start, stop, limits.KEY_LIMIT_SLICE_TASKS)]
+    start, stop = keys.after(keys.key_limit(after_id)), keys.prefix_end(keys.key_limit(after_id[keys.LIMIT_ID_QUEUE]))
+    ids = [key[keys.KEY_LIMIT_ID] for key, _ in ctx.txn.scan(Table.KEYS, start, stop, limits.KEY_LIMIT_SLICE_TASKS)]
     for id in ids:
         limit = _load_limit(ctx, id)
         _adjust_to_new_rate(ctx, limit)
@@ -485,8 +484,7 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
     """Insert a task into its subqueue, which holds the pending tasks with the same concurrency key and rate key.
 
     Only the first task of each priority (the head) can be claimable. A task that sorts before the head displaces it.
-    ``lane_key`` and ``position`` form the task's key in the READY table, and the first byte of ``position`` encodes the
-    priority.
+    ``lane_key`` and ``position`` form the task's key in the READY table.
 
     Returns the task's status: READY, BLOCKED_HEAD or BEHIND_HEAD.
     """
@@ -496,7 +494,8 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
         add_to_ready(ctx, id, lane_key, position)
         return READY
     subqueue = keys.subqueue(limit_ids.subqueue, lane_key)
-    head_row = txn.first(Table.KEYS, subqueue + position[:1], keys.prefix_end(subqueue + position[:1]) or b"")
+    same_priority = subqueue + position[keys.POSITION_PRIORITY]
+    head_row = txn.first(Table.KEYS, same_priority, keys.prefix_end(same_priority) or b"")
     txn.put(Table.KEYS, subqueue + position, id)
     if head_row is not None:
         key, old_head_id = head_row
@@ -505,8 +504,8 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
         # The new task sorts first. The old head stops being claimable, and now waits behind the new task.
         raw = _read_header(ctx, old_head_id)
         if t.state_value_of(raw) == READY:
-            remove_from_ready(ctx, lane_key, key[len(subqueue) :])
-        _remove_head(ctx, task_limits, lane_key, key[len(subqueue) :])
+            remove_from_ready(ctx, lane_key, key[keys.WAITING_POSITION])
+        _remove_head(ctx, task_limits, lane_key, key[keys.WAITING_POSITION])
         _set_status(ctx, old_head_id, BEHIND_HEAD, raw)
     return _head_status(_put_head(ctx, id, task_limits, lane_key, position))
 
@@ -612,8 +611,7 @@ def _load_limit(ctx: ApplyContext, id: bytes) -> KeyLimit:
     """Return a key's limit, which is cached for the rest of the log entry. ``flush`` saves any changes."""
     limit = ctx.key_limits.get(id)
     if limit is None:
-        (queue,) = keys.U32.unpack_from(id)  # A limit's ID starts with its queue's number.
-        limit = ctx.key_limits[id] = read_limit(ctx.txn, id, ctx.queue_settings.get(queue))
+        limit = ctx.key_limits[id] = read_limit(ctx.txn, id, ctx.queue_settings.get(keys.unpack_queue(id)))
     return limit
 
 
@@ -685,7 +683,7 @@ def _reevaluate_heads(ctx: ApplyContext, limit: KeyLimit) -> None:
     prefix = keys.limit_head(limit.id)
     start, stop = prefix, keys.prefix_end(prefix) or b""
     while move_budget > 0 and (row := ctx.txn.first(Table.KEYS, start, stop)) is not None:
-        lane_key = row[0][len(prefix) :][: keys.READY_PAIR.size]
+        lane_key = row[0][keys.WAITING_LANE]
         move_budget = _reevaluate_lane_heads(ctx, limit, lane_key, move_budget, is_open=is_open)
         start = keys.prefix_end(prefix + lane_key) or b""
     if move_budget <= 0:
@@ -741,7 +739,7 @@ def _read_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> list[tup
     prefix = keys.limit_head(limit.id, lane_key)
     rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISIBLE_HEADS_MAX)
     # A value is the 16-byte task ID, followed by a marker byte if the task is in READY.
-    return [(key[len(prefix) :], value[:16], len(value) > 16) for key, value in rows]
+    return [(key[keys.WAITING_POSITION], value[:16], len(value) > 16) for key, value in rows]
 
 
 def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:

@@ -79,11 +79,10 @@ def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> lis
     toward their queue's concurrency or rate limit. The list is therefore cut before the first such task whose queue has
     a limit.
 
-    ``ready_rows`` are the tasks' rows in the index of ready tasks. Each key starts with the queue's number.
+    ``ready_rows`` are the tasks' rows in the index of ready tasks.
     """
     for index, (key, _) in enumerate(ready_rows[slots:], slots):
-        (queue,) = keys.U32.unpack_from(key)
-        if queue in ctx.queue_settings.limited:
+        if keys.unpack_queue(key) in ctx.queue_settings.limited:
             return ready_rows[:index]
     return ready_rows
 
@@ -91,11 +90,11 @@ def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> lis
 def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
     """Count the tasks that were just leased to a worker against the rate limits of their queues.
 
-    ``ready_rows`` are the tasks' rows in the index of ready tasks. Each key starts with the queue's number.
+    ``ready_rows`` are the tasks' rows in the index of ready tasks.
     """
     by_queue: dict[int, int] = {}
     for key, _ in ready_rows:
-        queue = keys.U32.unpack_from(key)[0]
+        queue = keys.unpack_queue(key)
         by_queue[queue] = by_queue.get(queue, 0) + 1
     for queue, count in by_queue.items():
         _consume_rate(ctx, queue, count)
@@ -155,7 +154,7 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
     The timer's ``id`` starts with the queue's number. This deletes the timer and marks the queue as changed. At the end
     of the log entry, ``wake_claims`` then offers the queue's tasks to the waiting workers.
     """
-    queue = keys.U32.unpack_from(id)[0]
+    queue = keys.unpack_queue(id)
     ctx.changed_limit_queues.add(queue)
     limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
     ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, id))
@@ -171,7 +170,7 @@ def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
     """
     limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
     if timer_ms:
-        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, _timer_id(queue)))
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, keys.queue_timer_id(queue)))
     if rate is None:
         ctx.txn.delete(Table.KEYS, keys.queue_rate(queue))
     elif limiter_state_ns or timer_ms:
@@ -193,11 +192,6 @@ def _read_rate_state(txn: ReadTxn, queue: int) -> tuple[int, int]:
     return (0, 0) if raw is None else _ROW.unpack(raw)
 
 
-def _timer_id(queue: int) -> bytes:
-    """Pad a queue number to the 16 bytes that the ID in a timer's key must have."""
-    return keys.U32.pack(queue).ljust(16, b"\0")
-
-
 def _consume_rate(ctx: ApplyContext, queue: int, count: int) -> None:
     """Take ``count`` starts from a queue's rate limit, if it has one. A negative count returns them."""
     settings = ctx.queue_settings.limited.get(queue)
@@ -215,5 +209,5 @@ def _set_rate_timer(ctx: ApplyContext, queue: int, settings: QueueSettings) -> N
     limiter_state_ns, timer_ms = _read_rate_state(ctx.txn, queue)
     if not timer_ms and not settings.rate.available(limiter_state_ns, ctx.time_ms):
         timer_ms = settings.rate.next_start_ms(limiter_state_ns)
-        ctx.txn.put(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, _timer_id(queue)), b"")
+        ctx.txn.put(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, timer_ms, keys.queue_timer_id(queue)), b"")
         ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(limiter_state_ns, timer_ms))
