@@ -35,6 +35,7 @@ nav:
           - docs/examples/durable_tasks/README.md
   - Operations:
       - docs/deployment.md
+      - docs/upgrading.md
       - docs/sizing.md
       - docs/security.md
       - docs/encryption.md
@@ -57,6 +58,7 @@ nav:
       - docs/cli.md
       - docs/configuration.md
       - docs/task-reference.md
+      - docs/durable-reference.md
       - docs/client.md
       - docs/worker-reference.md
       - docs/celery-reference.md

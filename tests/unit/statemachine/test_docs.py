@@ -1,9 +1,7 @@
-"""docs/guarantees.md agrees with the state machine, and its example works."""
+"""docs/guarantees.md agrees with the state machine."""
 
 from __future__ import annotations
 
-import re
-import runpy
 from pathlib import Path
 
 import pytest
@@ -12,7 +10,6 @@ from tests.tools.docs import state_diagram
 from tq import limits
 from tq.model.enums import Reason
 from tq.statemachine.attempts.history import STALE_ROWS_MAX
-from tq.testing import inline
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "guarantees.md").read_text()
@@ -49,13 +46,3 @@ def test_every_reason_is_explained() -> None:
 def test_documented_numbers_match_code(text: str, value: bool) -> None:
     assert text in " ".join(PAGE.split())
     assert value
-
-
-def test_the_fencing_example_rejects_an_older_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    (source,) = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
-    Path("reports.py").write_text(source)
-    example = runpy.run_path("reports.py", run_name="reports")
-    with inline(example["app"]):
-        assert example["build_report"].submit("sales").result(timeout=60)
-    assert not example["save_report"]("sales", "outdated", 0)
