@@ -50,7 +50,7 @@ LAYERS: dict[str, set[str]] = {
     "model": {"limits", "errors"},
     "auth": {"system", "errors"},
     "observability": BASE | {"portability", "runtime"},
-    "protocol": BASE,
+    "protocol": BASE | {"auth"},
     "net": BASE | {"portability", "system", "auth", "protocol"},
     "store": BASE | {"portability", "system"},
     "raft": BASE | {"portability", "system", "protocol"},
@@ -83,7 +83,8 @@ ACYCLIC_PACKAGES = ["broker", "raft", "client", "cli", "web"]
 ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("errors", "util"): {"tq.util.redact"},
     ("protocol", "util"): {"tq.util.redact"},
-    ("protocol", "model"): {"tq.model.cbor", "tq.model.chart_data", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.positions", "tq.model.views"},
+    ("protocol", "model"): {"tq.model.cbor", "tq.model.chart_data", "tq.model.divergence", "tq.model.enums", "tq.model.explain_facts", "tq.model.positions", "tq.model.task_spec", "tq.model.views"},
+    ("protocol", "auth"): {"tq.auth.permissions"},
     ("store", "util"): {"tq.util.redact"},
     ("store", "model"): {"tq.model.enums"},
     ("raft", "util"): {"tq.util.redact"},

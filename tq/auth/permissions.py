@@ -1,6 +1,6 @@
 """Permissions of API keys, the roles that bundle them, and queue restrictions.
 
-``tq/broker/authz/policy.py`` lists the permission that each request needs.
+Each request in ``tq/protocol/messages.py`` declares the permission that it needs.
 """
 
 from __future__ import annotations

@@ -218,3 +218,8 @@ _DECODERS = {type_: _build_decoder(cls) for type_, cls in MESSAGES.items()}
 _ENCODERS = {cls: _build_encoder(cls) for cls in MESSAGES.values()}
 
 assert len(MESSAGES) == len(_list_message_classes()), "two messages have the same type number"
+
+REQUESTS: list[type[messages.Request]] = [cls for cls in MESSAGES.values() if issubclass(cls, messages.Request)]
+assert {cls.TYPE for cls in REQUESTS} == {type_ for type_ in MESSAGES if type_ <= REQUEST_TYPE_MAX}, (
+    "a message must derive from Request if and only if its type number is at most REQUEST_TYPE_MAX"
+)

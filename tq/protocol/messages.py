@@ -13,15 +13,18 @@ defines its message. Class names and field names are part of the public protocol
 
 from __future__ import annotations
 
+import enum
 from typing import Annotated, Any, ClassVar, Final
 
 import attrs
 
 from tq import limits
+from tq.auth.permissions import NONE
 from tq.model.chart_data import ClusterHistory
 from tq.model.explain_facts import WireFacts
 from tq.model.views import QueueSettingsView, QueueView, TaskView, WorkerView
 from tq.protocol import fields as f
+from tq.protocol.access import ADMIN, OPERATE, READ, SUBMIT, WORK, WORKER_ACTION, AccessRule, filter_queues, task_queues
 from tq.protocol.outcomes import LOG_BYTES_MAX
 
 PROTOCOL_VERSION = 1
@@ -104,16 +107,52 @@ class Message:
     LATEST: ClassVar[int] = 0
 
 
+class ServedBy(enum.Enum):
+    """The nodes that can serve a request. ``tq/broker/core/routing.py`` decides what the other nodes do with it."""
+
+    LEADER = enum.auto()
+    ANY_NODE = enum.auto()
+
+
+LEADER, ANY_NODE = ServedBy
+
+
+@attrs.frozen
+class Request(Message):
+    """The base class of all requests. Each one must declare its own ``ACCESS`` and ``SERVED_BY``.
+
+    Attributes:
+        CREATES_WORK: Whether the request can make a task runnable. ``tq.testing.inline`` then runs that task before the
+            call returns.
+    """
+
+    ACCESS: ClassVar[AccessRule]
+    SERVED_BY: ClassVar[ServedBy]
+    CREATES_WORK: ClassVar[bool] = False
+
+    def __init_subclass__(cls) -> None:
+        for name in ("ACCESS", "SERVED_BY"):
+            if name not in vars(cls):
+                raise TypeError(f"the request {cls.__name__} must declare {name}, which has no default")
+
+    @property
+    def needs_leader(self) -> bool:
+        """Whether only the leader can serve this request with its current field values."""
+        return self.SERVED_BY is LEADER or getattr(self, "linearizable", False)
+
+
 # ---- connection setup ------------------------------------------------------------------------------
 
 
 @attrs.frozen
-class Hello(Message):
+class Hello(Request):
     """The first frame of a connection. ``features`` lists what the client supports, and ``auth`` is None or ["key",
     key].
     """
 
     TYPE = 0x01
+    ACCESS = AccessRule(NONE)
+    SERVED_BY = ANY_NODE
     rid: Rid
     version_min: Annotated[int, f.integer(0, 65_535)]
     version_max: Annotated[int, f.integer(0, 65_535)]
@@ -147,8 +186,10 @@ class HelloReply(Message):
 
 
 @attrs.frozen
-class Ping(Message):
+class Ping(Request):
     TYPE = 0x1F
+    ACCESS = AccessRule(NONE)
+    SERVED_BY = ANY_NODE
     rid: Rid
 
 
@@ -163,7 +204,7 @@ class PingReply(Message):
 
 
 @attrs.frozen
-class SubmitTask(Message):
+class SubmitTask(Request):
     """A request to submit tasks.
 
     specs: encoded task specs, see tq/model/task_spec.py. groups: see ``SubmitGroups`` in tq/statemachine/commands.py. A
@@ -171,6 +212,9 @@ class SubmitTask(Message):
     """
 
     TYPE = 0x02
+    ACCESS = AccessRule(SUBMIT, "submitting tasks")
+    SERVED_BY = LEADER
+    CREATES_WORK = True
     LATER = 2
     rid: Rid
     specs: Annotated[list[bytes], f.bytes_array(limits.BATCH_TASKS_MAX)]
@@ -195,10 +239,12 @@ class SubmitReply(Message):
 
 
 @attrs.frozen
-class GetTask(Message):
+class GetTask(Request):
     """A request for one task. ``parts`` is a bit mask: 1 payload, 2 result, 4 history, 8 inputs."""
 
     TYPE = 0x09
+    ACCESS = AccessRule(SUBMIT | READ, "reading a task")
+    SERVED_BY = ANY_NODE
     rid: Rid
     id: Id
     parts: Annotated[int, f.integer(0, 15)] = 7
@@ -217,10 +263,12 @@ class GetReply(Message):
 
 
 @attrs.frozen
-class GetStates(Message):
+class GetStates(Request):
     """A request for only the states of many tasks and groups."""
 
     TYPE = 0x3D
+    ACCESS = AccessRule(SUBMIT | READ, "reading tasks")
+    SERVED_BY = ANY_NODE
     rid: Rid
     ids: Annotated[list[bytes], f.array(f.id16, limits.BATCH_TASKS_MAX)]
     min_index: Index = 0
@@ -237,7 +285,7 @@ class StatesReply(Message):
 
 
 @attrs.frozen
-class ListTasks(Message):
+class ListTasks(Request):
     """A request for a page of tasks.
 
     filter: see tq/statemachine/views/filters.py. cursor: the cursor from the previous reply. oldest_first: sort in
@@ -246,6 +294,8 @@ class ListTasks(Message):
     """
 
     TYPE = 0x0A
+    ACCESS = AccessRule(READ, "listing tasks")
+    SERVED_BY = ANY_NODE
     LATER = 1
     rid: Rid
     filter: TaskFilter
@@ -269,10 +319,12 @@ class ListReply(Message):
 
 
 @attrs.frozen
-class WaitTask(Message):
+class WaitTask(Request):
     """A request that is answered when the task finishes, or with its current state after ``wait_ms``."""
 
     TYPE = 0x0B
+    ACCESS = AccessRule(SUBMIT | READ, "waiting for a task")
+    SERVED_BY = ANY_NODE
     rid: Rid
     id: Id
     wait_ms: Annotated[int, f.integer(0, limits.WAIT_MS_MAX)]
@@ -290,7 +342,7 @@ class WaitReply(Message):
 
 
 @attrs.frozen
-class Settle(Message):
+class Settle(Request):
     """A request to resolve or reject a promise.
 
     promise: the promise's id, or its spec to create the promise if it does not exist. answer: [outcome, body]. The body
@@ -298,6 +350,9 @@ class Settle(Message):
     """
 
     TYPE = 0x25
+    ACCESS = AccessRule(SUBMIT, "completing a promise", lambda message: task_queues(message.promise))
+    SERVED_BY = LEADER
+    CREATES_WORK = True
     LATER = 1
     rid: Rid
     promise: Annotated[bytes, f.byte_string(limits.SPEC_BYTES_MAX)]
@@ -319,13 +374,16 @@ class SettleReply(Message):
 
 
 @attrs.frozen
-class RunAgain(Message):
+class RunAgain(Request):
     """A request to run a finished task again as a new task.
 
     ``id`` is the id of the new task. ``rows`` lists the step log rows to copy from the old task, in ascending order.
     """
 
     TYPE = 0x26
+    ACCESS = AccessRule(SUBMIT, "running a task again")
+    SERVED_BY = LEADER
+    CREATES_WORK = True
     rid: Rid
     id: Id
     task: Id
@@ -343,7 +401,7 @@ class RunAgainReply(Message):
 
 
 @attrs.frozen
-class Signal(Message):
+class Signal(Request):
     """A request to add a signal to a task's mailbox.
 
     to: the task's id, its unique key, or a spec to submit unless a task holds the spec's unique key. A request with the
@@ -351,6 +409,9 @@ class Signal(Message):
     """
 
     TYPE = 0x2A
+    ACCESS = AccessRule(SUBMIT, "sending a signal", lambda message: task_queues(message.to))
+    SERVED_BY = LEADER
+    CREATES_WORK = True
     rid: Rid
     operation: Id
     to: Annotated[bytes | str, f.receiver]
@@ -372,13 +433,15 @@ class SignalReply(Message):
 
 
 @attrs.frozen
-class PeekSignal(Message):
+class PeekSignal(Request):
     """A request for a task's oldest unread signal that has this name and a number above ``after``.
 
     The broker waits up to ``wait_ms`` for one. If the log time ``until_ms`` has passed, the reply's time reaches it.
     """
 
     TYPE = 0x2B
+    ACCESS = AccessRule(READ | WORK, "reading a mailbox")
+    SERVED_BY = LEADER
     rid: Rid
     id: Id
     name: Name
@@ -400,7 +463,7 @@ class PeekSignalReply(Message):
 
 
 @attrs.frozen
-class Resolve(Message):
+class Resolve(Request):
     """A request to continue paused tasks.
 
     tasks: [id, position of the unmatched record] each. recorded: the name of that record. action: a value of
@@ -409,6 +472,9 @@ class Resolve(Message):
     """
 
     TYPE = 0x27
+    ACCESS = AccessRule(OPERATE, "resolving paused tasks")
+    SERVED_BY = LEADER
+    CREATES_WORK = True
     rid: Rid
     operation: Id
     tasks: Annotated[list[list[Any]], f.array(f.row(f.id16, f.integer()), limits.BATCH_TASKS_MAX)]
@@ -427,10 +493,12 @@ class ResolveReply(Message):
 
 
 @attrs.frozen
-class ListDurable(Message):
+class ListDurable(Request):
     """A request for a page of the unfinished tasks that have a step log, and optionally their counts by status."""
 
     TYPE = 0x29
+    ACCESS = AccessRule(READ, "listing tasks")
+    SERVED_BY = ANY_NODE
     rid: Rid
     status: Annotated[str | None, f.nullable(f.text(64))] = None
     queue: Annotated[str | None, _MAYBE_NAME] = None
@@ -454,8 +522,10 @@ class ListDurableReply(Message):
 
 
 @attrs.frozen
-class CancelTask(Message):
+class CancelTask(Request):
     TYPE = 0x0C
+    ACCESS = AccessRule(SUBMIT, "cancelling tasks")
+    SERVED_BY = LEADER
     rid: Rid
     ids: Ids
     grace_ms: DurationMs
@@ -470,13 +540,16 @@ class CancelReply(Message):
 
 
 @attrs.frozen
-class RetryTasks(Message):
+class RetryTasks(Request):
     """A request to retry tasks by id, or by filter in a bulk job whose id is ``operation``.
 
     With ``alone``, the tasks that were skipped because of these tasks are not retried.
     """
 
     TYPE = 0x0D
+    ACCESS = AccessRule(OPERATE, "retrying tasks", filter_queues)
+    SERVED_BY = LEADER
+    CREATES_WORK = True
     LATER = 1
     rid: Rid
     operation: Id
@@ -488,8 +561,10 @@ class RetryTasks(Message):
 
 
 @attrs.frozen
-class PurgeTasks(Message):
+class PurgeTasks(Request):
     TYPE = 0x0E
+    ACCESS = AccessRule(OPERATE, "purging tasks", filter_queues)
+    SERVED_BY = LEADER
     rid: Rid
     operation: Id
     ids: Annotated[list[bytes] | None, f.nullable(f.bytes_array(limits.BATCH_TASKS_MAX, limits.ID_BYTES))] = None
@@ -522,7 +597,7 @@ class PurgeReply(BulkReply):
 
 
 @attrs.frozen
-class BeginJob(Message):
+class BeginJob(Request):
     """A request to retry, purge or cancel all tasks that match a filter in the background.
 
     operation: the job id, which makes the request idempotent. delay_ms: for a cancel job, the grace period. as_of_ms:
@@ -530,6 +605,9 @@ class BeginJob(Message):
     """
 
     TYPE = 0x31
+    ACCESS = AccessRule(OPERATE, "starting a bulk operation", filter_queues)
+    SERVED_BY = LEADER
+    CREATES_WORK = True
     rid: Rid
     operation: Id
     verb: Annotated[str, f.text(64)]
@@ -555,10 +633,12 @@ class BeginJobReply(JobReply):
 
 
 @attrs.frozen
-class StopJob(Message):
+class StopJob(Request):
     """A request to stop a bulk job. Changes that it has already made are not undone."""
 
     TYPE = 0x33
+    ACCESS = AccessRule(OPERATE, "stopping a bulk operation")
+    SERVED_BY = LEADER
     rid: Rid
     id: Id
     by: Annotated[str, f.text(limits.KEY_CHARS_MAX)] = ""
@@ -570,10 +650,12 @@ class StopJobReply(JobReply):
 
 
 @attrs.frozen
-class Jobs(Message):
+class Jobs(Request):
     """A request for the job with this id, or for all running jobs followed by finished jobs, newest first."""
 
     TYPE = 0x32
+    ACCESS = AccessRule(READ | OPERATE, "listing bulk operations")
+    SERVED_BY = ANY_NODE
     rid: Rid
     id: Annotated[bytes | None, f.nullable(f.id16)] = None
     cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))] = None
@@ -592,10 +674,12 @@ class JobsReply(Message):
 
 
 @attrs.frozen
-class DryRun(Message):
+class DryRun(Request):
     """A request to preview a ``BeginJob``. With ``undos``, compensations are counted too."""
 
     TYPE = 0x37
+    ACCESS = AccessRule(READ | OPERATE, "counting tasks", filter_queues)
+    SERVED_BY = LEADER
     LATER = 1
     rid: Rid
     verb: Annotated[str, f.text(64)]
@@ -624,8 +708,10 @@ class DryRunReply(Message):
 
 
 @attrs.frozen
-class ExplainTask(Message):
+class ExplainTask(Request):
     TYPE = 0x0F
+    ACCESS = AccessRule(SUBMIT | READ, "explaining a task")
+    SERVED_BY = ANY_NODE
     rid: Rid
     id: Id
     min_index: Index = 0
@@ -643,13 +729,15 @@ class ExplainReply(Message):
 
 
 @attrs.frozen
-class GroupMembers(Message):
+class GroupMembers(Request):
     """A request for a group's members in submission order.
 
     See ``GetTask`` for ``parts``, ``ListTasks`` for ``cursor``.
     """
 
     TYPE = 0x28
+    ACCESS = AccessRule(SUBMIT | READ, "reading a group")
+    SERVED_BY = ANY_NODE
     rid: Rid
     id: Id
     parts: Parts = 0
@@ -673,8 +761,10 @@ class GroupMembersReply(Message):
 
 
 @attrs.frozen
-class RegisterWorker(Message):
+class RegisterWorker(Request):
     TYPE = 0x06
+    ACCESS = AccessRule(WORK, WORKER_ACTION, lambda message: message.queues)
+    SERVED_BY = LEADER
     rid: Rid
     session: Id
     name: Name
@@ -694,8 +784,10 @@ class RegisterReply(Message):
 
 
 @attrs.frozen
-class DeregisterWorker(Message):
+class DeregisterWorker(Request):
     TYPE = 0x07
+    ACCESS = AccessRule(WORK, WORKER_ACTION)
+    SERVED_BY = LEADER
     rid: Rid
     session: Id
 
@@ -708,7 +800,7 @@ class DeregisterReply(Message):
 
 
 @attrs.frozen
-class ClaimTask(Message):
+class ClaimTask(Request):
     """A request to claim tasks. It waits for up to ``wait_ms`` if no task is ready.
 
     queues: if empty, the session's queues. slots: how many of the ``max_n`` tasks can start immediately, or None for
@@ -717,6 +809,8 @@ class ClaimTask(Message):
     """
 
     TYPE = 0x03
+    ACCESS = AccessRule(WORK, WORKER_ACTION, lambda message: message.queues)
+    SERVED_BY = LEADER
     LATER = 2
     LATEST = 1
     rid: Rid
@@ -742,10 +836,12 @@ class ClaimReply(Message):
 
 
 @attrs.frozen
-class GetInputs(Message):
+class GetInputs(Request):
     """A request for more inputs of a granted task. ``cursor`` comes from the grant or the previous reply."""
 
     TYPE = 0x2C
+    ACCESS = AccessRule(WORK, WORKER_ACTION)
+    SERVED_BY = LEADER
     rid: Rid
     session: Id
     id: Id
@@ -768,10 +864,12 @@ class InputsReply(Message):
 
 
 @attrs.frozen
-class TaskResult(Message):
+class TaskResult(Request):
     """A report of attempt outcomes. Each item is [id, fence, Outcome, body], see tq/statemachine/commands.py."""
 
     TYPE = 0x04
+    ACCESS = AccessRule(WORK, WORKER_ACTION)
+    SERVED_BY = LEADER
     rid: Rid
     session: Id
     items: Annotated[list[list[Any]], f.outcomes]
@@ -788,7 +886,7 @@ class ResultReply(Message):
 
 
 @attrs.frozen
-class Heartbeat(Message):
+class Heartbeat(Request):
     """A worker's heartbeat.
 
     tasks: [id, fence] for each lease to renew. stats: numeric statistics such as cpu_percent, rss_bytes, running and
@@ -797,6 +895,8 @@ class Heartbeat(Message):
     """
 
     TYPE = 0x05
+    ACCESS = AccessRule(WORK, WORKER_ACTION)
+    SERVED_BY = LEADER
     LATER = 1
     rid: Rid
     session: Id
@@ -821,7 +921,7 @@ class HeartbeatReply(Message):
 
 
 @attrs.frozen
-class Progress(Message):
+class Progress(Request):
     """Progress reports, which only the leader keeps, and log lines of attempts that are timing out or have crashed.
 
     items: [id, fence, done, total | None, note | None] each.
@@ -829,6 +929,8 @@ class Progress(Message):
     """
 
     TYPE = 0x08
+    ACCESS = AccessRule(WORK, WORKER_ACTION)
+    SERVED_BY = LEADER
     LATER = 1
     rid: Rid
     session: Id
@@ -843,7 +945,7 @@ class ProgressReply(Message):
 
 
 @attrs.frozen
-class Checkpoint(Message):
+class Checkpoint(Request):
     """A request to save checkpoints for later attempts. Each item is [id, fence, number, data].
 
     ``number`` increases within an attempt, so a delayed checkpoint cannot overwrite a newer one. If ``data`` is None,
@@ -851,6 +953,8 @@ class Checkpoint(Message):
     """
 
     TYPE = 0x1B
+    ACCESS = AccessRule(WORK, WORKER_ACTION)
+    SERVED_BY = LEADER
     rid: Rid
     session: Id
     items: Annotated[list[list[Any]], f.array(_CHECKPOINT, limits.SESSION_TASKS_MAX)]
@@ -867,7 +971,7 @@ class CheckpointReply(Message):
 
 
 @attrs.frozen
-class Remember(Message):
+class Remember(Request):
     """A request to append step log rows. Each item is [id, fence, number, row, undo, further].
 
     number: the row number, counted across all attempts. undo: a compensation to submit if the task ends without
@@ -875,6 +979,8 @@ class Remember(Message):
     """
 
     TYPE = 0x23
+    ACCESS = AccessRule(WORK, WORKER_ACTION)
+    SERVED_BY = LEADER
     rid: Rid
     session: Id
     items: Annotated[list[list[Any]], f.array(_STEP_ROW, limits.BATCH_TASKS_MAX)]
@@ -895,13 +1001,15 @@ class RememberReply(Message):
 
 
 @attrs.frozen
-class GetSteps(Message):
+class GetSteps(Request):
     """A request for a task's step log.
 
     ``cursor`` comes from the grant or the previous reply, or is empty at the start.
     """
 
     TYPE = 0x24
+    ACCESS = AccessRule(SUBMIT | READ | WORK, "reading the steps of a task")
+    SERVED_BY = ANY_NODE
     rid: Rid
     id: Id
     cursor: Annotated[bytes, f.byte_string(4)] = b""
@@ -926,8 +1034,10 @@ class StepsReply(Message):
 
 
 @attrs.frozen
-class Queues(Message):
+class Queues(Request):
     TYPE = 0x10
+    ACCESS = AccessRule(READ | WORK | OPERATE, "listing queues")
+    SERVED_BY = ANY_NODE
     rid: Rid
     min_index: Index = 0
 
@@ -943,7 +1053,7 @@ class QueuesReply(Message):
 
 
 @attrs.frozen
-class SetQueue(Message):
+class SetQueue(Request):
     """A request to change a queue's settings.
 
     changes: the new values (see tq/statemachine/queues/queue_settings.py). None resets a setting to its default. by:
@@ -951,6 +1061,8 @@ class SetQueue(Message):
     """
 
     TYPE = 0x11
+    ACCESS = AccessRule(OPERATE, "changing a queue", lambda message: (message.queue,))
+    SERVED_BY = LEADER
     rid: Rid
     operation: Id
     queue: Name
@@ -969,8 +1081,10 @@ class SetQueueReply(Message):
 
 
 @attrs.frozen
-class Workers(Message):
+class Workers(Request):
     TYPE = 0x12
+    ACCESS = AccessRule(READ | OPERATE, "listing workers")
+    SERVED_BY = LEADER
     rid: Rid
 
 
@@ -983,10 +1097,12 @@ class WorkersReply(Message):
 
 
 @attrs.frozen
-class DrainWorker(Message):
+class DrainWorker(Request):
     """A request that a worker finish its running tasks and exit. ``worker`` is its name or its session id in hex."""
 
     TYPE = 0x35
+    ACCESS = AccessRule(OPERATE, "draining a worker")
+    SERVED_BY = LEADER
     rid: Rid
     worker: Name
 
@@ -1002,8 +1118,10 @@ class DrainWorkerReply(Message):
 
 
 @attrs.frozen
-class Stats(Message):
+class Stats(Request):
     TYPE = 0x13
+    ACCESS = AccessRule(READ, "reading statistics")
+    SERVED_BY = ANY_NODE
     rid: Rid
 
 
@@ -1016,10 +1134,12 @@ class StatsReply(Message):
 
 
 @attrs.frozen
-class WhoAmI(Message):
+class WhoAmI(Request):
     """A request for the permissions of this connection's API key."""
 
     TYPE = 0x30
+    ACCESS = AccessRule(NONE)
+    SERVED_BY = ANY_NODE
     rid: Rid
 
 
@@ -1038,10 +1158,12 @@ class WhoAmIReply(Message):
 
 
 @attrs.frozen
-class LogIn(Message):
+class LogIn(Request):
     """A request for a login token that stands in for this connection's API key. See ``tq/auth/logins.py``."""
 
     TYPE = 0x3C
+    ACCESS = AccessRule(NONE)
+    SERVED_BY = ANY_NODE
     rid: Rid
 
 
@@ -1055,13 +1177,15 @@ class LogInReply(Message):
 
 
 @attrs.frozen
-class Failures(Message):
+class Failures(Request):
     """A request for dead and retrying tasks, grouped by error.
 
     compensated: add the key of that name to each group. Clients of version 0.3.0 reject unknown keys.
     """
 
     TYPE = 0x36
+    ACCESS = AccessRule(READ, "listing failures")
+    SERVED_BY = ANY_NODE
     LATER = 1
     rid: Rid
     compensated: Flag = False
@@ -1079,10 +1203,12 @@ class FailuresReply(Message):
 
 
 @attrs.frozen
-class History(Message):
+class History(Request):
     """A request for recent activity: the last hour in 10 s steps or the last day in minutes, of one queue or of all."""
 
     TYPE = 0x34
+    ACCESS = AccessRule(READ, "reading statistics", lambda message: () if message.queue is None else (message.queue,))
+    SERVED_BY = ANY_NODE
     rid: Rid
     is_day: Flag = False
     queue: Annotated[str | None, f.nullable(f.text(limits.NAME_CHARS_MAX, 1))] = None
@@ -1096,8 +1222,10 @@ class HistoryReply(Message):
 
 
 @attrs.frozen
-class ClusterStatus(Message):
+class ClusterStatus(Request):
     TYPE = 0x14
+    ACCESS = AccessRule(READ, "reading the cluster status")
+    SERVED_BY = ANY_NODE
     rid: Rid
 
 
@@ -1109,7 +1237,7 @@ class ClusterStatusReply(Message):
 
 
 @attrs.frozen
-class ChangeCluster(Message):
+class ChangeCluster(Request):
     """A request to change the leader or the membership. The arguments depend on ``change``.
 
     "transfer", {"from": the presumed leader or None, "to": the new leader or None}
@@ -1128,6 +1256,8 @@ class ChangeCluster(Message):
     """
 
     TYPE = 0x15
+    ACCESS = AccessRule(ADMIN, "changing the cluster")
+    SERVED_BY = LEADER
     rid: Rid
     change: Annotated[str, f.text(64)]
     arguments: PlainMap
@@ -1148,7 +1278,7 @@ class ChangeClusterReply(Message):
 
 
 @attrs.frozen
-class Subscribe(Message):
+class Subscribe(Request):
     """A request to stream events. The reply is followed by ``Event`` frames that carry this ``rid``.
 
     id: a task id, to receive only that task's events. after: [index, ordinal] to resume from, if the replay buffer
@@ -1156,6 +1286,8 @@ class Subscribe(Message):
     """
 
     TYPE = 0x16
+    ACCESS = AccessRule(READ, "subscribing to events")
+    SERVED_BY = ANY_NODE
     LATER = 1
     rid: Rid
     id: Annotated[bytes | None, f.nullable(f.id16)] = None
@@ -1174,10 +1306,12 @@ class SubscribeReply(Message):
 
 
 @attrs.frozen
-class Unsubscribe(Message):
+class Unsubscribe(Request):
     """A request to end a subscription, identified by the ``rid`` of its ``Subscribe``."""
 
     TYPE = 0x17
+    ACCESS = AccessRule(NONE)
+    SERVED_BY = ANY_NODE
     rid: Rid
     subscription: Rid
 
@@ -1189,7 +1323,7 @@ class UnsubscribeReply(Message):
 
 
 @attrs.frozen
-class Backup(Message):
+class Backup(Request):
     """A request for one part of a backup of this node's state.
 
     backup: the backup id, or None to start a new backup, in which case the reply is immediate. offset: the byte offset
@@ -1198,6 +1332,8 @@ class Backup(Message):
     """
 
     TYPE = 0x18
+    ACCESS = AccessRule(ADMIN, "creating a backup")
+    SERVED_BY = ANY_NODE
     LATER = 2
     LATEST = 1
     rid: Rid
@@ -1235,7 +1371,7 @@ class BackupReply(Message):
 
 
 @attrs.frozen
-class Keys(Message):
+class Keys(Request):
     """A request to list or change API keys. The arguments depend on ``change``.
 
     "list": returns all keys. "create": {"id", "name", "secret": [scheme, hash], "permissions", "queues",
@@ -1244,6 +1380,8 @@ class Keys(Message):
     """
 
     TYPE = 0x19
+    ACCESS = AccessRule(ADMIN, "managing keys")
+    SERVED_BY = LEADER
     rid: Rid
     change: Annotated[str, f.text(64)]
     arguments: PlainMap = attrs.field(factory=dict)
@@ -1260,7 +1398,7 @@ class KeysReply(Message):
 
 
 @attrs.frozen
-class Audit(Message):
+class Audit(Request):
     """A request for a page of the audit log, newest first.
 
     before: the number of the last row received. filter: a map with the keys "by", "what" (which also matches as a
@@ -1268,6 +1406,8 @@ class Audit(Message):
     """
 
     TYPE = 0x1A
+    ACCESS = AccessRule(ADMIN, "reading the audit log")
+    SERVED_BY = ANY_NODE
     rid: Rid
     before: Annotated[int | None, f.nullable(f.integer())] = None
     filter: Filter = attrs.field(factory=dict)
@@ -1291,13 +1431,15 @@ class AuditReply(Message):
 
 
 @attrs.frozen
-class Crons(Message):
+class Crons(Request):
     """A request for all schedules or for the one called ``name``.
 
     With ``limit``, it returns the page after ``after``.
     """
 
     TYPE = 0x20
+    ACCESS = AccessRule(READ | OPERATE, "listing schedules")
+    SERVED_BY = ANY_NODE
     LATER = 2
     rid: Rid
     name: Annotated[str | None, f.nullable(f.text(limits.NAME_CHARS_MAX, 1))] = None
@@ -1322,7 +1464,7 @@ class CronsReply(Message):
 
 
 @attrs.frozen
-class SetCron(Message):
+class SetCron(Request):
     """A request to change a schedule. The arguments depend on ``change`` and always include "by".
 
     "set" takes {"plan": map} and "pause" takes {"reason"}. "remove", "resume" and "run" take nothing else. "run"
@@ -1330,6 +1472,8 @@ class SetCron(Message):
     """
 
     TYPE = 0x21
+    ACCESS = AccessRule(OPERATE, "changing a schedule")
+    SERVED_BY = LEADER
     rid: Rid
     operation: Id
     name: Name
@@ -1348,10 +1492,12 @@ class SetCronReply(Message):
 
 
 @attrs.frozen
-class DeclareCrons(Message):
+class DeclareCrons(Request):
     """All schedules that the worker's app declares in code, as [name, plan] pairs."""
 
     TYPE = 0x22
+    ACCESS = AccessRule(WORK, WORKER_ACTION)
+    SERVED_BY = LEADER
     rid: Rid
     session: Id
     crons: Annotated[
@@ -1373,13 +1519,17 @@ class DeclareCronsReply(Message):
 
 
 @attrs.frozen
-class Tell(Message):
+class Tell(Request):
     """A request to publish messages to the current subscribers. The messages are not stored.
 
     ``words`` holds the messages as [topic, key, data]. Topic names follow the rules for queue names.
     """
 
     TYPE = 0x38
+    ACCESS = AccessRule(
+        SUBMIT | WORK, "publishing messages", lambda message: [topic or key for topic, key, _ in message.words]
+    )
+    SERVED_BY = LEADER
     rid: Rid
     words: Annotated[list[list[Any]], f.array(_PUBLISHED_MESSAGE, limits.PUBSUB_MESSAGES_MAX)]
 
@@ -1394,7 +1544,7 @@ class TellReply(Message):
 
 
 @attrs.frozen
-class Hear(Message):
+class Hear(Request):
     """A request for the messages published since the previous request.
 
     ear: the subscriber id, chosen by the client. topics: [topic, key] pairs, where a key of None matches all keys. An
@@ -1402,6 +1552,12 @@ class Hear(Message):
     """
 
     TYPE = 0x39
+    ACCESS = AccessRule(
+        SUBMIT | READ | WORK,
+        "subscribing to messages",
+        lambda message: [topic or key or "" for topic, key in message.topics],
+    )
+    SERVED_BY = LEADER
     rid: Rid
     ear: Id
     topics: Annotated[list[list[Any]], f.array(_TOPIC, limits.PUBSUB_TOPICS_MAX)]
@@ -1423,10 +1579,12 @@ class HearReply(Message):
 
 
 @attrs.frozen
-class ReadStream(Message):
+class ReadStream(Request):
     """A request for a task's retained partial results after an offset. 0 is the stream's start, and None its end."""
 
     TYPE = 0x3E
+    ACCESS = AccessRule(SUBMIT | READ | WORK, "reading partial results", lambda message: [message.queue])
+    SERVED_BY = LEADER
     rid: Rid
     queue: Name
     id: Id
@@ -1450,7 +1608,7 @@ class ReadStreamReply(Message):
 
 
 @attrs.frozen
-class ChangeNotes(Message):
+class ChangeNotes(Request):
     """A request to change the key-value store.
 
     items: [operation, key, body, ttl_ms] each. The operations are 0 set (the body is bytes), 1 delete, 2 renew the TTL
@@ -1459,6 +1617,10 @@ class ChangeNotes(Message):
     """
 
     TYPE = 0x3A
+    ACCESS = AccessRule(
+        SUBMIT | WORK, "writing to the key-value store", lambda message: [key for _, key, *_ in message.items]
+    )
+    SERVED_BY = LEADER
     LATER = 1
     rid: Rid
     items: Annotated[list[list[Any]], f.array(_KEY_VALUE_CHANGE, limits.BATCH_TASKS_MAX)]
@@ -1481,10 +1643,12 @@ class ChangeNotesReply(Message):
 
 
 @attrs.frozen
-class ReadNotes(Message):
+class ReadNotes(Request):
     """A request to read keys. With ``after``, it waits up to ``wait_ms`` for one to be written after that index."""
 
     TYPE = 0x3B
+    ACCESS = AccessRule(SUBMIT | READ | WORK, "reading from the key-value store", lambda message: message.keys)
+    SERVED_BY = ANY_NODE
     rid: Rid
     keys: Annotated[list[str], f.array(f.text(limits.KEY_CHARS_MAX, 1), limits.BATCH_TASKS_MAX)]
     after: Index = 0
@@ -1508,7 +1672,7 @@ class ReadNotesReply(Message):
 
 
 @attrs.frozen
-class GiveUp(Message):
+class GiveUp(Request):
     """A notice that the client has abandoned ``request``, a ``rid`` on this connection. A parked request is answered
     now.
 
@@ -1516,9 +1680,15 @@ class GiveUp(Message):
     """
 
     TYPE = 0x1D
+    ACCESS = AccessRule(NONE, WORKER_ACTION)  # ``Authorizer.authorize`` requires WORK if it abandons a claim.
+    SERVED_BY = ANY_NODE
     rid: Rid
     request: Rid
     claim: Annotated[list[Any] | None, f.nullable(f.row(f.id16, f.integer()))] = None
+
+    @property
+    def needs_leader(self) -> bool:
+        return self.claim is not None
 
 
 @attrs.frozen

@@ -265,7 +265,7 @@ def _apply_audited(ctx: ApplyContext, command: c.Audited) -> object:
     inner_command = decode(command.command, ctx.format)
     if isinstance(inner_command, TqError):
         return inner_command
-    if inner_command.__class__ not in audit.AUDITED_COMMANDS:
+    if not isinstance(inner_command, c.Auditable):
         return Unsupported(f"{inner_command.__class__.__name__} commands cannot be recorded in the audit log")
     response = _HANDLERS[inner_command.__class__](ctx, inner_command)
     # A malformed command changed nothing, so it is not recorded.

@@ -13,6 +13,7 @@ Each field's annotation also holds its validator and error text, which ``decode.
 
 from __future__ import annotations
 
+import abc
 import enum
 from typing import Annotated, Any, ClassVar, Final
 
@@ -20,7 +21,7 @@ import attrs
 
 from tq import limits
 from tq.model.divergence import is_durable_row
-from tq.model.enums import CONTINUE, FAIL, FOLLOW, PAUSE, UNSTARTED, WAIT
+from tq.model.enums import CONTINUE, FAIL, FOLLOW, JOB_OPERATIONS, PAUSE, UNSTARTED, WAIT
 from tq.model.positions import ITEM_BODY, ITEM_OUTCOME
 from tq.model.task_spec import PREFERRED_FORMAT, PROMISE_ID_PREFIX, format_of
 from tq.statemachine import command_fields as f
@@ -175,6 +176,25 @@ class Command:
         rules.
         """
         return self.format
+
+
+AuditRecord = tuple[str, dict[str, Any]]
+"""The action name and the details of a row in the audit log."""
+
+
+class Auditable(abc.ABC):
+    """A mixin for the commands that ``Audited`` can wrap.
+
+    Attributes:
+        REJECTS_ITEMS: Whether the response has ``[state, error]`` for each task. Rejected tasks get a second audit row.
+    """
+
+    __slots__ = ()
+    REJECTS_ITEMS: ClassVar[bool] = False
+
+    @abc.abstractmethod
+    def audit_record(self) -> AuditRecord:
+        """Describe the command for the audit log. The result is stored, so it must never change after a release."""
 
 
 @attrs.frozen
@@ -403,26 +423,34 @@ class Advance(Command):
 
 
 @attrs.frozen
-class Retry(Command):
+class Retry(Command, Auditable):
     """Retry tasks or groups. The response has one RetryItem per ID, and repeating ``operation`` returns it again."""
 
     OP = Op.RETRY
+    REJECTS_ITEMS = True
     operation: f.Id
     ids: f.Ids
     delay_ms: f.DurationMs = 0
 
+    def audit_record(self) -> AuditRecord:
+        return "tasks.retry", {"tasks": len(self.ids)}
+
 
 @attrs.frozen
-class Purge(Command):
+class Purge(Command, Auditable):
     """Purge finished tasks or groups. The response has one PurgeItem per ID."""
 
     OP = Op.PURGE
+    REJECTS_ITEMS = True
     operation: f.Id
     ids: f.Ids
 
+    def audit_record(self) -> AuditRecord:
+        return "tasks.purge", {"tasks": len(self.ids)}
+
 
 @attrs.frozen
-class JobStart(Command):
+class JobStart(Command, Auditable):
     """Start a bulk retry or purge by filter. ``operation`` becomes the job's ID. The response is a JobStatus."""
 
     OP = Op.JOB_START
@@ -439,6 +467,9 @@ class JobStart(Command):
         Later versions added fields to the encoded filter, so the filter's length determines the version.
         """
         return FORMAT_BY_FILTER_LENGTH.get(len(self.filter), 1)
+
+    def audit_record(self) -> AuditRecord:
+        return f"tasks.{JOB_OPERATIONS[self.verb]}", {}  # ``audit.describe`` adds the parsed filter.
 
 
 @attrs.frozen
@@ -478,13 +509,16 @@ class JobBegin(JobStart):
 
 
 @attrs.frozen
-class JobStop(Command):
+class JobStop(Command, Auditable):
     """Stop a bulk job without reverting its work. The response is a JobStatus or NotFound."""
 
     OP = Op.JOB_STOP
     SINCE = 3
     operation: f.Id
     by: f.Text
+
+    def audit_record(self) -> AuditRecord:
+        return "job.stop", {"job": self.operation.hex()}
 
 
 @attrs.frozen
@@ -522,7 +556,7 @@ class FinishedBytesSet(Command):
 
 
 @attrs.frozen
-class QueueSet(Command):
+class QueueSet(Command, Auditable):
     """Change a queue's settings.
 
     The response is all of the queue's settings (``QueueSettings.to_view``), or Conflict, InvalidRequest or Unsupported.
@@ -544,6 +578,10 @@ class QueueSet(Command):
     def format(self) -> int:
         """The oldest version of the log format that supports all the settings that this command changes."""
         return required_settings_format(self.changes)
+
+    def audit_record(self) -> AuditRecord:
+        changes: list[Any] = self.changes
+        return "queue.set", {"queue": self.queue, **dict(changes)}
 
 
 @attrs.frozen
@@ -589,7 +627,7 @@ class Remember(Command):
 
 
 @attrs.frozen
-class Resolve(Command):
+class Resolve(Command, Auditable):
     """Continue paused tasks (``durable/pause.py``).
 
     The response has ``[state | None, error | None]`` for each task, and repeating ``operation`` returns it again.
@@ -604,6 +642,7 @@ class Resolve(Command):
 
     OP = Op.RESOLVE
     SINCE = DURABLE_FORMAT
+    REJECTS_ITEMS = True
     operation: f.Id
     tasks: f.Positions
     recorded: f.Text
@@ -611,6 +650,16 @@ class Resolve(Command):
     call: f.Text
     by: f.Text
     allow_repeat: f.Flag = False
+
+    def audit_record(self) -> AuditRecord:
+        return "tasks.resolve", {
+            "action": self.action,
+            "recorded": self.recorded,
+            "call": self.call,
+            "allow_repeat": self.allow_repeat,
+            "tasks": len(self.tasks),
+            "first": self.tasks[0][0].hex() if self.tasks else None,
+        }
 
 
 @attrs.frozen
@@ -660,6 +709,9 @@ class RetryAlone(Retry):
 
     OP = Op.RETRY_ALONE
     SINCE = 3
+
+    def audit_record(self) -> AuditRecord:
+        return "tasks.retry", {"tasks": len(self.ids), "alone": True}
 
 
 @attrs.frozen
@@ -720,7 +772,7 @@ class SubmitScoped(Submit):
 
 
 @attrs.frozen
-class KeyCreate(Command):
+class KeyCreate(Command, Auditable):
     """Create an API key.
 
     The response is the key (``ApiKey.to_view``), also if the command is repeated. The errors are Conflict,
@@ -745,18 +797,29 @@ class KeyCreate(Command):
     rate: f.Rate
     by: f.Text
 
+    def audit_record(self) -> AuditRecord:
+        return "key.create", {
+            "key": self.key,
+            "name": self.name,
+            "permissions": self.permissions,
+            "queues": self.queues,
+        }
+
 
 @attrs.frozen
-class KeyRevoke(Command):
+class KeyRevoke(Command, Auditable):
     """Revoke the API key with the ID or name ``key``. This is idempotent. The response is the key or NotFound."""
 
     OP = Op.KEY_REVOKE
     SINCE = 3
     key: f.Text
 
+    def audit_record(self) -> AuditRecord:
+        return "key.revoke", {"key": self.key}
+
 
 @attrs.frozen
-class KeyRotate(Command):
+class KeyRotate(Command, Auditable):
     """Give an API key a new secret. The previous secret stays valid for ``keep_ms``.
 
     This is idempotent. The response is the key, NotFound or InvalidState.
@@ -767,6 +830,9 @@ class KeyRotate(Command):
     key: f.Text
     secret: f.Secret
     keep_ms: f.DurationMs
+
+    def audit_record(self) -> AuditRecord:
+        return "key.rotate", {"key": self.key}
 
 
 @attrs.frozen
@@ -783,12 +849,15 @@ class KeySessionOpen(Command):
 
 
 @attrs.frozen
-class SessionDrain(Command):
+class SessionDrain(Command, Auditable):
     """Ask a worker to drain. It receives the request with its next heartbeat. The response is None or NotFound."""
 
     OP = Op.SESSION_DRAIN
     SINCE = 3
     session: f.Id
+
+    def audit_record(self) -> AuditRecord:
+        return "worker.drain", {"session": self.session.hex()}
 
 
 @attrs.frozen
@@ -804,8 +873,7 @@ class Audited(Command):
     @property
     def format(self) -> int:
         """The oldest version of the log format that can hold this wrapper and its command."""
-        # Only these wrapped commands can need a newer format than the wrapper.
-        for cls in (Resolve, JobStart, JobBegin, CronSet):
+        for cls in _AUDITABLE_COMMANDS:
             if self.command[:1] == [cls.OP]:
                 fields: list[Any] = self.command[1:]
                 return max(self.SINCE, cls(*fields).format)
@@ -832,7 +900,7 @@ class AuditNote(Command):
 
 
 @attrs.frozen
-class CronSet(Command):
+class CronSet(Command, Auditable):
     """Create or change a schedule manually. ``plan`` holds the fields of a ``ScheduleSpec``.
 
     The response is True, also if ``operation`` is repeated. The errors are InvalidRequest, PayloadTooLarge, Unsupported
@@ -851,9 +919,12 @@ class CronSet(Command):
         """The oldest version of the log format that has this command and all options of the scheduled task."""
         return max(self.SINCE, _format_of_plans([self.plan]))
 
+    def audit_record(self) -> AuditRecord:
+        return "cron.set", {"name": self.name, "expression": self.plan.get("expression")}
+
 
 @attrs.frozen
-class CronRemove(Command):
+class CronRemove(Command, Auditable):
     """Remove a schedule. The response is True or NotFound."""
 
     OP = Op.CRON_REMOVE
@@ -861,9 +932,12 @@ class CronRemove(Command):
     operation: f.Id
     name: f.Text
 
+    def audit_record(self) -> AuditRecord:
+        return "cron.remove", {"name": self.name}
+
 
 @attrs.frozen
-class CronPause(Command):
+class CronPause(Command, Auditable):
     """Pause or resume a schedule. The response is True or NotFound."""
 
     OP = Op.CRON_PAUSE
@@ -874,15 +948,21 @@ class CronPause(Command):
     is_paused: f.Flag
     reason: f.Reason = None
 
+    def audit_record(self) -> AuditRecord:
+        return "cron.pause" if self.is_paused else "cron.resume", {"name": self.name}
+
 
 @attrs.frozen
-class CronRun(Command):
+class CronRun(Command, Auditable):
     """Submit a schedule's task now. The response is True, NotFound, InvalidState or the task's rejection."""
 
     OP = Op.CRON_RUN
     SINCE = 3
     id: f.Id
     name: f.Text
+
+    def audit_record(self) -> AuditRecord:
+        return "cron.run", {"name": self.name}
 
 
 @attrs.frozen
@@ -1015,3 +1095,10 @@ class NotesExpire(Command):
     SINCE = 3
     is_cleanup = True
     limit: f.SliceSize
+
+
+COMMANDS: Final = [
+    cls for cls in globals().values() if isinstance(cls, type) and issubclass(cls, Command) and cls is not Command
+]
+"""All command classes. This must stay below their definitions."""
+_AUDITABLE_COMMANDS: Final[list[type[Command]]] = [cls for cls in COMMANDS if issubclass(cls, Auditable)]

@@ -129,11 +129,7 @@ def _read_field_checks(cls: type[Command]) -> tuple[tuple[str, f.Check, str], ..
     return tuple([(field.name, *hints[field.name].__metadata__) for field in attrs.fields(cls)])
 
 
-_CHECKS: Final = {
-    cls: _read_field_checks(cls)
-    for cls in vars(commands).values()
-    if isinstance(cls, type) and issubclass(cls, Command) and cls is not Command
-}
+_CHECKS: Final = {cls: _read_field_checks(cls) for cls in commands.COMMANDS}
 _COMMANDS_BY_FORMAT: Final = {
     format_: {int(cls.OP): cls for cls in _CHECKS if format_ >= cls.SINCE} for format_ in range(1, FORMAT + 1)
 }

@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from tq.client.async_client import AsyncClient
 
 ENDPOINT = "client"
-WORK_CREATING_REQUESTS = (m.SubmitTask, m.RetryTasks, m.RunAgain, m.Resolve, m.BeginJob, m.Signal, m.Settle)
 
 
 @attrs.frozen(eq=False)
@@ -157,7 +156,7 @@ class SimulatedDriver(Runner):
         """
         with self._runtime.driving():
             request = self._history.begin_request(make_request)
-            if isinstance(request.message, WORK_CREATING_REQUESTS):
+            if isinstance(request.message, m.Request) and request.message.CREATES_WORK:
                 self._submitted_by_thread.setdefault(threading.get_ident(), []).append(request.message)
             return self._core.start(make_request, deadline_ms, request)
 

@@ -17,7 +17,7 @@ from tq.broker.core.periodic import Propose
 from tq.broker.core.requester import Requester
 from tq.errors import Backpressure, NotLeader, TqError, from_wire
 from tq.statemachine.access import audit
-from tq.statemachine.commands import Audited, AuditNote, Command, Purge, Resolve, Retry, RetryAlone
+from tq.statemachine.commands import Auditable, Audited, AuditNote, Command
 from tq.statemachine.decode import to_array
 
 AUDIT_RECORD_BYTES: Final = 256
@@ -51,8 +51,7 @@ class Auditor:
         receives the result and the log index.
         """
         if command.format >= Audited.SINCE or self._is_enabled():
-            # These commands can reject individual tasks. Such rejections get a second audit record.
-            if isinstance(command, Retry | RetryAlone | Purge | Resolve):
+            if isinstance(command, Auditable) and command.REJECTS_ITEMS:
                 done = partial(self._record_rejected_items, requester, command, done)
             command, size = (
                 Audited(_actor_name(requester), requester.peer, to_array(command)),
@@ -105,7 +104,7 @@ class Auditor:
         self._propose(note, operations=1, size=AUDIT_RECORD_BYTES, done=lambda _result, _index: proceed())
 
     def _record_rejected_items(
-        self, requester: Requester, command: Command, done: Callable[[object, int], None], result: object, index: int
+        self, requester: Requester, command: Auditable, done: Callable[[object, int], None], result: object, index: int
     ) -> None:
         """Add an audit record for the tasks that a batch command rejected, then pass the command's result to ``done``.
 

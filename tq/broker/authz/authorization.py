@@ -1,6 +1,6 @@
 """Authorization: checks each request against the permissions, queues and rate limit of its API key.
 
-``policy.py`` lists what each request requires. This module applies those rules, and checks that a worker session
+Each request declares an ``ACCESS`` rule. This module applies those rules, and checks that a worker session
 belongs to the caller. Requests from ``UNRESTRICTED`` clients are never checked.
 """
 
@@ -11,13 +11,13 @@ from typing import Any, Final
 import attrs
 
 from tq.auth.permissions import Permission, names_of, note_prefix
-from tq.broker.authz.policy import ACCESS_RULES, AccessRule
 from tq.broker.authz.queue_filter import check_queues
 from tq.broker.core.principal import UNAUTHENTICATED, Principal
 from tq.broker.core.requester import Requester
 from tq.broker.leader.leases import LeaseTable, session_lost_error
 from tq.errors import BrokerUnavailable, PermissionDenied, RateLimited, Unauthenticated
 from tq.protocol import messages as m
+from tq.protocol.access import AccessRule
 from tq.system import Clock
 
 BURST_S: Final = 1.0
@@ -38,7 +38,7 @@ class Authorizer:
         self.revoking_keys: set[str] = set()
         self._leases = leases
 
-    def authorize(self, requester: Requester, message: m.Message) -> None:
+    def authorize(self, requester: Requester, message: m.Request) -> None:
         """Check a request against the permissions, allowed queues and rate limit of the client's API key.
 
         Raises:
@@ -48,7 +48,7 @@ class Authorizer:
             BrokerUnavailable: The key is being revoked.
             RateLimited: The key has exceeded its rate.
         """
-        principal, rule = requester.principal, ACCESS_RULES[type(message)]
+        principal, rule = requester.principal, message.ACCESS
         required = rule.permissions
         if isinstance(message, m.GiveUp) and message.claim is not None:
             # Any client may abandon a request, but abandoning a claim releases tasks, which only a worker may do.
@@ -102,7 +102,7 @@ class Authorizer:
             raise session_lost_error()
 
 
-def _uses_only_private_entries(principal: Principal, message: m.Message) -> bool:
+def _uses_only_private_entries(principal: Principal, message: m.Request) -> bool:
     """Return whether a request reads or writes only key-value entries under the client's private prefix.
 
     The protocol calls the entries of the key-value store "notes".
@@ -110,7 +110,7 @@ def _uses_only_private_entries(principal: Principal, message: m.Message) -> bool
     if not isinstance(message, (m.ChangeNotes, m.ReadNotes)):
         return False
     prefix = note_prefix(principal.name)
-    entry_names = ACCESS_RULES[type(message)].queues(message)  # Access rules treat entry names like queue names.
+    entry_names = message.ACCESS.queues(message)  # Access rules treat entry names like queue names.
     return all(name.startswith(prefix) for name in entry_names)
 
 

@@ -17,6 +17,7 @@ from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.queue_filter import is_task_visible
 from tq.broker.cluster.forwarding_notices import ForwardingNotices
 from tq.broker.core.deferred_replies import ResultCallback, make_responder
+from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.core.routing import LeaderState, Router
 from tq.broker.leader.leadership import Leadership
@@ -62,6 +63,7 @@ class AdminHandlers:
     _router: Router
     _forwarding_notices: ForwardingNotices
 
+    @handles(m.Hello)
     def hello(self, requester: Requester, message: m.Hello) -> None:
         """Authenticate a new client and reply with this broker's features and limits.
 
@@ -86,20 +88,24 @@ class AdminHandlers:
 
         self._authenticator.authenticate(requester, message.rid, message.auth, accept)
 
+    @handles(m.Ping)
     def ping(self, requester: Requester, message: m.Ping) -> None:
         requester.send(m.PingReply(message.rid, self._replica.applied_index))
 
+    @handles(m.WhoAmI)
     def who_am_i(self, requester: Requester, message: m.WhoAmI) -> None:
         principal = requester.principal
         requester.send(
             m.WhoAmIReply(message.rid, principal.name, names_of(principal.permissions), list(principal.queues.patterns))
         )
 
+    @handles(m.LogIn)
     def log_in(self, requester: Requester, message: m.LogIn) -> None:
         """Reply with a login token for the connection's API key, or with None if the connection cannot get one."""
         login = self._authenticator.create_login(requester)
         requester.send(m.LogInReply(message.rid, None if login is None else login.text))
 
+    @handles(m.Workers)
     def list_workers(self, requester: Requester, message: m.Workers) -> None:
         self._replica.chunked_replies.reply(requester, message.rid, self._build_workers_reply(requester, message.rid))
 
@@ -152,6 +158,7 @@ class AdminHandlers:
         txn = self._replica.txn
         return sum([is_task_visible(txn, requester, id) for id, _fence in read_leases(txn, session)])
 
+    @handles(m.Stats)
     def stats(self, requester: Requester, message: m.Stats) -> None:
         self._replica.chunked_replies.reply(requester, message.rid, self._build_stats_reply(requester, message.rid))
 
@@ -182,6 +189,7 @@ class AdminHandlers:
         # `send_items` fills the reply's empty list with the already encoded rows.
         requester.send_items(m.StatsReply(rid, self._replica.applied_index, fields | {"events": []}), events)
 
+    @handles(m.ClusterStatus)
     def cluster_status(self, requester: Requester, message: m.ClusterStatus) -> None:
         """Send the status of all nodes.
 
@@ -199,6 +207,7 @@ class AdminHandlers:
 
         self._status.collect_cluster_status(make_responder(requester, rid, reply))
 
+    @handles(m.ChangeCluster)
     def change_cluster(self, requester: Requester, message: m.ChangeCluster) -> None:
         """Transfer leadership, or plan, add, remove or replace members."""
         change, arguments, rid = message.change, message.arguments, message.rid

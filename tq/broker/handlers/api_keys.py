@@ -11,6 +11,7 @@ from tq import limits
 from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.secret_scan import check_text, mask_values
 from tq.broker.core.deferred_replies import make_responder
+from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import text_bytes
 from tq.broker.core.requester import Requester
 from tq.broker.replica.leader_check import ConfirmLeader
@@ -34,6 +35,7 @@ class ApiKeyHandlers:
     _revoking_keys: set[str]  # Shared with ``Authorizer``.
     _last_used: Callable[[], dict[str, int]]
 
+    @handles(m.Keys)
     def manage_keys(self, requester: Requester, message: m.Keys) -> None:
         """List, create, rotate or revoke API keys, depending on ``message.change``.
 
@@ -96,6 +98,7 @@ class ApiKeyHandlers:
 
         self._confirm_leader(requester, rid, confirmed)
 
+    @handles(m.Audit)
     def read_audit_log(self, requester: Requester, message: m.Audit) -> None:
         """Send one page of the audit log, optionally filtered by actor (``by``), action (``what``) and start time."""
         fields = message.filter

@@ -16,6 +16,7 @@ from tq.auth.permissions import Permission
 from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.queue_filter import redact_task
 from tq.broker.core.deferred_replies import make_responder
+from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
 from tq.errors import Conflict, InvalidRequest, NotFound, TqError
@@ -45,6 +46,7 @@ class JobHandlers:
     _auditor: Auditor
     _clock: Clock
 
+    @handles(m.BeginJob)
     def begin(self, requester: Requester, message: m.BeginJob) -> None:
         """Start a bulk operation that retries, purges or cancels all tasks that match the request's filter.
 
@@ -101,6 +103,7 @@ class JobHandlers:
             requester, legacy_command if use_legacy else command, operations=1, size=COMMAND_BYTES, done=on_applied
         )
 
+    @handles(m.StopJob)
     def stop(self, requester: Requester, message: m.StopJob) -> None:
         """Stop a bulk operation and reply with its status. Raise NotFound if the caller may not see it.
 
@@ -119,6 +122,7 @@ class JobHandlers:
             ),
         )
 
+    @handles(m.Jobs)
     def list_jobs(self, requester: Requester, message: m.Jobs) -> None:
         """Send one bulk operation by ID, or a page of all that the caller may see."""
         rid, id = message.rid, message.id
@@ -153,6 +157,7 @@ class JobHandlers:
         # Respond once this node has applied the log index that the client requires.
         self._replica.when_applied(requester, rid, message.min_index, respond)
 
+    @handles(m.DryRun)
     def dry_run(self, requester: Requester, message: m.DryRun) -> None:
         """Reply with the number of tasks that a bulk operation would change, without changing them.
 

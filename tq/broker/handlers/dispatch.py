@@ -6,9 +6,8 @@
 - The remaining requests use the memory of this node or of the leader (``workers.py``, ``admin.py``,
   ``replica/subscriptions.py``).
 
-This module defines which requests need the leader, and ``core/routing.py`` decides what happens to them on other nodes.
-The rules in ``authz/policy.py`` are checked before any handler runs. Handlers validate only what the state machine
-cannot: sizes before they enter the log, leadership, and capacity.
+Each request's class declares its access rule, which is checked before any handler runs, and whether it needs the
+leader. Handlers validate only what the state machine cannot: sizes before they enter the log, leadership, and capacity.
 
 Every request gets exactly one response: a reply or an error with its request ID.
 """
@@ -22,11 +21,11 @@ from tq.broker.authn.authentication import Authenticator
 from tq.broker.authz import secret_scan
 from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.authorization import Authorizer
-from tq.broker.authz.policy import ACCESS_RULES
 from tq.broker.cluster.forwarding_notices import ForwardingNotices
 from tq.broker.cluster.held_requests import HeldRequests
 from tq.broker.cluster.remote_nodes import RemoteNodes
 from tq.broker.core.context import NodeContext
+from tq.broker.core.handler_table import collect_handlers, handles
 from tq.broker.core.principal import UNRESTRICTED
 from tq.broker.core.requester import Requester
 from tq.broker.core.routing import Route, choose_route
@@ -53,9 +52,6 @@ from tq.broker.stats.node_status import StatusReporter
 from tq.errors import BrokerUnavailable, PermissionDenied, TqError, Unsupported
 from tq.protocol import messages as m
 from tq.statemachine.views.queries import queues_of
-
-HandlerTable = dict[type[m.Message], Callable[[Requester, Any], None]]
-"""The handler for each type of request."""
 
 
 class Dispatcher:
@@ -117,75 +113,12 @@ class Dispatcher:
         self.streams = TaskStreams(clock, deadlines, replica.chunked_replies, lambda id: queues_of(replica.txn, id))
         # The submission handler for API keys that are restricted to some queues.
         self._submit_restricted: Callable[[Requester, Any], None] = writes.submit_restricted
-        # Only the leader serves these requests. Other nodes forward them.
-        leader_handlers: HandlerTable = {
-            m.SubmitTask: writes.submit,
-            m.Resolve: durable_tasks.resolve,
-            m.RunAgain: writes.run_again,
-            m.CancelTask: writes.cancel,
-            m.Settle: promises.settle,
-            m.Signal: signals.send,
-            m.PeekSignal: signals.peek,
-            m.RetryTasks: writes.retry,
-            m.PurgeTasks: writes.purge,
-            m.BeginJob: jobs.begin,
-            m.StopJob: jobs.stop,
-            m.DryRun: jobs.dry_run,
-            m.SetQueue: writes.set_queue,
-            m.RegisterWorker: workers.register,
-            m.DeregisterWorker: workers.deregister,
-            m.Heartbeat: workers.heartbeat,
-            m.ClaimTask: workers.claim,
-            m.TaskResult: workers.report,
-            m.Progress: workers.progress,
-            m.Checkpoint: workers.checkpoint,
-            m.Remember: workers.append_steps,
-            m.GetInputs: reads.get_inputs,
-            m.Workers: admin.list_workers,
-            m.DrainWorker: workers.drain,
-            m.ChangeCluster: admin.change_cluster,
-            m.Keys: keys.manage_keys,
-            m.SetCron: schedules.change,
-            m.DeclareCrons: schedules.declare,
-            m.Tell: self._publish,
-            m.ReadStream: self.streams.read,
-            m.Hear: self.pubsub.poll,
-            m.ChangeNotes: self.key_values.change,
-        }
-        # Every node serves these requests itself.
-        local_handlers: HandlerTable = {
-            m.Hello: admin.hello,
-            m.Ping: admin.ping,
-            m.WhoAmI: admin.who_am_i,
-            m.LogIn: admin.log_in,
-            m.GetTask: reads.get_task,
-            m.GetStates: reads.get_states,
-            m.GetSteps: reads.get_steps,
-            m.ListDurable: durable_tasks.list_tasks,
-            m.ListTasks: reads.list_tasks,
-            m.WaitTask: reads.wait_task,
-            m.Jobs: jobs.list_jobs,
-            m.ExplainTask: reads.explain,
-            m.GroupMembers: reads.list_group_members,
-            m.Queues: reads.list_queues,
-            m.Crons: reads.list_crons,
-            m.Stats: admin.stats,
-            m.History: self.history.get_history,
-            m.Failures: failures.list_failures,
-            m.ClusterStatus: admin.cluster_status,
-            m.Audit: keys.read_audit_log,
-            m.Subscribe: subscriptions.subscribe,
-            m.Unsubscribe: subscriptions.unsubscribe,
-            m.GiveUp: workers.give_up,
-            m.Backup: replica.backups.handle_request,
-            m.ReadNotes: self.key_values.read,
-        }
-        self._leader_only = frozenset(leader_handlers)
-        self._handlers = leader_handlers | local_handlers
-        assert self._handlers.keys() == ACCESS_RULES.keys(), (
-            "every request type needs a handler and an authorization rule"
-        )
+        self._handlers = collect_handlers(
+            self, admin, durable_tasks, failures, jobs, keys, promises, reads, schedules, signals, subscriptions, workers,
+            writes, self.history, self.key_values, self.pubsub, self.streams, replica.backups,
+        )  # fmt: skip
 
+    @handles(m.Tell)
     def _publish(self, requester: Requester, message: m.Tell) -> None:
         """Deliver messages to their subscribers, and retain those that are partial results of tasks."""
         self.pubsub.publish(requester, message)
@@ -200,7 +133,7 @@ class Dispatcher:
         handler = self._handlers.get(type(message))
         rid: int = message.rid  # type: ignore[attr-defined]  # Every request has a rid.
         try:
-            if handler is None:
+            if handler is None or not isinstance(message, m.Request):
                 raise Unsupported(f"this broker does not support {type(message).__name__} requests")
             if self.is_stopping:
                 raise BrokerUnavailable(
@@ -217,7 +150,7 @@ class Dispatcher:
                     handler = self._submit_restricted
             leader_state = self._router.leader_state
             request_route = choose_route(
-                leader_state, needs_leader=self._needs_leader(message), is_relayed=requester.is_relayed
+                leader_state, needs_leader=message.needs_leader, is_relayed=requester.is_relayed
             )
             if request_route is Route.HANDLE:
                 handler(requester, message)
@@ -239,14 +172,3 @@ class Dispatcher:
         """
         if self.held:
             self.held.release(self.dispatch)
-
-    def _needs_leader(self, message: m.Message) -> bool:
-        """Return whether only the leader can handle this request.
-
-        Besides the leader-only request types, this applies to linearizable reads and to abandoning a worker's claim.
-        """
-        if type(message) in self._leader_only:
-            return True
-        if isinstance(message, m.GiveUp):
-            return message.claim is not None
-        return getattr(message, "linearizable", False)

@@ -11,6 +11,7 @@ from tq import limits
 from tq.broker.authz import queue_filter
 from tq.broker.authz.auditing import Auditor
 from tq.broker.core.deferred_replies import make_responder
+from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import check_range, text_bytes
 from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
@@ -33,6 +34,7 @@ class DurableTaskHandlers:
     _auditor: Auditor
     _prepare_task: Callable[[Requester, TaskView], TaskView]
 
+    @handles(m.ListDurable)
     def list_tasks(self, requester: Requester, message: m.ListDurable) -> None:
         """Send one page of the durable tasks that match the request, once this node has applied ``min_index``."""
         rid, replica = message.rid, self._replica
@@ -52,6 +54,7 @@ class DurableTaskHandlers:
             requester, rid, message.min_index, lambda: replica.chunked_replies.reply(requester, rid, build_reply())
         )
 
+    @handles(m.Resolve)
     def resolve(self, requester: Requester, message: m.Resolve) -> None:
         """Propose an operator's decision on how paused durable tasks continue, and reply with a result for each task.
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import attrs
 
+from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
 from tq.protocol import messages as m
@@ -27,6 +28,7 @@ class FailureHandlers:
         self._cached_search: FailureSearch | None = None
         self._cache_expires_ms = 0
 
+    @handles(m.Failures)
     def list_failures(self, requester: Requester, message: m.Failures) -> None:
         """Reply with the failed tasks, grouped by error.
 

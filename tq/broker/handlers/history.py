@@ -10,6 +10,7 @@ import attrs
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.broker.cluster.remote_nodes import RemoteNodes
 from tq.broker.core.deferred_replies import run_or_send_error
+from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.replica import Replica
 from tq.broker.stats import run_times
@@ -29,6 +30,7 @@ class HistoryHandlers:
     _statistics: Statistics
     _remote_nodes: RemoteNodes
 
+    @handles(m.History)
     def get_history(self, requester: Requester, message: m.History) -> None:
         """Collect the nodes' chart data for one queue, or for all visible queues, and send the merged result.
 

@@ -14,6 +14,7 @@ import attrs
 from tq import limits
 from tq.broker.core.deadlines import Deadline, Deadlines
 from tq.broker.core.deferred_replies import make_responder
+from tq.broker.core.handler_table import handles
 from tq.broker.core.periodic import Propose
 from tq.broker.core.request_limits import ITEM_BYTES, check_batch_bytes, check_range
 from tq.broker.core.requester import Requester
@@ -51,6 +52,7 @@ class KeyValueHandlers:
         self._waiter_count = 0
         self._watched_key_count = 0
 
+    @handles(m.ChangeNotes)
     def change(self, requester: Requester, message: m.ChangeNotes) -> None:
         """Validate the size of a batch of key-value writes, propose it to the Raft log, and reply with each write's
         result.
@@ -72,6 +74,7 @@ class KeyValueHandlers:
             make_responder(requester, rid, lambda results, index: m.ChangeNotesReply(rid, index, results)),
         )
 
+    @handles(m.ReadNotes)
     def read(self, requester: Requester, message: m.ReadNotes) -> None:
         """Handle a client's request for the values of some keys.
 

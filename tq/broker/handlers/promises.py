@@ -6,6 +6,7 @@ from tq import limits
 from tq.broker.authz import scoped_ids, secret_scan
 from tq.broker.authz.queue_filter import check_task, find_hidden_specs
 from tq.broker.core.deferred_replies import make_responder
+from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import ITEM_BYTES, check_value_count
 from tq.broker.core.requester import Requester
 from tq.broker.handlers.promise_validation import check_promise_value
@@ -27,6 +28,7 @@ class PromiseHandlers:
         self._replica = replica
         self._leadership = leadership
 
+    @handles(m.Settle)
     def settle(self, requester: Requester, message: m.Settle) -> None:
         """Handle a request to complete or fail a promise, which is an approval or callback that a task waits for.
 

@@ -13,6 +13,7 @@ import attrs
 
 from tq import limits
 from tq.broker.authz.queue_filter import check_task, find_hidden_leases, find_hidden_tasks, is_task_visible, redact_task
+from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import check_range
 from tq.broker.core.requester import Requester
 from tq.broker.core.routing import Router
@@ -52,6 +53,7 @@ class ReadHandlers:
     def _new_cron_names(self) -> CronNameIndex:
         return CronNameIndex(self._replica)
 
+    @handles(m.GetTask)
     def get_task(self, requester: Requester, message: m.GetTask) -> None:
         """Send the requested parts of one task, once this node's state is as recent as the request demands."""
 
@@ -69,6 +71,7 @@ class ReadHandlers:
             linearizable=message.linearizable,
         )
 
+    @handles(m.GetStates)
     def get_states(self, requester: Requester, message: m.GetStates) -> None:
         """Send the state of each requested task. A task that the caller's API key may not see has the state None."""
 
@@ -84,6 +87,7 @@ class ReadHandlers:
         # Respond once this node has applied the log entry ``min_index``, so that the client sees its own writes.
         self._when_readable(requester, message.rid, message.min_index, respond)
 
+    @handles(m.ListTasks)
     def list_tasks(self, requester: Requester, message: m.ListTasks) -> None:
         """Send one page of the tasks that match a filter.
 
@@ -109,6 +113,7 @@ class ReadHandlers:
 
         self._when_readable(requester, rid, message.min_index, respond, linearizable=message.linearizable)
 
+    @handles(m.WaitTask)
     def wait_task(self, requester: Requester, message: m.WaitTask) -> None:
         """Send the task when it has finished, or when ``wait_ms`` has passed."""
         id, rid = message.id, message.rid
@@ -139,6 +144,7 @@ class ReadHandlers:
 
         self._replica.when_applied(requester, rid, message.min_index, reply_or_wait)
 
+    @handles(m.GetInputs)
     def get_inputs(self, requester: Requester, message: m.GetInputs) -> None:
         """Send a worker the next page of a running task's inputs, which are the results of the tasks that it depends
         on.
@@ -152,6 +158,7 @@ class ReadHandlers:
         )
         requester.send(m.InputsReply(message.rid, self._replica.applied_index, rows, cursor))
 
+    @handles(m.GetSteps)
     def get_steps(self, requester: Requester, message: m.GetSteps) -> None:
         """Send one page of a durable task's step history. The rows are None if the caller's API key may not see the
         task.
@@ -170,6 +177,7 @@ class ReadHandlers:
             requester, rid, message.min_index, lambda: self._replica.chunked_replies.send(requester, rid, reply)
         )
 
+    @handles(m.ExplainTask)
     def explain(self, requester: Requester, message: m.ExplainTask) -> None:
         """Send an explanation of why a task is in its current state, without revealing tasks that the caller may not
         see.
@@ -193,6 +201,7 @@ class ReadHandlers:
 
         self._replica.when_applied(requester, message.rid, message.min_index, respond)
 
+    @handles(m.GroupMembers)
     def list_group_members(self, requester: Requester, message: m.GroupMembers) -> None:
         """Send one page of the tasks in a group."""
 
@@ -206,6 +215,7 @@ class ReadHandlers:
 
         self._replica.when_applied(requester, message.rid, message.min_index, respond)
 
+    @handles(m.Queues)
     def list_queues(self, requester: Requester, message: m.Queues) -> None:
         """Send the cached summary of each queue that the caller's API key may see."""
         rid, queues = message.rid, requester.principal.queues
@@ -232,6 +242,7 @@ class ReadHandlers:
             requester, rid, message.min_index, lambda: self._replica.chunked_replies.reply(requester, rid, build_reply())
         )  # fmt: skip
 
+    @handles(m.Crons)
     def list_crons(self, requester: Requester, message: m.Crons) -> None:
         """Send the cron schedules that the caller's API key may see.
 

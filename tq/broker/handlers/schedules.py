@@ -18,6 +18,7 @@ from tq.broker.authz import secret_scan
 from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.queue_filter import check_queues, merge_hidden, scope_operation_id
 from tq.broker.core.deferred_replies import ResultCallback, make_responder
+from tq.broker.core.handler_table import handles
 from tq.broker.core.periodic import Propose
 from tq.broker.core.request_limits import check_batch_bytes
 from tq.broker.core.requester import Requester
@@ -51,6 +52,7 @@ class CronHandlers:
     _pending_queues: dict[str, list[str]] = attrs.field(factory=dict)
     """The queues of the schedules that are proposed but not yet applied, by schedule name."""
 
+    @handles(m.SetCron)
     def change(self, requester: Requester, message: m.SetCron) -> None:
         """Validate and propose one operation on a schedule, and reply with the schedule's new state."""
         change, arguments, name, rid = message.change, message.arguments, message.name, message.rid
@@ -79,6 +81,7 @@ class CronHandlers:
             make_responder(requester, rid, reply),
         )
 
+    @handles(m.DeclareCrons)
     def declare(self, requester: Requester, message: m.DeclareCrons) -> None:
         """Declare a worker's schedules. An invalid schedule gets its own error and does not affect the others."""
         # The generator runs in chunks, so that a long list does not block other clients.

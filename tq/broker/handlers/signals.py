@@ -12,6 +12,7 @@ from tq.auth.permissions import Permission
 from tq.broker.authz import queue_filter, scoped_ids, secret_scan
 from tq.broker.authz.auditing import Auditor
 from tq.broker.core.deferred_replies import make_responder, run_or_send_error
+from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import ITEM_BYTES, check_value_count
 from tq.broker.core.requester import Requester
 from tq.broker.leader.leadership import Leadership
@@ -35,6 +36,7 @@ class SignalHandlers:
     _auditor: Auditor
     _check_disk: Callable[[], None]
 
+    @handles(m.Signal)
     def send(self, requester: Requester, message: m.Signal) -> None:
         """Propose a signal for a task, and wake the task's waiting request once the signal is applied.
 
@@ -96,6 +98,7 @@ class SignalHandlers:
         receiver_queues = queries.queues_of(txn, id or b"") or ()
         return next(iter(receiver_queues), "")
 
+    @handles(m.PeekSignal)
     def peek(self, requester: Requester, message: m.PeekSignal) -> None:
         """Reply with a task's oldest unread signal of the given name, or with None if none arrives within ``wait_ms``.
 

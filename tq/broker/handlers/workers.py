@@ -23,6 +23,7 @@ from tq.broker.authz.queue_filter import (
     redact_outcomes,
 )
 from tq.broker.core.deferred_replies import join_results, make_responder, run_or_send_error
+from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import ITEM_BYTES, check_batch_bytes, check_range, text_bytes
 from tq.broker.core.requester import Requester
 from tq.broker.leader.leadership import Leadership
@@ -60,6 +61,7 @@ class WorkerHandlers:
 
     # ---- sessions ----------------------------------------------------------------------------------
 
+    @handles(m.RegisterWorker)
     def register(self, requester: Requester, message: m.RegisterWorker) -> None:
         """Open a worker session, and reply with its lease, heartbeat and session intervals."""
         types, queues = message.types, message.queues
@@ -96,6 +98,7 @@ class WorkerHandlers:
         ):
             self._add_marker("workers", version=version, app_version=app_version)
 
+    @handles(m.DeregisterWorker)
     def deregister(self, requester: Requester, message: m.DeregisterWorker) -> None:
         """Close a worker's session, which releases all the tasks that it still holds."""
         rid = message.rid
@@ -107,6 +110,7 @@ class WorkerHandlers:
             done=make_responder(requester, rid, lambda _result, index: m.DeregisterReply(rid, index)),
         )
 
+    @handles(m.Heartbeat)
     def heartbeat(self, requester: Requester, message: m.Heartbeat) -> None:
         """Renew a worker's session and leases, and record its statistics and running steps.
 
@@ -132,6 +136,7 @@ class WorkerHandlers:
                 size = len(ids) * ITEM_BYTES
                 self._leadership.propose(commands.UndosHold(ids), len(ids), size, lambda _result, _index: None)
 
+    @handles(m.DrainWorker)
     def drain(self, requester: Requester, message: m.DrainWorker) -> None:
         """Start the graceful shutdown of the workers with a given name or session ID, and reply with their sessions.
 
@@ -169,6 +174,7 @@ class WorkerHandlers:
 
     # ---- tasks -------------------------------------------------------------------------------------
 
+    @handles(m.ClaimTask)
     def claim(self, requester: Requester, message: m.ClaimTask) -> None:
         """Handle a worker's request for tasks, which may wait up to ``wait_ms`` for tasks to become ready.
 
@@ -187,6 +193,7 @@ class WorkerHandlers:
             requester, message.rid, claim, queues, worker.types, message.wait_ms, with_waits=message.with_waits
         )
 
+    @handles(m.GiveUp)
     def give_up(self, requester: Requester, message: m.GiveUp) -> None:
         """Handle a client's notice that it no longer wants the response to an earlier request.
 
@@ -203,6 +210,7 @@ class WorkerHandlers:
             self._leadership.claims.give_up(requester, message.request, session, seq)
         requester.send(m.GiveUpReply(message.rid))
 
+    @handles(m.TaskResult)
     def report(self, requester: Requester, message: m.TaskResult) -> None:
         """Propose the outcomes of a worker's task attempts, and reply with a result for each.
 
@@ -258,6 +266,7 @@ class WorkerHandlers:
             )
             size = awaited_count = 0
 
+    @handles(m.Progress)
     def progress(self, requester: Requester, message: m.Progress) -> None:
         """Record the progress of a worker's running tasks in the leader's memory, and store their latest output lines.
 
@@ -289,6 +298,7 @@ class WorkerHandlers:
             size = sum([len(key) + len(value) + ITEM_BYTES for _action, key, value, _keep_ms in writes])
             self._leadership.propose(commands.NotesChange(writes), len(writes), size, lambda _result, _index: None)
 
+    @handles(m.Checkpoint)
     def checkpoint(self, requester: Requester, message: m.Checkpoint) -> None:
         """Propose the checkpoints that a worker's running tasks have saved, and reply with a result for each.
 
@@ -314,6 +324,7 @@ class WorkerHandlers:
             ),
         )
 
+    @handles(m.Remember)
     def append_steps(self, requester: Requester, message: m.Remember) -> None:
         """Propose new records for the step histories of durable tasks, and reply with a result for each record.
 

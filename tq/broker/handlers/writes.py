@@ -15,6 +15,7 @@ from tq.auth.permissions import Permission
 from tq.broker.authz import queue_filter, scoped_ids, secret_scan
 from tq.broker.authz.auditing import Auditor
 from tq.broker.core.deferred_replies import make_responder
+from tq.broker.core.handler_table import handles
 from tq.broker.core.histogram import Histogram
 from tq.broker.core.request_limits import check_batch_bytes, check_range, check_value_count, text_bytes
 from tq.broker.core.requester import Requester
@@ -72,6 +73,7 @@ class WriteHandlers:
             requester, message, conflicts | forbidden, scoped_ids.make_submit_filter(txn, requester, message.specs)
         )
 
+    @handles(m.SubmitTask)
     def submit(
         self,
         requester: Requester,
@@ -193,6 +195,7 @@ class WriteHandlers:
         else:
             requester.send(reply([], self._replica.applied_index))
 
+    @handles(m.RunAgain)
     def run_again(self, requester: Requester, message: m.RunAgain) -> None:
         """Propose a rerun of the durable task ``message.task`` as a new task with the ID ``message.id``.
 
@@ -213,6 +216,7 @@ class WriteHandlers:
             done=make_responder(requester, rid, lambda state, index: m.RunAgainReply(rid, index, state)),
         )
 
+    @handles(m.CancelTask)
     def cancel(self, requester: Requester, message: m.CancelTask) -> None:
         """Propose the cancellation of tasks by ID, and reply with a result for each task.
 
@@ -241,6 +245,7 @@ class WriteHandlers:
             ),
         )
 
+    @handles(m.RetryTasks)
     def retry(self, requester: Requester, message: m.RetryTasks) -> None:
         """Retry the tasks with the given IDs, or start a bulk operation that retries all tasks that match a filter.
 
@@ -259,10 +264,12 @@ class WriteHandlers:
             delay_ms,
         )
 
+    @handles(m.PurgeTasks)
     def purge(self, requester: Requester, message: m.PurgeTasks) -> None:
         """Delete the tasks with the given IDs, or start a bulk operation that deletes all tasks that match a filter."""
         self._propose_by_ids_or_filter(requester, message, m.PurgeReply, commands.Purge, JOB_PURGE)
 
+    @handles(m.SetQueue)
     def set_queue(self, requester: Requester, message: m.SetQueue) -> None:
         """Propose changes to a queue's settings, record them in the audit log, and reply with the resulting settings.
 

@@ -15,6 +15,7 @@ from typing import Final
 
 from tq import limits
 from tq.broker.core.context import NodeContext
+from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.store_streams import StoreStream, StoreStreams
 from tq.errors import Backpressure, BrokerUnavailable, DiskFull, NotFound, TqError
@@ -64,6 +65,7 @@ class BackupManager:
         committed_index, applied_index = self._store.committed_index, self._applied_index()
         return any(committed_index < backup.min_index <= applied_index for backup in self._backups.values())
 
+    @handles(m.Backup)
     def handle_request(self, requester: Requester, message: m.Backup) -> None:
         """Start a backup, or send the requested chunk of an existing one.
 

@@ -27,6 +27,7 @@ import attrs
 from tq import limits
 from tq.broker.core.chunked_replies import ChunkedReplies
 from tq.broker.core.deadlines import Deadline, Deadlines
+from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.errors import Backpressure
 from tq.model import cbor
@@ -100,6 +101,7 @@ class PubSub:
             self._publish_queues[requester] = deque([message])
             self._chunked_replies.run_job(self._drain_publish_queue(requester))
 
+    @handles(m.Hear)
     def poll(self, requester: Requester, message: m.Hear) -> None:
         """Handle a subscriber's poll: reply with its buffered messages, or wait up to ``wait_ms`` for new ones.
 

@@ -6,6 +6,7 @@ from typing import Final
 
 import attrs
 
+from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.core.routing import LeaderState, Router
 from tq.broker.replica.applier import Applier
@@ -32,6 +33,7 @@ class SubscriptionHandlers:
     _waits: WaitRegistry
     _router: Router
 
+    @handles(m.Subscribe)
     def subscribe(self, requester: Requester, message: m.Subscribe) -> None:
         """Start a subscription. If its resume position is ahead of this node, first wait for the node to catch up."""
         if self._events.count(requester) >= CONNECTION_SUBSCRIPTIONS_MAX:
@@ -61,6 +63,7 @@ class SubscriptionHandlers:
 
         requester.on_close[message.rid] = self._waits.wait_for_index(resume_after[0], CATCH_UP_TIMEOUT_MS, on_wait_over)
 
+    @handles(m.Unsubscribe)
     def unsubscribe(self, requester: Requester, message: m.Unsubscribe) -> None:
         self._events.unsubscribe(requester, message.subscription)
         requester.send(m.UnsubscribeReply(message.rid))

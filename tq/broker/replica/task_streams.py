@@ -17,6 +17,7 @@ import attrs
 from tq import limits
 from tq.broker.core.chunked_replies import ChunkedReplies
 from tq.broker.core.deadlines import Deadline, Deadlines
+from tq.broker.core.handler_table import handles
 from tq.broker.core.requester import Requester
 from tq.broker.replica.pubsub import CHUNK_BYTES, SUBSCRIBER_COST
 from tq.errors import Backpressure
@@ -90,6 +91,7 @@ class TaskStreams:
         if reads:
             self._chunked_replies.run_job(self._wake(reads))
 
+    @handles(m.ReadStream)
     def read(self, requester: Requester, message: m.ReadStream) -> None:
         """Send a task's partial results after the offset ``message.after``.
 

@@ -7,7 +7,6 @@ new rows are written.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Final
 
 import attrs
@@ -15,7 +14,6 @@ import attrs
 from tq import limits
 from tq.errors import TqError
 from tq.model import cbor
-from tq.model.enums import JOB_OPERATIONS
 from tq.statemachine import commands as c
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.views.filters import Filter
@@ -70,9 +68,12 @@ def write(ctx: ApplyContext, by: str, address: str, action: str, details: Facts,
         txn.delete(Table.META, key)
 
 
-def describe(command: c.Command) -> tuple[str, Facts]:
+def describe(command: c.Auditable) -> c.AuditRecord:
     """Return the action name and the details that the audit log records for a command."""
-    return _DESCRIBERS[command.__class__](command)
+    action, details = command.audit_record()
+    if isinstance(command, c.JobStart):  # Filters depend on ``commands.py``, so the command cannot parse its own.
+        details |= _describe_filter(command.filter)
+    return action, details
 
 
 def error_code(response: object) -> str:
@@ -154,44 +155,10 @@ def _row_number(key: bytes) -> int:
     return keys.unpack_u64(key[len(keys.AUDIT) :])
 
 
-def _describe_job(command: c.JobStart) -> tuple[str, Facts]:
-    """Return the audit action name of a bulk operation, and its filter as the details."""
-    filter_fields = attrs.asdict(Filter.from_command(command.filter))
+def _describe_filter(fields: list[Any]) -> Facts:
+    """Return the conditions that a bulk operation's filter sets."""
+    filter_fields = attrs.asdict(Filter.from_command(fields))
     details: Facts = {name: value for name, value in filter_fields.items() if value is not None}
     if "states" in details:
         details["states"] = [state.name.lower() for state in details["states"]]
-    return f"tasks.{JOB_OPERATIONS[command.verb]}", details
-
-
-_DESCRIBERS: Final[dict[type[c.Command], Callable[[Any], tuple[str, Facts]]]] = {
-    c.QueueSet: lambda command: ("queue.set", {"queue": command.queue, **dict(command.changes)}),
-    c.Retry: lambda command: ("tasks.retry", {"tasks": len(command.ids)}),
-    c.RetryAlone: lambda command: ("tasks.retry", {"tasks": len(command.ids), "alone": True}),
-    c.Resolve: lambda command: (
-        "tasks.resolve",
-        {
-            "action": command.action,
-            "recorded": command.recorded,
-            "call": command.call,
-            "allow_repeat": command.allow_repeat,
-            "tasks": len(command.tasks),
-            "first": command.tasks[0][0].hex() if command.tasks else None,
-        },
-    ),
-    c.Purge: lambda command: ("tasks.purge", {"tasks": len(command.ids)}),
-    c.JobStart: _describe_job,
-    c.JobBegin: _describe_job,
-    c.JobStop: lambda command: ("job.stop", {"job": command.operation.hex()}),
-    c.KeyCreate: lambda command: (
-        "key.create",
-        {"key": command.key, "name": command.name, "permissions": command.permissions, "queues": command.queues},
-    ),
-    c.SessionDrain: lambda command: ("worker.drain", {"session": command.session.hex()}),
-    c.CronSet: lambda command: ("cron.set", {"name": command.name, "expression": command.plan.get("expression")}),
-    c.CronRemove: lambda command: ("cron.remove", {"name": command.name}),
-    c.CronPause: lambda command: ("cron.pause" if command.is_paused else "cron.resume", {"name": command.name}),
-    c.CronRun: lambda command: ("cron.run", {"name": command.name}),
-    c.KeyRevoke: lambda command: ("key.revoke", {"key": command.key}),
-    c.KeyRotate: lambda command: ("key.rotate", {"key": command.key}),
-}
-AUDITED_COMMANDS: Final = frozenset(_DESCRIBERS)
+    return details

@@ -10,6 +10,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tq import CronSpec, TaskSpec
+from tq.broker.core.handler_table import handles
 from tq.broker.handlers.reads import ReadHandlers
 from tq.client.operations import schedules
 from tq.errors import InvalidRequest, NotFound, QueueFull, Unsupported
@@ -118,6 +119,7 @@ def test_schedules_are_paged(broker: MemoryBroker, monkeypatch: pytest.MonkeyPat
 def test_older_broker_returns_all_schedules_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     crons = ReadHandlers.list_crons
 
+    @handles(m.Crons)
     def of_0_2_0(self: ReadHandlers, requester: Any, message: m.Crons) -> None:
         if message.limit is not None:
             raise Unsupported("CRONS has 5 fields: this broker knows 3 of them")
