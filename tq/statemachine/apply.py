@@ -91,7 +91,7 @@ class StateMachine:
         self._counts = TaskCounts(txn)
         self._ready_index = ReadyIndex(txn, self._counts)
         self._sessions = load_sessions(txn)
-        # The number of claimable tasks by (queue, lane). A lane is a task type plus the worker features it requires.
+        # The number of claimable tasks by (queue, lane).
         self.ready_counts = self._ready_index.counts_by_lane
         self.keyring = Keyring(txn)
         self._queue_limits = QueueLimits(txn, self._queue_settings, self._counts)
@@ -137,18 +137,11 @@ class StateMachine:
         return self._queues.numbers.get(name)
 
     def lane_name(self, number: int) -> str:
-        """Return the name of a lane, which holds the ready tasks of one type that require the same worker features.
-
-        The name is the task type's name, preceded by those features.
-        """
+        """Return the name of the lane with this number."""
         return feature_queues.format_name(number, self._types.name_of(feature_queues.type_of(number)))
 
     def lane_number(self, name: str) -> int | None:
-        """Return the number of the lane with this name, or None if its task type is unknown.
-
-        A lane holds the ready tasks of one type that require the same worker features. Its name is the type's name,
-        preceded by any such features. Its number is the type's number, with an extra bit set for each feature.
-        """
+        """Return the number of the lane with this name, or None if its task type is unknown."""
         type_, feature_bits = feature_queues.parse_name(name)
         number = self._types.numbers.get(type_)
         return None if number is None else number | feature_bits
@@ -167,7 +160,6 @@ class StateMachine:
             number for name in queues if (number := self._queues.numbers.get(name)) is not None and self.queue_capacity(number)
         ]  # fmt: skip
         type_numbers = [number for name in types if (number := self._types.numbers.get(name)) is not None]
-        # Ready tasks are indexed by queue and lane. A lane is a task type plus the worker features that it requires.
         return bool(
             self._ready_index.find_candidates(queue_numbers, feature_queues.claimable_lanes(type_numbers, features))
         )

@@ -374,15 +374,11 @@ LIMIT_ID_QUEUE: Final = slice(U32.size)
 
 
 def limit_head(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"") -> bytes:
-    """Return the key that lists a task as next in line for the concurrency or rate limit with the ID ``limit``.
-
-    Pending tasks with the same limits wait in one line, and only the first task of each priority (the *head*) is
-    listed. ``position`` encodes the task's priority and submission order. Omit the trailing arguments to get a prefix.
-    """
+    """Return the key that lists a head at a limit. Omit the trailing arguments to get a prefix."""
     return b"lh" + limit + queue_and_type + position
 
 
-# These parse the keys of `limit_head`, `limit_parked` and `subqueue`, which all end with a READY key.
+# These parse the keys of `limit_head`, `limit_elsewhere` and `subqueue`, which all end with a READY key.
 WAITING_LANE: Final = slice(-READY.size, -READY_POSITION.size)
 WAITING_POSITION: Final = slice(-READY_POSITION.size, None)
 
@@ -397,12 +393,8 @@ def limit_holder(limit: bytes, id: bytes = b"") -> bytes:
 LIMIT_HOLDER_ID: Final = _LAST_ID
 
 
-def limit_parked(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"") -> bytes:
-    """Return the key that lists a task under the limit ``limit`` while the task's other limit is blocking it.
-
-    A task can have both a concurrency limit and a rate limit. ``position`` encodes the task's priority and order. Omit
-    the trailing arguments to get a prefix.
-    """
+def limit_elsewhere(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"") -> bytes:
+    """Return the key that lists a head at a limit while another limit blocks it, or a prefix of such keys."""
     return b"la" + limit + queue_and_type + position
 
 
@@ -434,11 +426,7 @@ def late(queue: int) -> bytes:
 
 
 def subqueue(id: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
-    """Return the key that lists a task in a *subqueue*: the pending tasks with the same concurrency key and rate key.
-
-    ``id`` identifies the subqueue. ``pair`` encodes the task's queue and type, and ``position`` its priority and
-    submission order. Omit the trailing arguments to get a prefix.
-    """
+    """Return the key that lists a task in the subqueue ``id``. Omit the trailing arguments to get a prefix."""
     return b"lw" + id + pair + position
 
 

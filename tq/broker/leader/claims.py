@@ -1,4 +1,4 @@
-"""Claims: a worker's claim is proposed when a task is ready for it, and is parked (a long poll) until then.
+"""Claims: a worker's claim is proposed when a task is ready for it, and is parked until then.
 
 Proposing:
 
@@ -68,7 +68,7 @@ continue soon.
 
 
 class ClaimManager:
-    """Handles claims (workers' requests for tasks), and parks them as long polls while no task is ready.
+    """Proposes claims, and parks them while no task is ready.
 
     Its length is the number of parked claims.
     """
@@ -114,8 +114,8 @@ class ClaimManager:
     ) -> None:
         """Handle a worker's request for tasks (a claim).
 
-        If a matching task is ready, the claim is proposed to the Raft log. If none is ready, the claim waits (is
-        parked) for up to ``wait_ms``, and then gets an empty reply. With ``with_waits``, the reply also reports how
+        If a matching task is ready, the claim is proposed to the Raft log. If none is ready, the claim is
+        parked for up to ``wait_ms``, and then gets an empty reply. With ``with_waits``, the reply also reports how
         long each task waited in its queue.
 
         A worker numbers its claims with ``claim.seq``, so that a repeated claim can be recognized.
@@ -191,7 +191,6 @@ class ClaimManager:
         for (queue, type_), count in ready.items():
             still_ready = machine.ready_counts.get((queue, type_), 0)
             if still_ready:
-                # ``lane_name`` returns the task type's name, prefixed with the worker features that the tasks need.
                 self._wake((machine.queue_name(queue), machine.lane_name(type_)), min(count, still_ready))
 
     def wake_for_remaining(self) -> None:
@@ -206,8 +205,6 @@ class ClaimManager:
         machine = self._applier.machine
         for queue_and_type in to_recheck:
             queue_name, type_name = queue_and_type
-            # The state machine identifies queues and task types by numbers instead of names. It calls a task type,
-            # together with the worker features that it requires, a lane.
             queue, type_ = machine.queue_number(queue_name), machine.lane_number(type_name)
             if queue is not None and type_ is not None:
                 available = min(machine.ready_counts.get((queue, type_), 0), machine.queue_capacity(queue))

@@ -1,5 +1,7 @@
 """An index of parked claims, which finds the longest-waiting claim for a queue and type without scanning the others.
 
+A claim is *parked* while the leader holds it without a response (a long poll), because no task is ready for it.
+
 A claim with few queues and types is in one wait list for each combination. That would be too expensive for a claim with
 many, so such a claim is in one wait list per queue. It shares that list with the claims that have exactly the same
 types, as the workers of one application do.
@@ -23,10 +25,7 @@ PAIRS_MAX: Final = 16
 INTERNED_TYPE_SETS_MAX: Final = 1_000
 
 QueueAndType = tuple[str, str]
-"""A queue name and a type name.
-
-The type is prefixed with the features that the worker needs (``Machine.lane_name``).
-"""
+"""A queue name and a lane name."""
 
 
 @attrs.define(eq=False)
@@ -58,7 +57,7 @@ WaitList = OrderedDict[ParkedClaim, None]
 
 
 class ParkedClaims:
-    """An index of the workers' waiting requests for tasks (parked claims), by queue and task type."""
+    """An index of the parked claims, by queue and task type."""
 
     def __init__(self) -> None:
         # Claims with few queues and types are in one wait list for each combination.
@@ -152,9 +151,9 @@ def _has_few_pairs(parked: ParkedClaim) -> bool:
 
 
 def _add_to_list(wait_lists: dict[Any, WaitList], key: object, parked: ParkedClaim, was_parked: bool) -> None:
-    """Add a worker's waiting request for tasks (``parked``) to the wait list for ``key``.
+    """Add a claim to the wait list for ``key``.
 
-    A request that has waited before (``was_parked``) goes to the front, to keep its turn. A wait list is an
+    A claim that has waited before (``was_parked``) goes to the front, to keep its turn. A wait list is an
     ``OrderedDict`` that serves as an ordered set.
     """
     wait_list = wait_lists.get(key)
@@ -166,7 +165,7 @@ def _add_to_list(wait_lists: dict[Any, WaitList], key: object, parked: ParkedCla
 
 
 def _remove_from_list(wait_lists: dict[Any, WaitList], key: object, parked: ParkedClaim) -> None:
-    """Remove a worker's waiting request for tasks (``parked``) from the list for ``key``, and drop an empty list."""
+    """Remove a claim from the list for ``key``, and drop an empty list."""
     wait_list = wait_lists[key]
     del wait_list[parked]
     if not wait_list:

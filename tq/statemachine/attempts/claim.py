@@ -71,8 +71,7 @@ def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqErr
     ``slots`` is how many tasks the worker can start now. Any further tasks are prefetched. ``command.seq`` makes the
     claim idempotent: a repeat returns the same grants, and an older claim gets nothing.
 
-    Tasks are granted in batches until the claim is full or nothing is left. They come from the session's *lanes*, which
-    are the combinations of task type and required features that its worker can run.
+    Tasks are granted in batches until the claim is full or nothing is left.
     """
     session = ctx.sessions.get(command.session)
     if session is None:
@@ -129,7 +128,6 @@ def _grant_batch(
 
     Args:
         seq: The claim's number within the session.
-        lanes: The combinations of task type and required features that the worker can run.
         slots: How many tasks the worker can start now. Further tasks must be safe to prefetch.
 
     Returns:
@@ -183,9 +181,7 @@ def _select_rows(
 ) -> list[Pair]:
     """Return the index rows of the next ``max_count`` ready tasks, in the order in which they must be leased.
 
-    The READY index is divided into lanes. A lane holds one queue's tasks that have the same type and need the same
-    worker features. ``lanes`` are those that the worker can run. A single lane is read directly, and several are
-    merged.
+    ``lanes`` are those that the worker can run. A single lane is read directly, and several are merged.
 
     ``ranked_queues`` holds ``(position in the worker's list of queues, queue number)``. ``queue_capacity`` limits how
     many tasks each queue may contribute, and is empty if no queue is limited.
@@ -209,8 +205,7 @@ def _merge_lanes(
 ) -> list[Pair]:
     """Return the next ``max_count`` rows of the READY table in grant order, by merging several sorted lanes.
 
-    A lane holds a queue's ready tasks of one type that require the same worker features. A lane is read only when its
-    first task is next, so the cost does not depend on the number of lanes.
+    A lane is read only when its first task is next, so the cost does not depend on the number of lanes.
 
     The heap holds ``(priority, queue rank, arrival, lane key, first_tasks)``. It has two kinds of entries:
 
@@ -228,7 +223,7 @@ def _merge_lanes(
             heapq.heappush(heap, (priority, rank, arrival, keys.READY_PAIR.pack(queue, lane), first_tasks))
 
     for rank, queue in ranked_queues:
-        push_next_lane(rank, queue, ctx.ready_index.heads_in_order(txn, queue, lanes))
+        push_next_lane(rank, queue, ctx.ready_index.first_in_order(txn, queue, lanes))
     # The rows of each lane that were read but not selected yet. They are reversed, so that `pop` returns the next one.
     buffers: dict[bytes, list[Pair]] = {}
     selected: list[Pair] = []
@@ -259,10 +254,7 @@ def _merge_lanes(
 
 
 def _scan_lane(txn: ReadTxn, lane_key: bytes, after_key: bytes, limit: int) -> list[Pair]:
-    """Return up to ``limit`` rows of one lane in the index of ready tasks, after ``after_key`` unless that is empty.
-
-    A lane holds one queue's ready tasks that have the same type and need the same worker features.
-    """
+    """Return up to ``limit`` READY rows of one lane, after ``after_key`` unless that is empty."""
     return txn.scan(Table.READY, keys.after(after_key) if after_key else lane_key, keys.prefix_end(lane_key), limit)
 
 
@@ -436,10 +428,7 @@ def _parse_header_class(prefix: bytes, id: bytes) -> HeaderClass | None:
 
 
 def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
-    """Split a key in the index of ready tasks into the part that identifies the lane and the task's position in it.
-
-    A lane holds one queue's ready tasks that have the same type and need the same worker features.
-    """
+    """Split a READY key into the lane key and the task's position."""
     return key[keys.READY_KEY_LANE], key[keys.READY_KEY_POSITION]
 
 

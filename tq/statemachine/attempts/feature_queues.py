@@ -1,8 +1,10 @@
-"""Lanes, which separate the ready tasks of one type by the worker features that they require.
+"""Lane numbers and names.
 
-Not every worker can run every task of a type. A task that requires certain features is therefore queued in its own
-*lane*, and only a session with all those features can claim from it. A lane's number is its type's number plus one bit
-for each feature. Its name is the type's name, preceded by the features.
+A *lane* holds one queue's ready tasks that have the same type and require the same worker features. Only a session with
+that type and all those features can claim from it, so a claim never reads a task that its worker cannot run.
+
+A lane's number identifies it within its queue: it is the type's number plus one bit for each feature. Its name is the
+type's name, preceded by the features.
 """
 
 from __future__ import annotations
@@ -37,35 +39,27 @@ def lanes_of(type_: int) -> list[int]:
 
 
 def claimable_lanes(types: Iterable[int], features: Collection[str]) -> set[int]:
-    """Return the lanes from which a worker with these task types and features can claim.
-
-    A lane's number is a task type's number, plus one high bit for each worker feature that its tasks require.
-    """
+    """Return the lanes from which a worker with these task types and features can claim."""
     missing = sum([bit for feature, bit in _FEATURE_BITS if feature not in features])
     return {type_ | bits for type_ in types for bits in _BIT_COMBINATIONS if not bits & missing}
 
 
 def required_features(lane: int) -> list[Feature]:
-    """Return the worker features that the tasks in a lane require. A lane's number has one bit for each feature."""
+    """Return the worker features that the tasks in a lane require."""
     return [feature for feature, bit in _FEATURE_BITS if lane & bit]
 
 
 def format_name(lane: int, type_name: str) -> str:
-    """Return the name of a lane, which holds the ready tasks of one type that require the same worker features.
-
-    The name is the type's name preceded by those features, as in ``" steps resize"``. The number ``lane`` has the
-    type's number in its low bits (``_TYPE_MASK``), and one higher bit for each required feature.
-    """
+    """Return a lane's name, such as ``" steps resize"`` for the type ``resize`` with the feature ``" steps"``."""
     return (
         "".join([f"{feature} " for feature in required_features(lane)]) + type_name if lane > _TYPE_MASK else type_name
     )
 
 
 def parse_name(name: str) -> tuple[str, int]:
-    """Split a lane's name into the task type's name and a bit mask of the worker features that its tasks require.
+    """Split a lane's name into the task type's name and the feature bits.
 
-    For example, ``" steps resize"`` is the lane for tasks of type ``resize`` that need the feature ``" steps"``. Each
-    feature starts with a space, which a task type's name cannot.
+    Each feature starts with a space, which a task type's name cannot.
     """
     bits = 0
     if name.startswith(" "):

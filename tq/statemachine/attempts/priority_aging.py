@@ -25,18 +25,13 @@ _FirstTask = tuple[int, bytes, Pair]
 
 
 class FirstTaskCache:
-    """The first ready task of each task type and priority that a worker can run, cached during one claim.
+    """The first ready task of each lane and priority that a worker can run, cached during one claim.
 
-    Tasks of one type that require different worker features are in separate *lanes*, and each lane has its own entry. A
-    grant normally invalidates only its own entry. Granting a task with a key limit can add tasks to any lane, so it
+    A grant normally invalidates only its own entry. Granting a task with a key limit can add tasks to any lane, so it
     clears the cache.
     """
 
     def __init__(self, lanes: set[int]) -> None:
-        """Create an empty cache. ``lanes`` are the kinds of task that the worker can run.
-
-        A *lane* is a task type's number together with the worker features that a task needs.
-        """
         self._lanes = lanes
         # The first tasks by queue, and then by the key prefix that encodes the queue, lane and priority.
         self._by_queue: dict[int, dict[bytes, _FirstTask]] = {}
@@ -66,13 +61,7 @@ class FirstTaskCache:
                 first_tasks.update(_read_first_task(ctx, prefix, keys.prefix_end(prefix) or b""))
 
     def _read(self, ctx: ApplyContext, queue: int) -> Iterator[tuple[bytes, _FirstTask]]:
-        """Yield ``(key prefix, first ready task)`` for each task type and priority of the queue that the worker can
-        run.
-
-        A *lane* is a task type together with the worker features that it needs. A key in the READY table starts with
-        the queue, lane and priority. After each read, the scan jumps past that prefix, so it reads only one task for
-        each.
-        """
+        """Yield ``(key prefix, first ready task)`` for each of the worker's lanes in the queue, and each priority."""
         for lane in self._lanes.intersection(ctx.ready_index.lanes_by_queue.get(queue, ())):
             lane_key = keys.READY_PAIR.pack(queue, lane)
             start, stop = lane_key, keys.prefix_end(lane_key) or b""

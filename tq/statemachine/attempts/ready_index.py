@@ -1,12 +1,11 @@
-"""An in-memory index of the ready tasks in each queue, so that a worker's claim reads only what it needs. A *lane*
-holds a queue's ready tasks of one type that require the same worker features (``feature_queues.py``).
+"""An in-memory index of the ready tasks in each queue, so that a worker's claim reads only what it needs.
 
 The READY table holds the order of the tasks. This index holds the number of tasks in each queue and lane, which it
-loads from the store's counters. If a claim takes from several lanes of a queue, the index also holds the sorted
-*heads*, which are the first task of each lane. A claim's cost therefore depends on what it takes, not on how many tasks
-or task types are waiting.
+loads from the store's counters. If a claim takes from several lanes of a queue, the index also holds the first task
+of each lane, sorted. A claim's cost therefore depends on what it takes, not on how many tasks or task types are
+waiting.
 
-Heads are maintained lazily: removing a task marks its lane as stale, and the next claim that needs the head reads it.
+That cache is lazy: removing a task marks its lane as stale, and the next claim that needs the lane reads it again.
 
 Rejected alternative: one order per queue across all types, because a claim would scan past tasks that it cannot run.
 """
@@ -29,14 +28,14 @@ Position = bytes  # A keys.READY_POSITION: 255 - priority, log index and ordinal
 FEW_LANES_RATIO = 4  # If a queue has this many times more lanes than a session runs, read only the session's lanes.
 
 
-class _QueueHeads:
-    """A cache of the first ready task in each of one queue's lanes (a task type plus the worker features it needs)."""
+class _FirstTasks:
+    """A cache of the first ready task in each of one queue's lanes."""
 
-    __slots__ = ("heads", "order", "stale")
+    __slots__ = ("order", "positions", "stale")
 
     def __init__(self, lanes: dict[int, None]) -> None:
-        self.heads: dict[int, Position] = {}  # The position of each lane's first task.
-        self.order: SortedList = SortedList()  # `(position, lane)` for each entry of `heads`.
+        self.positions: dict[int, Position] = {}  # The position of each lane's first task.
+        self.order: SortedList = SortedList()  # `(position, lane)` for each entry of `positions`.
         self.stale: dict[int, None] = dict(lanes)  # The lanes whose first task must be read from the store.
 
     def put(self, lane: int, position: Position) -> None:
@@ -46,11 +45,11 @@ class _QueueHeads:
         """
         if lane in self.stale:
             return
-        head = self.heads.get(lane)
-        if head is None or position < head:
-            if head is not None:
-                self.order.remove((head, lane))
-            self.heads[lane] = position
+        first = self.positions.get(lane)
+        if first is None or position < first:
+            if first is not None:
+                self.order.remove((first, lane))
+            self.positions[lane] = position
             self.order.add((position, lane))
 
     def drop(self, lane: int, has_more: bool) -> None:
@@ -59,9 +58,9 @@ class _QueueHeads:
         If the lane still has tasks (``has_more``), it is marked as stale, so that the next claim reads its new first
         task.
         """
-        head = self.heads.pop(lane, None)
-        if head is not None:
-            self.order.remove((head, lane))
+        first = self.positions.pop(lane, None)
+        if first is not None:
+            self.order.remove((first, lane))
         if has_more:
             self.stale[lane] = None
         else:
@@ -69,17 +68,14 @@ class _QueueHeads:
 
 
 class ReadyIndex:
-    """The number of ready tasks in each queue and lane, and a cache of each lane's first task.
-
-    A lane holds the ready tasks of one type that require the same worker features.
-    """
+    """The number of ready tasks in each lane, and a cache of each lane's first task."""
 
     def __init__(self, txn: ReadTxn, counts: TaskCounts) -> None:
         self.counts_by_lane: dict[QueueLane, int] = {}  # The number of ready tasks, by (queue, lane).
         self.lanes_by_queue: dict[int, dict[int, None]] = {}  # The lanes that have ready tasks.
         self._counts = counts
         # The first task of each lane, by queue. A queue is added when a claim first takes from several of its lanes.
-        self._heads_by_queue: dict[int, _QueueHeads] = {}
+        self._first_by_queue: dict[int, _FirstTasks] = {}
         for key, value in scan(txn, Table.COUNTS, keys.READY_COUNTS):
             _, queue, lane = keys.COUNT_READY.unpack(key)
             self.counts_by_lane[queue, lane] = keys.unpack_u64(value)
@@ -96,9 +92,9 @@ class ReadyIndex:
         self.counts_by_lane[queue_lane] = old_count + count
         if not old_count:
             self.lanes_by_queue.setdefault(queue, {})[lane] = None
-        queue_heads = self._heads_by_queue.get(queue)
-        if queue_heads is not None:
-            queue_heads.put(lane, position)
+        first_tasks = self._first_by_queue.get(queue)
+        if first_tasks is not None:
+            first_tasks.put(lane, position)
         # Update the stored counter too, from which this index is rebuilt after a restart.
         self._counts.add(keys.count_ready(queue, lane), count)
 
@@ -119,20 +115,17 @@ class ReadyIndex:
             del lanes[lane]
             if not lanes:
                 del self.lanes_by_queue[queue]
-        queue_heads = self._heads_by_queue.get(queue)
-        if queue_heads is not None:
+        first_tasks = self._first_by_queue.get(queue)
+        if first_tasks is not None:
             if queue in self.lanes_by_queue:
-                queue_heads.drop(lane, remaining > 0)
+                first_tasks.drop(lane, remaining > 0)
             else:
-                del self._heads_by_queue[queue]
+                del self._first_by_queue[queue]
         # Update the stored counter too, from which this index is rebuilt after a restart.
         self._counts.add(keys.count_ready(queue, lane), -count)
 
     def find_candidates(self, queues: list[int], lanes: set[int]) -> list[tuple[int, int]]:
-        """Return ``(index in queues, queue)`` for each queue that has a ready task that the worker can run.
-
-        ``lanes`` are the combinations of task type and required features that the worker supports.
-        """
+        """Return ``(index in queues, queue)`` for each queue that has a ready task in one of ``lanes``."""
         by_queue = self.lanes_by_queue
         return [
             (rank, queue)
@@ -157,7 +150,7 @@ class ReadyIndex:
                 match = lane
         return match
 
-    def heads_in_order(self, txn: ReadTxn, queue: int, lanes: set[int]) -> Iterator[tuple[Position, int]]:
+    def first_in_order(self, txn: ReadTxn, queue: int, lanes: set[int]) -> Iterator[tuple[Position, int]]:
         """Iterate over ``(position, lane)`` for the first ready task in each of the worker's ``lanes``.
 
         The order is the one in which the queue assigns tasks to workers. Positions that are not cached (``stale``) are
@@ -165,19 +158,19 @@ class ReadyIndex:
         iterator becomes invalid as soon as a task is added or removed.
         """
         ready_lanes = self.lanes_by_queue[queue]
-        queue_heads = self._heads_by_queue.get(queue)
-        if queue_heads is None:
-            queue_heads = self._heads_by_queue[queue] = _QueueHeads(ready_lanes)
+        first_tasks = self._first_by_queue.get(queue)
+        if first_tasks is None:
+            first_tasks = self._first_by_queue[queue] = _FirstTasks(ready_lanes)
         if len(lanes) * FEW_LANES_RATIO <= len(ready_lanes):
             claimable = [lane for lane in lanes if lane in ready_lanes]
-            self._refresh_heads(txn, queue, queue_heads, [lane for lane in claimable if lane in queue_heads.stale])
-            return iter(sorted((queue_heads.heads[lane], lane) for lane in claimable))
+            self._refresh(txn, queue, first_tasks, [lane for lane in claimable if lane in first_tasks.stale])
+            return iter(sorted((first_tasks.positions[lane], lane) for lane in claimable))
         # Otherwise, bring the whole cache up to date and filter its sorted ``(position, lane)`` pairs.
-        self._refresh_heads(txn, queue, queue_heads, list(queue_heads.stale))
-        return (head for head in queue_heads.order if head[1] in lanes)
+        self._refresh(txn, queue, first_tasks, list(first_tasks.stale))
+        return (first for first in first_tasks.order if first[1] in lanes)
 
-    def _refresh_heads(self, txn: ReadTxn, queue: int, queue_heads: _QueueHeads, lanes: list[int]) -> None:
-        """Read the first ready task of each of these lanes from the store, and cache its position in ``queue_heads``.
+    def _refresh(self, txn: ReadTxn, queue: int, first_tasks: _FirstTasks, lanes: list[int]) -> None:
+        """Read the first ready task of each of these lanes from the store, and cache its position in ``first_tasks``.
 
         A position is the part of the task's key that determines its order in the queue. The lanes must be marked as
         stale (not cached), and that mark is removed.
@@ -186,9 +179,9 @@ class ReadyIndex:
             prefix = keys.READY_PAIR.pack(queue, lane)
             first_key, _id = txn.scan(Table.READY, prefix, keys.prefix_end(prefix), 1)[0]
             position = first_key[keys.READY_KEY_POSITION]
-            queue_heads.heads[lane] = position
-            queue_heads.order.add((position, lane))
-            del queue_heads.stale[lane]
+            first_tasks.positions[lane] = position
+            first_tasks.order.add((position, lane))
+            del first_tasks.stale[lane]
 
 
 def _are_disjoint(ready_lanes: dict[int, None], lanes: set[int]) -> bool:

@@ -50,15 +50,11 @@ class Session:
         self.grant_count = 0  # The number of tasks that the claim received.
         self.held_count = 0  # The number of leases that the session holds.
         self.should_drain = False
-        # A cache of the combinations of task type and required features (lanes) that this worker can run.
         self._lanes: set[int] = set()
-        self._lanes_version = 0  # The version of the task type names from which that result was computed.
+        self._lanes_version = 0  # The version of the task type names from which `_lanes` was computed.
 
     def claimable_lanes(self, names: NameTable) -> set[int]:
-        """Return the combinations of task type and required worker features (*lanes*) that this worker can run.
-
-        The result is cached until a type name is added or deleted.
-        """
+        """Return the lanes that this worker can run. The result is cached until a type name is added or deleted."""
         if self._lanes_version != names.version:
             numbers = names.numbers
             self._lanes = feature_queues.claimable_lanes(

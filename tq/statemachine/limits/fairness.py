@@ -136,7 +136,6 @@ def _start_rounds(ctx: ApplyContext, queue: int, priority: int) -> bytes:
     """
     txn, inverted_priority = ctx.txn, bytes((255 - priority,))
     first_rounds = []
-    # Ready tasks are stored separately for each task type and set of worker features (lane). Read the first of each.
     for lane in ctx.ready_index.lanes_by_queue.get(queue, ()):
         prefix = keys.READY_PAIR.pack(queue, lane) + inverted_priority
         head = txn.first(Table.READY, prefix, keys.prefix_end(prefix) or b"")

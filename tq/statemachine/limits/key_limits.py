@@ -30,7 +30,7 @@ number.
 |----------------------------------------|-----------------------------------------------------------------------------|
 | limit                                  | ``KeyLimit``                                                                |
 | head at a limit, by lane and position  | task ID, then 1 if it is in READY. A blocked head is only at its blocker    |
-| head parked at a limit, by position    | task ID of a head that a different limit blocks                             |
+| head blocked elsewhere, by position    | task ID of a head that a different limit blocks                             |
 | holder of a slot                       | empty                                                                       |
 | task in a subqueue, by position        | task ID                                                                     |
 | task with an order key, by position    | task ID, from the first time that it is pending until it finishes           |
@@ -80,14 +80,12 @@ _RATE_BYTE: Final = RATE[0]
 class KeyLimit:
     """The state of one concurrency key or rate key.
 
-    Pending tasks with the same concurrency key and rate key form a subqueue, whose first task is its *head*.
-
     Attributes:
         settings: The settings of the key's queue.
         concurrency: The concurrency that a submission specified, or 0 to use the queue's.
         running: The number of slots in use.
         head_count: The number of heads that are claimable or that this limit blocks.
-        parked_count: The number of heads that have this limit but are blocked by a different one.
+        elsewhere_count: The number of heads that have this limit but are blocked by a different one.
         moment_ns: The rate limiter's state: the theoretical arrival time of GCRA (see ``tq/model/rates.py``).
         timer_ms: When the limit is next re-evaluated, or 0 if it has no timer.
         used_ms: When the limit was last used or configured.
@@ -100,7 +98,7 @@ class KeyLimit:
     concurrency: int = 0
     running: int = 0
     head_count: int = 0
-    parked_count: int = 0
+    elsewhere_count: int = 0
     moment_ns: int = 0
     timer_ms: int = 0
     used_ms: int = 0
@@ -113,7 +111,7 @@ class KeyLimit:
             self.concurrency,
             self.running,
             self.head_count,
-            self.parked_count,
+            self.elsewhere_count,
             self.moment_ns,
             self.timer_ms,
             self.used_ms,
@@ -215,8 +213,7 @@ def find_order_holder(txn: ReadTxn, order_limit_id: bytes) -> bytes | None:
 def ready_key_parts(ctx: ApplyContext, task: Task) -> tuple[bytes, bytes]:
     """Return the two parts of a pending task's key in the READY table, which lists the claimable tasks.
 
-    The *lane key* identifies the queue, the task type and the required worker features. The position orders the tasks
-    within that lane. The priority is inverted, so that high priorities sort first.
+    They are the lane key and the position in the lane. The priority is inverted, so that high priorities sort first.
     """
     lane_key = keys.READY_PAIR.pack(*inputs.queue_and_lane(ctx.txn, task))
     # `ready_index` and `ready_ordinal` give the task's arrival order among the tasks of the same priority.
@@ -224,11 +221,7 @@ def ready_key_parts(ctx: ApplyContext, task: Task) -> tuple[bytes, bytes]:
 
 
 def add_to_ready(ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes) -> None:
-    """Add a task to the READY table, from which workers claim tasks, and count it so that waiting workers are woken.
-
-    The task's key has two parts. ``lane_key`` identifies its queue, its type and the worker features that it needs.
-    ``position`` sorts it by priority and age.
-    """
+    """Add a task to READY, and count it so that parked claims are woken."""
     ctx.txn.put(Table.READY, lane_key + position, id)
     queue_lane = keys.READY_PAIR.unpack(lane_key)
     # `ready_index` is an in-memory summary of the table, with each lane's task count and first position.
@@ -259,7 +252,6 @@ def enqueue(ctx: ApplyContext, task: Task) -> None:
     it waits only for its concurrency key and rate key.
     """
     limit_ids = _task_limits(task)
-    # These form the task's key among the claimable tasks: its queue and type, and then its priority and age.
     lane_key, position = ready_key_parts(ctx, task)
     if limit_ids.order_position != NO_POSITION:
         task.state_value = _join_subqueue(ctx, task.id, limit_ids, lane_key, position)
@@ -298,10 +290,9 @@ def _enqueue_first_time(
 
 
 def dequeue(ctx: ApplyContext, task: Task, *, is_granted: bool) -> None:
-    """Remove a task that is no longer pending from the places where it was waiting.
+    """Remove a task that is no longer pending from READY and from its subqueue.
 
-    A claimable task is in the READY table. A task with a concurrency key or rate key is also in a *subqueue*, the line
-    of tasks with the same keys. ``is_granted`` means that the task is starting, so it uses up capacity of those limits.
+    ``is_granted`` means that the task is starting, so it uses up capacity of its limits.
     """
     # While a task is pending, `state_value` records whether it is claimable or what blocks it.
     status, task.state_value = task.state_value, 0
@@ -310,7 +301,6 @@ def dequeue(ctx: ApplyContext, task: Task, *, is_granted: bool) -> None:
     lane_key, position = ready_key_parts(ctx, task)
     if status == READY:
         remove_from_ready(ctx, lane_key, position)
-    # `counted_ids` lists the task's concurrency limit and rate limit. The *head* is the first task in line.
     if _task_limits(task).counted_ids:
         leave_subqueue(
             ctx, task.id, _task_limits(task), lane_key, position, is_head=status != BEHIND_HEAD, is_granted=is_granted
@@ -327,16 +317,9 @@ def leave_subqueue(
     is_head: bool = True,
     is_granted: bool = True,
 ) -> None:
-    """Remove a task from its *subqueue*: the line of pending tasks with the same concurrency key and rate key.
+    """Remove a task from its subqueue. If it was a head, the next task of the same priority becomes the head.
 
-    Only the first task of each priority in that line, the *head*, can be claimed. If a head leaves, the next task of
-    the same priority becomes the head.
-
-    Args:
-        lane_key: Identifies the task's queue, type and required worker features.
-        position: The task's place in the line. Its first byte encodes the priority.
-        is_head: Whether the task is a head.
-        is_granted: Whether the task leaves because it is starting. It then uses up capacity of its limits.
+    ``is_granted`` means that the task is starting, so it uses up capacity of its limits.
     """
     txn, task_limits = ctx.txn, _load_limits(ctx, limit_ids)
     subqueue = keys.subqueue(limit_ids.subqueue, lane_key)
@@ -481,12 +464,9 @@ def apply_queue_settings(ctx: ApplyContext, after_id: bytes) -> None:
 
 
 def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_key: bytes, position: bytes) -> int:
-    """Insert a task into its subqueue, which holds the pending tasks with the same concurrency key and rate key.
+    """Insert a task into its subqueue, and return its status: READY, BLOCKED_HEAD or BEHIND_HEAD.
 
-    Only the first task of each priority (the head) can be claimable. A task that sorts before the head displaces it.
-    ``lane_key`` and ``position`` form the task's key in the READY table.
-
-    Returns the task's status: READY, BLOCKED_HEAD or BEHIND_HEAD.
+    A task that sorts before the head displaces it.
     """
     txn, task_limits = ctx.txn, _load_limits(ctx, limit_ids)
     # A task with neither a concurrency key nor a rate key needs no subqueue.
@@ -513,14 +493,12 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
 def _put_head(
     ctx: ApplyContext, id: bytes, task_limits: list[KeyLimit], lane_key: bytes, position: bytes
 ) -> KeyLimit | None:
-    """Make a task claimable if its concurrency limit and rate limit allow that. Otherwise return the blocking limit.
-
-    The task is a *head*: the first in the line of pending tasks with the same concurrency key and rate key.
+    """Make a head claimable if its concurrency limit and rate limit allow that. Otherwise return the blocking limit.
 
     - A claimable task is added to the READY table under ``lane_key + position``, and None is returned. Both limits list
       the task, so that either one can withdraw it when it runs out of capacity.
-    - A blocked task is listed as waiting only at the blocking limit. The other limit lists it as *parked*, which keeps
-      that limit from being deleted as unused.
+    - A blocked task is listed as waiting only at the blocking limit. The other limit lists it as blocked elsewhere,
+      which keeps that limit from being deleted as unused.
     """
     blocker = next((limit for limit in task_limits if not _admits_head(ctx, limit, lane_key, position)), None)
     # A marker byte after the ID shows that the task is claimable.
@@ -530,26 +508,21 @@ def _put_head(
             ctx.txn.put(Table.KEYS, keys.limit_head(limit.id, lane_key, position), value)
             limit.head_count += 1
         else:
-            ctx.txn.put(Table.KEYS, keys.limit_parked(limit.id, lane_key, position), value)
-            limit.parked_count += 1
+            ctx.txn.put(Table.KEYS, keys.limit_elsewhere(limit.id, lane_key, position), value)
+            limit.elsewhere_count += 1
     if blocker is None:
         add_to_ready(ctx, id, lane_key, position)
     return blocker
 
 
 def _head_status(blocker: KeyLimit | None) -> int:
-    """Return the status of the first task in a line: claimable (READY), or blocked by the limit ``blocker``."""
     return READY if blocker is None else BLOCKED_HEAD
 
 
 def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: bytes) -> bool:
-    """Return whether a concurrency or rate limit lets a waiting task become claimable by workers.
+    """Return whether a limit is open and the head would be among its first VISIBLE_HEADS_MAX in the lane.
 
-    The limit must have capacity. The task's ``position`` (priority and age) must also be among the first
-    VISIBLE_HEADS_MAX of the limit's waiting tasks with the same queue, type and worker features (``lane_key``).
-
-    When a limit runs out of capacity, each of its claimable tasks must be made unclaimable again. Admitting only the
-    first few tasks keeps that cheap.
+    When a limit closes, each of its claimable heads must leave READY again. Admitting only a few keeps that cheap.
     """
     if not limit.is_open(ctx.time_ms):
         return False
@@ -561,31 +534,22 @@ def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: 
 
 
 def _remove_head(ctx: ApplyContext, task_limits: list[KeyLimit], lane_key: bytes, position: bytes) -> None:
-    """Remove a task from the lists of its concurrency limit and rate limit, when it stops being first in line for them.
-
-    A limit lists such a task in one of two ways. The task is listed as a *head* if it is claimable or this limit blocks
-    it. It is listed as *parked* if its other limit blocks it. ``lane_key`` and ``position`` identify the task in both
-    lists.
-    """
+    """Remove the rows that list a head at each of its limits."""
     for limit in task_limits:
         if ctx.txn.delete(Table.KEYS, keys.limit_head(limit.id, lane_key, position)):
             limit.head_count -= 1
         else:
-            was_present = ctx.txn.delete(Table.KEYS, keys.limit_parked(limit.id, lane_key, position))
+            was_present = ctx.txn.delete(Table.KEYS, keys.limit_elsewhere(limit.id, lane_key, position))
             assert was_present, f"key limit {limit.id.hex()} has no row for the head of a subqueue"
-            limit.parked_count -= 1
+            limit.elsewhere_count -= 1
 
 
 def _reevaluate_head(
     ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes, *, was_in_ready: bool
 ) -> KeyLimit | None:
-    """Recheck whether workers may claim a task, after one of its limits gained or ran out of capacity.
+    """Move a head to wherever it belongs, after one of its limits opened or closed.
 
-    The task is a *head*: the first in the line of tasks with the same concurrency key and rate key. It is removed from
-    its limits and from the READY table of claimable tasks, and is then added again wherever it now belongs. ``lane_key
-    + position`` is its key in READY.
-
-    Returns the limit that blocks the task, or None if it is claimable.
+    Returns the limit that blocks it, or None if it is claimable.
     """
     raw = _read_header(ctx, id)
     task_limits = _load_limits(ctx, t.unpack_limits(raw))
@@ -670,11 +634,9 @@ def _after_change(ctx: ApplyContext, limit: KeyLimit, *, was_open: bool) -> None
 
 
 def _reevaluate_heads(ctx: ApplyContext, limit: KeyLimit) -> None:
-    """Make the first tasks that wait for a limit (its *heads*) claimable if it has capacity, or unclaimable if not.
+    """Make a limit's first heads in each lane claimable if it is open, or unclaimable if it is closed.
 
-    The heads are handled one *lane* at a time. A lane is a combination of queue, task type and required worker
-    features. One log entry may move only a limited number of tasks, so a timer continues the work if that budget runs
-    out.
+    One log entry may move only a limited number of tasks, so a timer continues the work if that budget runs out.
     """
     if not limit.head_count:
         return
@@ -693,10 +655,9 @@ def _reevaluate_heads(ctx: ApplyContext, limit: KeyLimit) -> None:
 def _reevaluate_lane_heads(
     ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, move_budget: int, *, is_open: bool
 ) -> int:
-    """Make the first tasks that wait for a limit claimable if it has capacity (``is_open``), or unclaimable if not.
+    """Make a limit's first heads in one lane claimable if it is open, or unclaimable if it is closed.
 
-    Only the tasks with the queue, type and worker features of ``lane_key`` are handled. ``move_budget`` is how many
-    more tasks this log entry may move into or out of the READY table of claimable tasks. Returns the remaining budget.
+    ``move_budget`` is how many more tasks this log entry may move into or out of READY. Returns the remaining budget.
     """
     while move_budget > 0:
         tasks_to_move = [
@@ -714,11 +675,9 @@ def _reevaluate_lane_heads(
 
 
 def _refill_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> None:
-    """Make the next tasks that wait for a limit claimable, after an earlier task has stopped waiting.
+    """Make an open limit's next heads in a lane claimable, after an earlier head has left.
 
-    A limit keeps only its first VISIBLE_HEADS_MAX waiting tasks (*heads*) claimable, for each combination of queue,
-    task type and worker features (``lane_key``). If fewer tasks than that are waiting, none was held back, so there is
-    nothing to do. The same is true if the limit has no capacity.
+    With fewer than VISIBLE_HEADS_MAX heads, none was held back, so there is nothing to do.
     """
     if (
         limit.head_count < VISIBLE_HEADS_MAX
@@ -732,10 +691,7 @@ def _refill_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> None:
 
 
 def _read_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> list[tuple[bytes, bytes, bool]]:
-    """Return ``(position, task ID, is claimable)`` for the first VISIBLE_HEADS_MAX tasks that wait for a limit.
-
-    Only tasks with the queue, type and worker features of ``lane_key`` are included.
-    """
+    """Return ``(position, task ID, is claimable)`` for a limit's first VISIBLE_HEADS_MAX heads in a lane."""
     prefix = keys.limit_head(limit.id, lane_key)
     rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISIBLE_HEADS_MAX)
     # A value is the 16-byte task ID, followed by a marker byte if the task is in READY.
@@ -746,7 +702,7 @@ def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:
     """Return whether a concurrency or rate limit must stay in the store, and set the timer for its next check.
 
     A limit stays while tasks are running under it, waiting for it (``head_count``), or waiting for their other limit
-    (``parked_count``). If a rate limit is blocking tasks, its timer is set to the time of the next allowed start.
+    (``elsewhere_count``). If a rate limit is blocking tasks, its timer is set to the time of the next allowed start.
 
     An idle limit is worth keeping only if it has a value that a submission specified, or a record of recent starts
     (``moment_ns``). It then stays for ``tombstone_keep_ms`` after its last use.
@@ -757,7 +713,7 @@ def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:
             assert rate is not None, "a rate key blocks tasks but has no rate"
             _set_timer(ctx, limit, rate.next_start_ms(limit.moment_ns))
         return True
-    if limit.running or limit.parked_count:
+    if limit.running or limit.elsewhere_count:
         return True
     # The limit is idle. `tombstone_keep_ms` is the setting for how long the cluster remembers purged tasks.
     kept_until_ms = limit.used_ms + ctx.settings.tombstone_keep_ms

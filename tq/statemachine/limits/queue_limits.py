@@ -118,7 +118,6 @@ def wake_claims(ctx: ApplyContext) -> None:
     for queue in sorted(
         ctx.changed_limit_queues.union(filter(limited.__contains__, ctx.counts.queues_changed_in_entry()))
     ):
-        # A lane holds a queue's ready tasks of one type that need the same worker features. No lane means no tasks.
         lanes = ctx.ready_index.lanes_by_queue.get(queue)
         if not lanes:
             continue
@@ -133,10 +132,7 @@ def wake_claims(ctx: ApplyContext) -> None:
 
 
 def count_claimable(ctx: ApplyContext) -> dict[tuple[int, int], int]:
-    """Count the tasks that this log entry made claimable, capped at the remaining capacity of their queues.
-
-    The result is keyed by queue and lane, which is a task type plus the worker features that it requires.
-    """
+    """Count the tasks that this log entry made claimable, by queue and lane, capped at each queue's capacity."""
     queue_settings = ctx.queue_settings
     if not queue_settings.paused and not queue_settings.limited:
         return ctx.newly_ready

@@ -84,8 +84,7 @@ def _save_settings(ctx: ApplyContext, command: QueueSet, before: QueueSettings, 
 def _wake_claims(ctx: ApplyContext, number: int) -> None:
     """Report the ready tasks of a resumed queue, so that the workers that are waiting for tasks receive them.
 
-    The broker wakes waiting workers for the task counts in ``ctx.newly_ready``. Those counts are by queue ``number``
-    and lane, where a lane is a task type plus the worker features that it requires. The lanes are sorted so that all
+    The broker wakes waiting workers for the task counts in ``ctx.newly_ready``. The lanes are sorted so that all
     nodes produce the same order.
     """
     for lane in sorted(ctx.ready_index.lanes_by_queue.get(number, ())):

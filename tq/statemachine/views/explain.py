@@ -246,7 +246,6 @@ def _explain_pending(
     """
     queue_name, type_name = queue_and_type(txn, task)
     if workers is not None:
-        # A lane is a number that combines the task's type with the worker features that the task requires.
         _queue, lane = inputs.queue_and_lane(txn, task)
         needed_features = required_features(lane)  # The worker features that the task needs, such as replaying steps.
         has_worker_for_type = (queue_name, type_name) in workers

@@ -51,7 +51,7 @@ has_workflows = dependency_edges.has_workflows
 
 BANDS: Final = ("low", "normal", "high")
 READY_TYPES_MAX: Final = 10
-PAGE_READS: Final = 300  # The number of lane heads read for one page of queues.
+PAGE_READS: Final = 300  # The number of READY rows read for one page of queues.
 QUEUE_COST: Final = 6  # The fixed cost of one queue, in such reads.
 
 
@@ -381,7 +381,7 @@ def _read_first_ready(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | No
     key, id = row
     raw = txn.get(Table.TASKS, id)
     assert raw is not None, f"ready task {id.hex()} is missing from the store"
-    _queue, lane = keys.READY_PAIR.unpack_from(key)  # A lane is a type number plus bits for required worker features.
+    _queue, lane = keys.READY_PAIR.unpack_from(key)
     type_ = feature_queues.type_of(lane)
     # In the key, one byte for the priority follows the queue and the lane.
     same_priority_prefix = key[: keys.READY_PAIR.size + 1]

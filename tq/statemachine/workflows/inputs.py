@@ -85,11 +85,7 @@ def is_result_gone(txn: ReadTxn, parent: bytes) -> bool:
 
 
 def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
-    """Return the number of the task's queue, and the *lane* within that queue from which workers claim the task.
-
-    Some tasks need a feature that not every worker has, such as receiving other tasks' results or replaying steps. The
-    lane is the task type's number plus one bit for each such feature, so that only suitable workers claim the task.
-    """
+    """Return the numbers of the task's queue and lane."""
     lane = task.type
     if next_attempt_inputs(txn, task):
         lane |= NEEDS_INPUTS

@@ -45,7 +45,7 @@ def test_heads_track_additions_and_removals(script: list[tuple[int, int, int, bo
             [0] if expected_heads.keys() & query else []
         )
         if expected_heads:
-            assert list(ready.heads_in_order(txn, queue, query)) == sorted(
+            assert list(ready.first_in_order(txn, queue, query)) == sorted(
                 (expected_heads[t], t) for t in expected_heads.keys() & query
             )
             only = expected_heads.keys() & query

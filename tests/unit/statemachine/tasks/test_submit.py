@@ -198,9 +198,9 @@ def test_fast_path_updates_ready_index() -> None:
     specs = [encode(Spec(id_of(n), "xyz"[n % 3], b"", priority=[100, 200][n % 2])) for n in range(10, 20)]
     d.execute(c.Submit(specs))
     types = set(range(3))
-    heads = list(d.machine._ready_index.heads_in_order(d.txn, 0, types))
+    heads = list(d.machine._ready_index.first_in_order(d.txn, 0, types))
     d.restart()
-    assert heads == list(d.machine._ready_index.heads_in_order(d.txn, 0, types))
+    assert heads == list(d.machine._ready_index.first_in_order(d.txn, 0, types))
 
 
 def test_submit_cost_is_independent_of_queue_count() -> None:
