@@ -55,6 +55,7 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
 
     # A task that has not started.
     has_worker: bool
+    draining_workers: list[str]  # Some of the workers that could run the task if they were not shutting down.
     ahead: int | None  # How many tasks the broker handles before this one.
     ahead_is_more: bool  # Counting stopped at ``ahead``.
     limit: LimitFacts[IdT]

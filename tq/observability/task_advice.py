@@ -73,7 +73,7 @@ def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker]) -> list
     if facts.get("paused"):
         return [Suggestion("resume the queue to let this task start", command("tq queues resume {}", queue))]
     if facts.get("has_worker") is False:
-        similar = describe_similar_work(workers, type_)
+        similar = "" if facts.get("draining_workers") else describe_similar_work(workers, type_)
         start = Suggestion(
             f"start a worker that has a handler for {type_}", command("tq worker MODULE --queues {}", queue)
         )

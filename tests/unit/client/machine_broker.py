@@ -14,6 +14,7 @@ from tq.model.enums import FINAL_STATES, JOB_OPERATIONS
 from tq.protocol import messages as m
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine, encode_entry
+from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.tasks import bulk_jobs
 from tq.statemachine.views import queries
 from tq.statemachine.views.dry_run import dry_run
@@ -108,7 +109,7 @@ class MachineBroker:
                 )
                 return m.ListReply(rid, self.machine.index, tasks, cursor)
             case m.ExplainTask():
-                explanation, facts = queries.explain(txn, request.id, self.machine.time_ms, set())
+                explanation, facts = queries.explain(txn, request.id, self.machine.time_ms, Workers(txn))
                 return m.ExplainReply(rid, self.machine.index, explanation, facts)
             case m.SetQueue():
                 changes = [[name, value] for name, value in request.changes.items()]

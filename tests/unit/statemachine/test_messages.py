@@ -13,6 +13,7 @@ from tq.model.enums import Feature, Outcome
 from tq.model.task_spec import ON_FAILURE, ON_SUCCESS, Retry, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine import stored_text
+from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import failures, queries
 from tq.store.tables import Table
@@ -121,7 +122,7 @@ def test_explanations(snapshot: Any) -> None:
     driver.execute(c.SubmitGroups([], [[id_of(29), "open", 60_000, [], []]]))
     driver.now_ms += 2_000
     driver.advance(Timer.EXPIRES)
-    workers = queries.worker_coverage(driver.txn)
+    workers = Workers(driver.txn)
     assert [queries.explain(driver.txn, id_of(n), driver.now_ms, workers)[0] for n in range(1, 30)] == snapshot
 
 

@@ -85,7 +85,7 @@ class Dispatcher:
             config.requires_api_keys, propose, lambda: replica.machine.format, remote_nodes.format_gate.format_error
         )
         self._authorizer = Authorizer(leases, clock)
-        reads = ReadHandlers(replica, router, confirm, leases, statistics.queue_summary)
+        reads = ReadHandlers(replica, router, confirm, leases, statistics.queue_summary, self._relay)
         jobs = JobHandlers(replica, auditor, clock)
         writes = WriteHandlers(
             replica,

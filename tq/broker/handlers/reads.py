@@ -13,21 +13,23 @@ import attrs
 
 from tq import limits
 from tq.broker.authz.queue_filter import check_task, find_hidden_leases, find_hidden_tasks, is_task_visible, redact_task
+from tq.broker.cluster.relay import Relay
 from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import check_range
 from tq.broker.core.requester import Requester
-from tq.broker.core.routing import Router
+from tq.broker.core.routing import LeaderState, Router
 from tq.broker.handlers.schedules import CronNameIndex, show_cron
 from tq.broker.leader.leases import LeaseTable
 from tq.broker.replica.leader_check import ConfirmLeader
 from tq.broker.replica.replica import Replica
 from tq.broker.stats.queue_summary import QueueSummaryCache
-from tq.errors import PayloadTooLarge
+from tq.errors import BrokerUnavailable, NotLeader, PayloadTooLarge
 from tq.model import cbor
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.model.task_spec import parse
 from tq.model.views import TaskView, ViewT
 from tq.protocol import messages as m
+from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.schedules import crons
 from tq.statemachine.views import queries
 from tq.statemachine.views.listing import list_visible_tasks
@@ -47,6 +49,7 @@ class ReadHandlers:
     _confirm_leader: ConfirmLeader
     _leases: LeaseTable
     _queue_summary: QueueSummaryCache
+    _relay: Relay
     _cron_names: CronNameIndex = attrs.field(init=False)
 
     @_cron_names.default
@@ -179,20 +182,22 @@ class ReadHandlers:
 
     @handles(m.ExplainTask)
     def explain(self, requester: Requester, message: m.ExplainTask) -> None:
-        """Send an explanation of why a task is in its current state, without revealing tasks that the caller may not
-        see.
+        """Send an explanation of a task's state, without revealing tasks that the caller may not see.
+
+        Only the leader receives heartbeats, which show that a worker is draining. A follower therefore forwards the
+        request for a pending task, and uses its own state only if it cannot reach the leader.
         """
 
         def respond() -> None:
             txn = self._replica.txn
             check_task(txn, requester, message.id)
+            if queries.state_of(txn, message.id) == "pending" and self._try_forward(requester, message):
+                return
             is_visible = (
                 None if requester.principal.queues.is_unrestricted else lambda id: is_task_visible(txn, requester, id)
             )
-            # ``worker_coverage`` holds the queues and task types that the connected workers serve.
-            explanation, facts = queries.explain(
-                txn, message.id, self._replica.log_time.now_ms(), queries.worker_coverage(txn), is_visible
-            )
+            workers = Workers(txn, self._reports_draining)
+            explanation, facts = queries.explain(txn, message.id, self._replica.log_time.now_ms(), workers, is_visible)
             requester.send(
                 m.ExplainReply(
                     message.rid, self._replica.applied_index, explanation, self.prepare_task(requester, facts)
@@ -200,6 +205,20 @@ class ReadHandlers:
             )
 
         self._replica.when_applied(requester, message.rid, message.min_index, respond)
+
+    def _try_forward(self, requester: Requester, message: m.ExplainTask) -> bool:
+        """Forward a request if another node is the leader and is reachable. Return whether it was sent."""
+        if requester.is_relayed or self._router.leader_state is not LeaderState.REMOTE:
+            return False
+        try:
+            self._relay.forward(self._router.leader_id, requester, message)
+        except (NotLeader, BrokerUnavailable):  # Nothing was sent.
+            return False
+        return True
+
+    def _reports_draining(self, session: bytes) -> bool:
+        worker = self._leases.sessions.get(session)
+        return worker is not None and worker.is_draining
 
     @handles(m.GroupMembers)
     def list_group_members(self, requester: Requester, message: m.GroupMembers) -> None:

@@ -16,10 +16,12 @@ which is 0 if there is none.
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from tq.model.enums import State
 from tq.model.rates import Rate
+from tq.statemachine.blockers.kinds import QueueBlocker, QueuePaused, QueueRateReached, QueueSlotsFull
 from tq.statemachine.commands import Timer
 from tq.statemachine.queues.counts import TaskCounts
 from tq.statemachine.queues.queue_settings import QueueSettings, QueueSettingsIndex
@@ -50,13 +52,28 @@ class QueueLimits:
         settings = self._queue_settings.limited.get(queue)
         if settings is None:
             return UNLIMITED
-        capacity = UNLIMITED
-        if settings.concurrency is not None:
-            running = sum([self._counts.value(key) for key in running_keys(queue)])
-            capacity = max(0, settings.concurrency - running)
-        if settings.rate is not None:
-            capacity = min(capacity, settings.rate.available(read_limiter_state_ns(self._txn, queue), now_ms))
-        return capacity
+        capacity = check(self._txn, queue, settings, self._counts.value, now_ms)
+        return capacity if isinstance(capacity, int) else 0
+
+
+def check(
+    txn: ReadTxn, queue: int, settings: QueueSettings, read_counter: Callable[[bytes], int], now_ms: int
+) -> int | QueueBlocker:
+    """Return how many of a queue's tasks may start now, or the blocker if none may."""
+    if settings.pause is not None:
+        return QueuePaused(settings.pause)
+    capacity = UNLIMITED
+    if settings.concurrency is not None:
+        running = sum(map(read_counter, running_keys(queue)))
+        capacity = settings.concurrency - running
+        if capacity <= 0:
+            return QueueSlotsFull(settings.concurrency, running)
+    if settings.rate is not None:
+        limiter_state_ns = read_limiter_state_ns(txn, queue)
+        capacity = min(capacity, settings.rate.available(limiter_state_ns, now_ms))
+        if not capacity:
+            return QueueRateReached(settings.rate, settings.rate.next_start_ms(limiter_state_ns))
+    return capacity
 
 
 def running_keys(queue: int) -> list[bytes]:

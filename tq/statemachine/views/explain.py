@@ -5,47 +5,42 @@ The sentence is for users, so it uses public option names such as ``expires_in``
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from typing import Final, cast
 
 from tq import limits
 from tq.errors import NOT_AGAIN
 from tq.model import step_record
-from tq.model.enums import FINAL_STATES, PROMISE_HEADERS, Feature, Reason, State
+from tq.model.enums import FINAL_STATES, PROMISE_HEADERS, Reason, State
 from tq.model.explain_facts import WireFacts
 from tq.model.positions import ERROR_MESSAGE, ERROR_TRACEBACK, ERROR_TYPE
-from tq.model.task_spec import ON_NAMES, parse
+from tq.model.task_spec import ON_NAMES
 from tq.statemachine.attempts import history
-from tq.statemachine.attempts.feature_queues import lanes_of, required_features
+from tq.statemachine.blockers.find import AHEAD_MAX
+from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.durable import mailbox, step_log, suspension_record
 from tq.statemachine.duration_format import format_duration
-from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views import explain_undo
+from tq.statemachine.views.explain_pending import describe_pause, explain_pending
 from tq.statemachine.views.group_view import explain_group
 from tq.statemachine.views.task_view import PART_HISTORY, queue_and_type, task_view
-from tq.statemachine.workflows import dependency_edges, group, inputs
+from tq.statemachine.workflows import dependency_edges, group
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.util.quantities import pluralize
 
-AHEAD_MAX: Final = 10_000  # Counting stops here, and the sentence says "more than".
 LISTED_TASKS_MAX: Final = 10
 STEP_RECORDS_WARNING: Final = limits.STEP_LOG_ROWS_MAX * 4 // 5
 REPEAT_RECORDS_CHECKED: Final = 3
 """A run reports repeated steps as it ends, and the run that completes the task reports all of them."""
 _CONDITION_VERBS: Final = ("succeed", "fail", "finish")
 VisibilityCheck = Callable[[bytes], bool] | None
-_FEATURE_DESCRIPTIONS: Final = {
-    Feature.INPUTS: "receiving results from other tasks",
-    Feature.STEPS: "resuming from stored steps",
-    Feature.DURABLE: "replaying durable tasks",
-}
 HIDDEN_TASK: Final = "a task that this API key cannot access"
 
 
@@ -53,15 +48,14 @@ def explain(
     txn: ReadTxn,
     id: bytes,
     now_ms: int,
-    workers: Container[tuple[str, ...]] | None,
+    workers: Workers | None,
     is_visible: VisibilityCheck = None,
 ) -> tuple[str, WireFacts]:
     """Return ``(sentence, facts)``. The facts are the task view with its history, plus details for its state.
 
     Args:
         now_ms: The current log time.
-        workers: The ``(queue, type)`` and ``(queue, type, feature)`` tuples that open sessions serve. It is consulted
-            only for a pending task. With None, workers are not mentioned.
+        workers: Consulted only for a pending task. With None, workers are not mentioned.
         is_visible: Tells which other tasks and groups may be named. None allows all.
 
     Raises:
@@ -81,7 +75,7 @@ def explain(
     elif state is State.SCHEDULED:
         sentence = _explain_scheduled(txn, task, now_ms, facts)
     elif state is State.PENDING:
-        sentence = _explain_pending(txn, task, now_ms, workers, facts)
+        sentence = explain_pending(txn, task, now_ms, workers, facts)
     elif state is State.RUNNING:
         sentence = _explain_running(task, now_ms)
     else:
@@ -96,7 +90,7 @@ def explain(
     # A divergence is a mismatch between the task's code and its step history, which had paused the task.
     if state is not State.WAITING and "divergence" in facts:
         sentence += f"; it is being tried again after a pause: {facts['divergence']['message']}"
-    # A task that is waiting, scheduled or pending is also affected by its queue's pause and limits.
+    # A task that is waiting, scheduled or pending is also affected by its queue's pause and length.
     if state in queue_settings.LENGTH_STATES:
         sentence = _add_queue_conditions(txn, task, now_ms, sentence, facts)
     if unread := mailbox.read_summary(txn, id).unread:
@@ -236,55 +230,15 @@ def _explain_scheduled(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) 
     return f"scheduled: {cause or 'its start was delayed on request'}; {due}"
 
 
-def _explain_pending(
-    txn: ReadTxn, task: Task, now_ms: int, workers: Container[tuple[str, ...]] | None, facts: WireFacts
-) -> str:
-    """Describe why a pending task has not started: no suitable worker, a per-key limit, or tasks ahead of it.
-
-    ``workers`` holds the ``(queue, type)`` pairs that connected workers serve, also extended by the features that those
-    workers support. With None, workers are not checked.
-    """
-    queue_name, type_name = queue_and_type(txn, task)
-    if workers is not None:
-        _queue, lane = inputs.queue_and_lane(txn, task)
-        needed_features = required_features(lane)  # The worker features that the task needs, such as replaying steps.
-        has_worker_for_type = (queue_name, type_name) in workers
-        has_worker = facts["has_worker"] = (
-            ((queue_name, type_name, *needed_features) in workers) if needed_features else has_worker_for_type
-        )
-        if not has_worker and has_worker_for_type:
-            missing = " and ".join([_FEATURE_DESCRIPTIONS[feature] for feature in needed_features])
-            return f"pending: no connected worker for type {type_name!r} supports {missing}; upgrade tq on a worker"
-        if not has_worker:
-            return f"pending: no connected worker runs type {type_name!r} from queue {queue_name!r}"
-    # For a pending task with key limits, `state_value` tells whether it is claimable or what blocks it.
-    if task.flags & t.LIMITED and task.state_value != key_limits.READY:
-        return f"pending: {_explain_key_limit(txn, task, now_ms, facts)}"
-    # Count the claimable tasks of this type that sort before the task, whichever worker features they need. The keys
-    # invert the priority, so that high priorities sort first.
-    position = keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
-    prefixes = [keys.READY_PAIR.pack(task.queue, number) for number in lanes_of(task.type)]
-    ahead_count = sum([len(txn.scan(Table.READY, prefix, prefix + position, AHEAD_MAX + 1)) for prefix in prefixes])
-    facts["ahead"] = min(ahead_count, AHEAD_MAX)
-    facts["ahead_is_more"] = ahead_count > AHEAD_MAX
-    if not ahead_count:
-        return f"pending: the next task of type {type_name!r} in queue {queue_name!r}"
-    count_text = f"more than {AHEAD_MAX:,} tasks" if ahead_count > AHEAD_MAX else pluralize(ahead_count, "task")
-    return f"pending: queued behind {count_text} of type {type_name!r} in queue {queue_name!r}"
-
-
 def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, sentence: str, facts: WireFacts) -> str:
-    """Add the queue's pause, limits and length to the sentence where they affect the task."""
+    """Add the queue's pause and length to the sentence where they affect the task."""
     settings = queue_settings.read(txn, task.queue)
     queue = facts["queue"]
     pause = settings.pause
     if pause is not None:
         facts["paused"] = settings.to_view()["paused"]
-        since = format_duration(max(0, now_ms - pause.since_ms))
-        paused = f"queue {queue!r} was paused by {pause.by} {since} ago" + (f": {pause.reason}" if pause.reason else "")
-        sentence = f"pending: {paused}" if task.state is State.PENDING else f"{sentence}; {paused}"
-    elif task.state is State.PENDING and (limit_text := _explain_queue_limit(txn, task, settings, now_ms, facts)):
-        sentence = f"pending: {limit_text}"
+        if task.state is not State.PENDING:  # A pending task's sentence is already about the pause.
+            sentence += f"; {describe_pause(queue, pause, now_ms)}"
     if settings.max_length is not None:
         # The queue's length is the sum of its stored counters of waiting, scheduled and pending tasks.
         length = sum(keys.unpack_u64(txn.get(Table.COUNTS, key)) for key in queue_settings.length_keys(task.queue))
@@ -292,70 +246,6 @@ def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, sentence: str, 
         if length >= settings.max_length:
             sentence += f"; queue {queue!r} is full ({length:,} of {pluralize(settings.max_length, 'task')}) and rejects new submissions"
     return sentence
-
-
-def _explain_key_limit(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) -> str:
-    """Describe which per-key limit keeps a pending task from starting, and add its details to ``facts``.
-
-    An order key runs its tasks one at a time, so the text names the task that must finish first. For a concurrency key,
-    it gives the slots in use. For a rate key, it gives the time until the next task can start.
-    """
-    limit_ids, spec = task.limits, parse(txn.get(Table.SPECS, task.id) or b"")
-    assert limit_ids is not None, f"task {task.id.hex()} has no key limits in its header"
-    if task.state_value == key_limits.ORDER_BLOCKED:
-        holder = key_limits.find_order_holder(txn, limit_ids.order)
-        assert holder is not None, f"task {task.id.hex()} is blocked by an order key that no task holds"
-        state = t.state_of(txn.get(Table.TASKS, holder) or b"").name.lower()
-        facts["limit"] = {"name": "order_key", "value": spec.order_key, "held_by": [holder]}
-        return f"blocked by order key {spec.order_key!r} until task {holder.hex()} finishes (it is {state})"
-    settings = queue_settings.read(txn, task.queue)
-    for id in limit_ids.counted_ids:  # The task's concurrency limit and rate limit.
-        limit = key_limits.read_limit(txn, id, settings)
-        # Skip a limit that would allow another task to start.
-        if limit.is_open(now_ms):
-            continue
-        if id == limit_ids.slots:  # This is the concurrency limit.
-            max_count = limit.effective_concurrency
-            held_by = key_limits.list_slot_holders(txn, id, LISTED_TASKS_MAX)
-            key, _ = spec.concurrency_key or ("", 0)
-            facts["limit"] = {
-                "name": "concurrency_key",
-                "value": key,
-                "most": max_count,
-                "running": limit.running,
-                "held_by": held_by,
-            }
-            example = f" (for example by task {held_by[0].hex()})" if held_by else ""
-            return f"concurrency limit reached for key {key!r}: {limit.running:,} of {pluralize(max_count, 'slot')} in use{example}"
-        rate = limit.effective_rate
-        assert rate is not None, "a rate key blocks tasks but has no rate"
-        # ``moment_ns`` is the rate limiter's stored state, from which the next allowed start follows.
-        opens_in_ms = max(0, rate.next_start_ms(limit.moment_ns) - now_ms)
-        key, _ = spec.rate_key or ("", "")
-        facts["limit"] = {"name": "rate_key", "value": key, "rate": str(rate), "opens_in_ms": opens_in_ms}
-        return (
-            f"rate limit of {rate} reached for key {key!r}; the next task can start in {format_duration(opens_in_ms)}"
-        )
-    return "queued behind other tasks with the same concurrency key or rate key"
-
-
-def _explain_queue_limit(
-    txn: ReadTxn, task: Task, settings: queue_settings.QueueSettings, now_ms: int, facts: WireFacts
-) -> str | None:
-    """Describe the queue limit that blocks the task, or return None."""
-    queue = facts["queue"]
-    if settings.concurrency is not None:
-        running = sum(keys.unpack_u64(txn.get(Table.COUNTS, key)) for key in queue_limits.running_keys(task.queue))
-        if running >= settings.concurrency:
-            facts["limit"] = {"name": "concurrency", "value": settings.concurrency, "running": running}
-            return f"concurrency limit reached for queue {queue!r}: {running:,} of {pluralize(settings.concurrency, 'slot')} in use"
-    if settings.rate is not None:
-        limiter_state_ns = queue_limits.read_limiter_state_ns(txn, task.queue)
-        if not settings.rate.available(limiter_state_ns, now_ms):
-            opens_in_ms = max(0, settings.rate.next_start_ms(limiter_state_ns) - now_ms)
-            facts["limit"] = {"name": "rate", "value": str(settings.rate), "opens_in_ms": opens_in_ms}
-            return f"rate limit of {settings.rate} reached for queue {queue!r}; the next task can start in {format_duration(opens_in_ms)}"
-    return None
 
 
 def _explain_running(task: Task, now_ms: int) -> str:

@@ -5,7 +5,7 @@ Each is bounded by one task, by a page, or by the number of names, sessions or l
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, cast
 
 from tq import limits
@@ -177,38 +177,6 @@ def iter_sessions(txn: ReadTxn) -> Iterator[tuple[bytes, SessionRecord]]:
     for key, value in scan(txn, Table.SESSIONS):
         if len(key) == limits.ID_BYTES:  # Longer keys hold a session's drain request or last claim.
             yield key, _decode_session(value)
-
-
-def worker_coverage(txn: ReadTxn) -> Container[tuple[str, ...]]:
-    """Return a lazy container of the ``(queue, type)`` and ``(queue, type, feature)`` tuples that open sessions serve.
-
-    Sessions are replicated, so this works on every node.
-    """
-    return _WorkerCoverage(txn)
-
-
-class _WorkerCoverage:
-    """A container of the ``(queue, task type, *features)`` tuples that some open worker session can run."""
-
-    def __init__(self, txn: ReadTxn) -> None:
-        self._txn = txn
-
-    def __contains__(self, requirements: object) -> bool:
-        """Return whether an open worker session serves the queue, the task type and all features in ``requirements``.
-
-        A session lists its features, such as replaying steps, among its task types.
-        """
-        assert isinstance(requirements, tuple)
-        queue, type_, *features = requirements
-        queue_bytes, type_bytes = cbor.dumps(queue), cbor.dumps(type_)
-        for key, raw in scan(self._txn, Table.SESSIONS):
-            # Only a key that is exactly a session ID holds a session's record. The search in the raw bytes is a quick
-            # test that avoids decoding most records.
-            if len(key) == limits.ID_BYTES and type_bytes in raw and queue_bytes in raw:
-                _, types, queues, _ = _decode_session(raw)
-                if queue in queues and {type_, *features} <= set(types):
-                    return True
-        return False
 
 
 def session_record(txn: ReadTxn, session: bytes) -> SessionRecord | None:

@@ -13,6 +13,7 @@ from tq.model.enums import Feature, Outcome, ReportOutcome, State
 from tq.model.positions import GRANT_INPUTS, GRANT_STEP_LOG
 from tq.model.task_spec import ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
+from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.views import queries
 from tq.store.tables import Table
 
@@ -175,7 +176,9 @@ def test_task_with_inputs_and_steps_needs_both_features() -> None:
         assert d.claim(session=other) == []
         assert not d.machine.has_ready(["default"], ["echo"], known)
     assert d.machine.queue_name(queue) == "default"
-    why, _facts = queries.explain(d.txn, id_of(1), d.now_ms, {("default", "echo")})
+    d.execute(c.SessionClose(SESSION))
+    why, _facts = queries.explain(d.txn, id_of(1), d.now_ms, Workers(d.txn))
+    d.open_session(types=("echo", *Feature))
     assert all(part in why for part in ("results", "steps", "upgrade"))
     grant = granted(d)
     assert grant[GRANT_INPUTS][0] == ["x"]

@@ -17,6 +17,7 @@ from tq.model.enums import EventKind, SubmitOutcome
 from tq.model.task_spec import Retry, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
+from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.commands import Timer
 from tq.statemachine.results import NO_TASK, NO_TYPE
 from tq.statemachine.settings import Settings
@@ -343,7 +344,7 @@ def test_retention_does_not_skip_within_current_millisecond() -> None:
 
 
 def explain(d: Driver, n: int) -> tuple[str, dict[str, Any]]:
-    return queries.explain(d.txn, id_of(n), d.now_ms, {("mail", "echo")})
+    return queries.explain(d.txn, id_of(n), d.now_ms, Workers(d.txn))
 
 
 def test_explain_reports_pause() -> None:

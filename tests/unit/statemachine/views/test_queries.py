@@ -11,6 +11,7 @@ from tq.errors import NotFound
 from tq.model.enums import Outcome, State
 from tq.model.task_spec import Retry, Spec, encode
 from tq.statemachine import commands as c
+from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.commands import Timer
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
@@ -90,12 +91,12 @@ def test_id_is_read_from_spec() -> None:
         (5, "before it started"),
         (6, "`expires_in`"),
         (7, "not be retried; last error: E: m"),
-        (8, "no connected worker runs type 'echo' from queue 'other'"),
+        (8, "next task of type 'echo' in queue 'other'"),
     ],
 )
 def test_explanations(n: int, fragment: str) -> None:
     d = driver_with_all_states()
-    sentence, facts = queries.explain(d.txn, id_of(n), d.now_ms, {("default", "echo")})
+    sentence, facts = queries.explain(d.txn, id_of(n), d.now_ms, Workers(d.txn))
     assert fragment in sentence
     assert facts["id"] == id_of(n)
 
@@ -260,16 +261,10 @@ def test_entries_may_be_applied_between_two_pages_of_queues() -> None:
     assert len(rest) == len(set(rest))
 
 
-def test_worker_coverage_is_looked_up_lazily() -> None:
+def test_workers_are_read_only_for_pending_tasks() -> None:
     d = driver_with_all_states()
-    d.open_session(b"another".ljust(16), types=("a",), queues=("q",))
-    workers = queries.worker_coverage(d.txn)
-    assert ("default", "echo") in workers
-    assert ("q", "a") in workers
-    assert ("q", "echo") not in workers
-    assert ("default", "a") not in workers
     txn: Any = CountingTxn(d.txn)
-    ended = queries.worker_coverage(txn)
+    ended = Workers(txn)
     assert queries.explain(d.txn, id_of(4), d.now_ms, ended)[0].startswith("completed")
     assert txn.reads == 0
 

@@ -10,6 +10,7 @@ from tq.model.enums import Feature, State
 from tq.model.positions import GRANT_INPUTS
 from tq.model.task_spec import ON_DONE, ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
+from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
 from tq.statemachine.views.filters import Filter
@@ -67,12 +68,12 @@ def test_inputs_require_worker_support() -> None:
     d.execute(c.Submit([encode(Spec(id_of(2), "echo", b"", depends_on=((id, ON_SUCCESS),), inputs=((id, ""),)))]))
     d.submit(3)
     assert [id for id, _fence in d.claim(9)] == [id_of(3)]
-    sentence, facts = queries.explain(d.txn, id_of(2), d.now_ms, queries.worker_coverage(d.txn))
+    sentence, facts = queries.explain(d.txn, id_of(2), d.now_ms, Workers(d.txn))
     assert "upgrade" in sentence
     assert facts["has_worker"] is False
     d.open_session(b"n" * 16, types=("echo", Feature.INPUTS))
     d.submit(4, 5)
-    _sentence, facts = queries.explain(d.txn, id_of(5), d.now_ms, queries.worker_coverage(d.txn))
+    _sentence, facts = queries.explain(d.txn, id_of(5), d.now_ms, Workers(d.txn))
     assert (facts["has_worker"], facts["ahead"]) == (True, 2)
     assert [id for id, _fence in d.claim(9, session=b"n" * 16)] == [id_of(2), id_of(4), id_of(5)]
 

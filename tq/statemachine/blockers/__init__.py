@@ -1,0 +1,1 @@
+"""Why pending tasks are not running. Start with ``kinds.py``."""

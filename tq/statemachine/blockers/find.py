@@ -1,0 +1,80 @@
+"""Finds the blockers of one pending task, by applying the checks that a claim applies. Nothing is written."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tq.model.task_spec import parse
+from tq.statemachine.attempts.feature_queues import lanes_of
+from tq.statemachine.blockers import kinds
+from tq.statemachine.blockers.workers import Workers
+from tq.statemachine.limits import key_limits, queue_limits
+from tq.statemachine.queues import queue_settings
+from tq.statemachine.queues.interning import find_name
+from tq.statemachine.queues.queue_settings import QueueSettings
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import Task
+from tq.statemachine.workflows import inputs
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+AHEAD_MAX: Final = 10_000
+LISTED_HOLDERS_MAX: Final = 10
+
+
+def find_blockers(txn: ReadTxn, task: Task, now_ms: int, workers: Workers | None) -> list[kinds.Blocker]:
+    """Return at least one reason why a pending task has not started, with the most important first.
+
+    The order is that of a claim: the queue must be open, a worker must be able to run the task, and the task must be in
+    READY. With ``workers=None``, workers are not checked.
+    """
+    settings = queue_settings.read(txn, task.queue)
+    blockers: list[kinds.Blocker] = []
+    capacity = check_queue(txn, task.queue, settings, now_ms)
+    if not isinstance(capacity, int):
+        blockers.append(capacity)
+    if workers is not None:
+        _queue, lane = inputs.queue_and_lane(txn, task)
+        names = find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
+        if (blocker := workers.find_blocker(*names, lane)) is not None:
+            return [*blockers, blocker]
+    return [*blockers, _find_key_blocker(txn, task, settings, now_ms) or _count_ahead(txn, task)]
+
+
+def check_queue(txn: ReadTxn, queue: int, settings: QueueSettings, now_ms: int) -> int | kinds.QueueBlocker:
+    """Apply ``queue_limits.check`` to the stored counters."""
+    return queue_limits.check(txn, queue, settings, lambda key: keys.unpack_u64(txn.get(Table.COUNTS, key)), now_ms)
+
+
+def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms: int) -> kinds.KeyBlocker | None:
+    limit_ids = task.limits
+    if limit_ids is None:
+        return None
+    spec = parse(txn.get(Table.SPECS, task.id) or b"")
+    if task.state_value == key_limits.ORDER_BLOCKED:
+        holder = key_limits.find_order_holder(txn, limit_ids.order)
+        assert holder is not None, f"task {task.id.hex()} is blocked by an order key that no task holds"
+        return kinds.OrderKeyHeld(spec.order_key or "", holder, t.state_of(txn.get(Table.TASKS, holder) or b""))
+    # Even a task in READY can have a closed limit, which the next claim would discover.
+    for id in limit_ids.counted_ids:
+        limit = key_limits.read_limit(txn, id, settings)
+        if limit.is_open(now_ms):
+            continue
+        if id == limit_ids.slots:
+            key, _concurrency = spec.concurrency_key or ("", 0)
+            holders = key_limits.list_slot_holders(txn, id, LISTED_HOLDERS_MAX)
+            return kinds.KeySlotsFull(key, limit.effective_concurrency, limit.running, holders)
+        rate = limit.effective_rate
+        assert rate is not None, "a rate key blocks tasks but has no rate"
+        key, _rate = spec.rate_key or ("", "")
+        return kinds.KeyRateReached(key, rate, rate.next_start_ms(limit.moment_ns))
+    return None if task.state_value == key_limits.READY else kinds.BehindSameKey()
+
+
+def _count_ahead(txn: ReadTxn, task: Task) -> kinds.Queued:
+    """Count the claimable tasks of the same type that sort before the task, in all lanes of that type."""
+    position = keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
+    lane_keys = [keys.READY_PAIR.pack(task.queue, lane) for lane in lanes_of(task.type)]
+    ahead = sum([len(txn.scan(Table.READY, lane_key, lane_key + position, AHEAD_MAX + 1)) for lane_key in lane_keys])
+    return kinds.Queued(min(ahead, AHEAD_MAX), is_more=ahead > AHEAD_MAX)

@@ -1,0 +1,103 @@
+"""The reasons why a pending task has not started.
+
+A *blocker* is one such reason, with the values that describe it. The code that enforces a rule also decides whether the
+rule blocks a task, so an explanation cannot disagree with a claim. Blockers are never stored.
+
+To add a blocker, add a class here, return it from ``find.py``, and describe it in ``views/explain_pending.py``.
+"""
+
+from __future__ import annotations
+
+import attrs
+
+from tq.model.enums import Feature, State
+from tq.model.rates import Rate
+from tq.statemachine.queues.queue_settings import Pause
+
+# ---- The task's queue ----
+
+
+@attrs.frozen
+class QueuePaused:
+    pause: Pause
+
+
+@attrs.frozen
+class QueueSlotsFull:
+    slots: int
+    running: int
+
+
+@attrs.frozen
+class QueueRateReached:
+    rate: Rate
+    opens_ms: int
+
+
+# ---- Workers ----
+
+
+@attrs.frozen
+class NoWorker:
+    """No session has the task's queue and type."""
+
+
+@attrs.frozen
+class WorkersOutdated:
+    """No session for the task's queue and type has all of the ``features`` that the task requires."""
+
+    features: list[Feature]
+
+
+@attrs.frozen
+class WorkersDraining:
+    """Every worker that could run the task is shutting down."""
+
+    names: list[str]
+
+
+# ---- The task's keys ----
+
+
+@attrs.frozen
+class OrderKeyHeld:
+    key: str
+    holder: bytes
+    holder_state: State
+
+
+@attrs.frozen
+class KeySlotsFull:
+    key: str
+    slots: int
+    running: int
+    some_holders: list[bytes]
+
+
+@attrs.frozen
+class KeyRateReached:
+    key: str
+    rate: Rate
+    opens_ms: int
+
+
+@attrs.frozen
+class BehindSameKey:
+    """The task's limits are open, but other tasks with the same keys come first."""
+
+
+# ---- Nothing but a free worker slot ----
+
+
+@attrs.frozen
+class Queued:
+    """The task is claimable, after ``ahead`` others of its type. If counting stopped early, ``is_more`` is true."""
+
+    ahead: int
+    is_more: bool
+
+
+QueueBlocker = QueuePaused | QueueSlotsFull | QueueRateReached
+WorkerBlocker = NoWorker | WorkersOutdated | WorkersDraining
+KeyBlocker = OrderKeyHeld | KeySlotsFull | KeyRateReached | BehindSameKey
+Blocker = QueueBlocker | WorkerBlocker | KeyBlocker | Queued

@@ -1,0 +1,57 @@
+"""Whether any worker can claim from a lane."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+
+from tq.model import cbor
+from tq.statemachine.attempts import feature_queues
+from tq.statemachine.attempts.session_state import Session
+from tq.statemachine.blockers.kinds import NoWorker, WorkerBlocker, WorkersDraining, WorkersOutdated
+from tq.statemachine.table_scan import scan
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+LISTED_WORKERS_MAX: Final = 10
+
+
+@attrs.frozen
+class Workers:
+    """The open worker sessions, which are read only when a task is checked.
+
+    Sessions and an operator's drain requests are replicated. A worker that drains for another reason, such as SIGTERM,
+    reports that in its heartbeats, so only the leader can supply ``reports_draining``.
+    """
+
+    _txn: ReadTxn
+    _reports_draining: Callable[[bytes], bool] = lambda _session: False
+
+    def find_blocker(self, queue: str, type_: str, lane: int) -> WorkerBlocker | None:
+        """Return why no worker will claim from a lane, or None if one will."""
+        has_session = False
+        draining: list[str] = []
+        queue_bytes, type_bytes = cbor.dumps(queue), cbor.dumps(type_)
+        for key, raw in scan(self._txn, Table.SESSIONS):
+            # Searching the raw bytes avoids decoding most sessions.
+            if key[keys.SESSION_MARK] or type_bytes not in raw or queue_bytes not in raw:
+                continue
+            session = Session(key, *cbor.loads(raw))
+            if queue not in session.queues or type_ not in session.types:
+                continue
+            has_session = True
+            if not session.features.issuperset(feature_queues.required_features(lane)):
+                continue
+            if not self._is_draining(session.id):
+                return None
+            draining.append(session.name)
+        if draining:
+            return WorkersDraining(sorted(draining)[:LISTED_WORKERS_MAX])
+        return WorkersOutdated(feature_queues.required_features(lane)) if has_session else NoWorker()
+
+    def _is_draining(self, session: bytes) -> bool:
+        is_requested = self._txn.get(Table.SESSIONS, keys.drain_request(session)) is not None
+        return is_requested or self._reports_draining(session)

@@ -1,0 +1,119 @@
+"""Describes the blockers of a pending task, as a sentence and as facts."""
+
+from __future__ import annotations
+
+from typing import Final, assert_never
+
+from tq.model.enums import Feature
+from tq.model.explain_facts import WireFacts
+from tq.statemachine.blockers import kinds
+from tq.statemachine.blockers.find import find_blockers
+from tq.statemachine.blockers.workers import Workers
+from tq.statemachine.duration_format import format_duration
+from tq.statemachine.queues.queue_settings import Pause
+from tq.statemachine.tasks.task import Task
+from tq.store.txn import ReadTxn
+from tq.util.quantities import pluralize
+
+_FEATURE_DESCRIPTIONS: Final = {
+    Feature.INPUTS: "receiving results from other tasks",
+    Feature.STEPS: "resuming from stored steps",
+    Feature.DURABLE: "replaying durable tasks",
+}
+
+
+def explain_pending(txn: ReadTxn, task: Task, now_ms: int, workers: Workers | None, facts: WireFacts) -> str:
+    """Return a sentence about the task's most important blocker, and add the details of all blockers to ``facts``."""
+    blockers = find_blockers(txn, task, now_ms, workers)
+    if workers is not None:
+        facts["has_worker"] = not any(isinstance(blocker, kinds.WorkerBlocker) for blocker in blockers)
+    # The most important blocker comes last, so that its facts replace those of the others.
+    clauses = [_describe(blocker, now_ms, facts) for blocker in reversed(blockers)]
+    return f"pending: {clauses[-1]}"
+
+
+def describe_pause(queue: str, pause: Pause, now_ms: int) -> str:
+    since = format_duration(max(0, now_ms - pause.since_ms))
+    return f"queue {queue!r} was paused by {pause.by} {since} ago" + (f": {pause.reason}" if pause.reason else "")
+
+
+def _describe(blocker: kinds.Blocker, now_ms: int, facts: WireFacts) -> str:
+    if isinstance(blocker, kinds.QueueBlocker):
+        return _describe_queue(blocker, now_ms, facts)
+    if isinstance(blocker, kinds.WorkerBlocker):
+        return _describe_workers(blocker, facts)
+    if isinstance(blocker, kinds.KeyBlocker):
+        return _describe_key(blocker, now_ms, facts)
+    return _describe_position(blocker, facts)
+
+
+def _describe_queue(blocker: kinds.QueueBlocker, now_ms: int, facts: WireFacts) -> str:
+    queue = facts["queue"]
+    match blocker:
+        case kinds.QueuePaused(pause):
+            return describe_pause(queue, pause, now_ms)
+        case kinds.QueueSlotsFull(slots, running):
+            facts["limit"] = {"name": "concurrency", "value": slots, "running": running}
+            return f"concurrency limit reached for queue {queue!r}: {_slots_in_use(running, slots)}"
+        case kinds.QueueRateReached(rate, opens_ms):
+            opens_in_ms = max(0, opens_ms - now_ms)
+            facts["limit"] = {"name": "rate", "value": str(rate), "opens_in_ms": opens_in_ms}
+            return f"rate limit of {rate} reached for queue {queue!r}; {_next_start(opens_in_ms)}"
+    assert_never(blocker)
+
+
+def _describe_workers(blocker: kinds.WorkerBlocker, facts: WireFacts) -> str:
+    queue, type_ = facts["queue"], facts["type"]
+    match blocker:
+        case kinds.NoWorker():
+            return f"no connected worker runs type {type_!r} from queue {queue!r}"
+        case kinds.WorkersOutdated(features):
+            missing = " and ".join([_FEATURE_DESCRIPTIONS[feature] for feature in features])
+            return f"no connected worker for type {type_!r} supports {missing}; upgrade tq on a worker"
+        case kinds.WorkersDraining(names):
+            facts["draining_workers"] = names
+            return (
+                f"every worker that can run type {type_!r} from queue {queue!r} is draining (shutting down) and takes "
+                f"no new tasks: {', '.join(names)}"
+            )
+    assert_never(blocker)
+
+
+def _describe_key(blocker: kinds.KeyBlocker, now_ms: int, facts: WireFacts) -> str:
+    match blocker:
+        case kinds.OrderKeyHeld(key, holder, state):
+            facts["limit"] = {"name": "order_key", "value": key, "held_by": [holder]}
+            return f"blocked by order key {key!r} until task {holder.hex()} finishes (it is {state.name.lower()})"
+        case kinds.KeySlotsFull(key, slots, running, holders):
+            facts["limit"] = {
+                "name": "concurrency_key",
+                "value": key,
+                "most": slots,
+                "running": running,
+                "held_by": holders,
+            }
+            example = f" (for example by task {holders[0].hex()})" if holders else ""
+            return f"concurrency limit reached for key {key!r}: {_slots_in_use(running, slots)}{example}"
+        case kinds.KeyRateReached(key, rate, opens_ms):
+            opens_in_ms = max(0, opens_ms - now_ms)
+            facts["limit"] = {"name": "rate_key", "value": key, "rate": str(rate), "opens_in_ms": opens_in_ms}
+            return f"rate limit of {rate} reached for key {key!r}; {_next_start(opens_in_ms)}"
+        case kinds.BehindSameKey():
+            return "queued behind other tasks with the same concurrency key or rate key"
+    assert_never(blocker)
+
+
+def _describe_position(queued: kinds.Queued, facts: WireFacts) -> str:
+    facts["ahead"], facts["ahead_is_more"] = queued.ahead, queued.is_more
+    lane = f"of type {facts['type']!r} in queue {facts['queue']!r}"
+    if not queued.ahead:
+        return f"the next task {lane}"
+    return f"queued behind {'more than ' if queued.is_more else ''}{pluralize(queued.ahead, 'task')} {lane}"
+
+
+def _slots_in_use(running: int, slots: int) -> str:
+    return f"{running:,} of {pluralize(slots, 'slot')} in use"
+
+
+def _next_start(opens_in_ms: int) -> str:
+    return f"the next task can start in {format_duration(opens_in_ms)}"
