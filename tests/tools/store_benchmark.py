@@ -55,10 +55,10 @@ class _Run:
             )
 
     def checkpoint(self) -> None:
-        began_s = self._monotonic_s()
+        started_s = self._monotonic_s()
         self._store.checkpoint(self._index)
         ended_s = self._monotonic_s()
-        self.checkpoints_ms.append((ended_s - began_s) * 1000)
+        self.checkpoints_ms.append((ended_s - started_s) * 1000)
         self._due_s = ended_s + limits.CHECKPOINT_MS_DEFAULT / 1000
 
     def _apply(self, command: c.Command) -> object:
@@ -103,9 +103,9 @@ def _show_checkpoints(durations_ms: list[float]) -> None:
 
 
 def _show(name: str, monotonic_s: Callable[[], float], call: Callable[[], object]) -> None:
-    began_s, cpu_s = monotonic_s(), time.process_time()
+    started_s, cpu_s = monotonic_s(), time.process_time()
     call()
-    print(f"{name}: {monotonic_s() - began_s:.2f} s, CPU {time.process_time() - cpu_s:.2f} s")
+    print(f"{name}: {monotonic_s() - started_s:.2f} s, CPU {time.process_time() - cpu_s:.2f} s")
 
 
 if __name__ == "__main__":

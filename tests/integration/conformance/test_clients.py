@@ -526,10 +526,10 @@ def test_progress_checkpoints_and_mixed_reports(kind: ClientKind, broker: Broker
 def test_transient_messages_and_notes(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
-            ear, topics = uuid.uuid4(), [(queue, None)]
-            assert (await client.hear(ear, topics)).last == 0
+            subscriber, topics = uuid.uuid4(), [(queue, None)]
+            assert (await client.hear(subscriber, topics)).last == 0
             assert await client.tell([(queue, "key", b"hello")]) == 1
-            assert (await client.hear(ear, topics, 0, 20)).words == ((queue, "key", b"hello"),)
+            assert (await client.hear(subscriber, topics, 0, 20)).words == ((queue, "key", b"hello"),)
             assert await client.change_notes([("set", queue, b"x", 60), ("count", f"{queue}+", "one", 60)]) == [0, 1]
             index, values = await client.notes([queue, f"{queue}+", "none"])
             assert values == [b"x", b"1", None]
@@ -624,10 +624,10 @@ def test_waits_claims_and_events_are_pushed(kind: ClientKind, broker: Broker, qu
             waiting = Background(group, lambda: other.wait(task.id, 20))
             await wait_for_stat(client, "waits", 1)
             requests = (await client.stats())["requests"]
-            began = time.monotonic()
+            started = time.monotonic()
             await session.complete(grant, b"end")
             assert (await waiting.result()).result == b"end"
-            assert time.monotonic() - began < 1
+            assert time.monotonic() - started < 1
             assert (await client.stats())["requests"] == requests + 2, (
                 "the outcome and this question: who waits does not ask"
             )
@@ -803,7 +803,7 @@ def test_without_a_broker_calls_fail_in_time(kind: ClientKind) -> None:
 
     async def scenario() -> None:
         async def fails(call: Callable[[], Awaitable[Any]]) -> None:
-            began = time.monotonic()
+            started = time.monotonic()
             error: Any = None
             try:
                 (item, *_) = await call()
@@ -813,7 +813,7 @@ def test_without_a_broker_calls_fail_in_time(kind: ClientKind) -> None:
             assert isinstance(error, BrokerUnavailable)
             assert address in error.message
             assert error.retryable
-            assert 0.4 < time.monotonic() - began < 0.5 + LATE_SECONDS
+            assert 0.4 < time.monotonic() - started < 0.5 + LATE_SECONDS
 
         async with (
             kind.client(address, timeout=0.5) as client,
@@ -859,13 +859,13 @@ def test_overload_is_raised_without_retry(kind: ClientKind, full_broker: Broker)
     async def scenario() -> None:
         async with kind.client(full_broker.address) as client:
             for call in (lambda: client.submit("t"), lambda: client.submit_many([TaskSpec("t")])):
-                began = time.monotonic()
+                started = time.monotonic()
                 with pytest.raises(DiskFull) as caught:
                     await call()
                 assert isinstance(caught.value, Backpressure)
                 assert caught.value.retryable
                 assert caught.value.retry_after
-                assert time.monotonic() - began < LATE_SECONDS
+                assert time.monotonic() - started < LATE_SECONDS
 
     kind.run(scenario)
 

@@ -47,7 +47,7 @@ class Rig:
         return attempt
 
     async def wait_for_outcome(self, number: int = 1) -> Any:
-        await until(lambda: number in [n for n, _said in self.recorder.outcomes])
+        await until(lambda: number in [n for n, _outcome in self.recorder.outcomes])
         return self.recorder.outcome_of(number)
 
     async def run(self, type: str, payload: bytes = b"", number: int = 1) -> Any:

@@ -453,7 +453,7 @@ def test_copy_yields_the_same_bytes_on_every_pass(new_store: StoreFactory) -> No
     for number in range(3000):
         store.txn.put(TASKS, b"%04d" % number, bytes([number % 251]) * (number * 7 % 6000))
     store.checkpoint(1)
-    copy, twin = store.copy(), store.copy()
+    copy, clone = store.copy(), store.copy()
     first = b"".join(iter(copy.read, b""))
     for index in (2, 3, 4):
         for number in range(0, 3000, index):
@@ -463,7 +463,7 @@ def test_copy_yields_the_same_bytes_on_every_pass(new_store: StoreFactory) -> No
         copy.read()
     copy.rewind()
     assert b"".join(iter(copy.read, b"")) == first
-    assert b"".join(iter(twin.read, b"")) == first
+    assert b"".join(iter(clone.read, b"")) == first
 
 
 def test_intake_rejects_wrong_index_and_corrupt_data(new_store: StoreFactory) -> None:

@@ -245,10 +245,10 @@ def test_voter_stays_when_only_standby_is_down() -> None:
     cluster.kill("n4")
     gone = min({"n1", "n2"} - {cluster.elect()})
     cluster.run_until(lambda: cluster.broker(cluster.elect()).node.is_unavailable("n4"), 15_000, "n4 is silent")
-    refusal = f"cannot remove {gone} now: n4 .* cannot be reached"
-    with pytest.raises(InvalidRequest, match=refusal):
+    rejection = f"cannot remove {gone} now: n4 .* cannot be reached"
+    with pytest.raises(InvalidRequest, match=rejection):
         change(cluster, "remove", gone)
-    with pytest.raises(InvalidRequest, match=refusal):
+    with pytest.raises(InvalidRequest, match=rejection):
         change(cluster, "plan", "", remove=[gone])
     cluster.start("n4")
     cluster.run(2_000)

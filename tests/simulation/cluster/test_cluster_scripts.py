@@ -177,8 +177,8 @@ def test_leader_change_causes_short_pause(how):
     leader, near, _other = leader_and_followers(cluster)
     script_client = ScriptClient(cluster, near)
     script_client.submit(1)
-    took_ms = fail(cluster, leader, how)
-    assert took_ms < FAIL_OVER_MS
+    duration_ms = fail(cluster, leader, how)
+    assert duration_ms < FAIL_OVER_MS
     assert script_client.state(1) == "pending"
     script_client.submit(2)
     assert_replicas_equal(cluster)
@@ -206,11 +206,11 @@ def test_request_without_leader_is_held_then_processed(seed):
     cluster = started(seed)
     cluster.run(1_500)
     leader, near, other = leader_and_followers(cluster)
-    talks = [ScriptClient(cluster, near), ScriptClient(cluster, other)]
+    clients = [ScriptClient(cluster, near), ScriptClient(cluster, other)]
     cluster.kill(leader)
     cluster.run_until(lambda: cluster.broker(near).node.leader_id is None, 1_000, "it knows that nobody leads")
-    request_ids = [script_client.ask(m.SubmitTask, [task(number)]) for number, script_client in enumerate(talks)]
-    for script_client, rid in zip(talks, request_ids, strict=True):
+    request_ids = [script_client.ask(m.SubmitTask, [task(number)]) for number, script_client in enumerate(clients)]
+    for script_client, rid in zip(clients, request_ids, strict=True):
         assert script_client.answer(rid, ELECTION_MS[0]).items == [0]
     assert_replicas_equal(cluster)
 
@@ -226,17 +226,17 @@ def test_held_request_is_rejected_if_no_leader_is_elected():
     rid = script_client.ask(m.SubmitTask, [task(1)])
     with pytest.raises(NotLeader):
         script_client.answer(rid, 1_100)
-    began_ms = cluster.now_ms
+    started_ms = cluster.now_ms
     with pytest.raises(NotLeader):
         script_client.submit(1)
-    assert cluster.now_ms - began_ms < 20, "by now it does not hope any more"
+    assert cluster.now_ms - started_ms < 20, "by now it does not hope any more"
     assert_replicas_equal(cluster)
 
 
 def test_repeated_connection_resets_do_not_change_leader():
     """All connections are reset together, as by a router that loses its state, and each reconnects."""
     cluster = started()
-    leader, _near, _other = leader_and_followers(cluster)
+    leader, _follower, _other = leader_and_followers(cluster)
     term = cluster.broker(leader).node.term
     for _ in range(20):
         cluster.run(1_100)
@@ -256,10 +256,10 @@ def test_stopping_follower_relays_pending_responses(seed):
     cluster.network.delay_ms = (20, 60)
     request_ids = [script_client.ask(m.SubmitTask, [task(number, queue="other")]) for number in range(20)]
     cluster.run(5)
-    began_ms = cluster.now_ms
+    started_ms = cluster.now_ms
     cluster.stop(near)
     assert [script_client.client.answers[rid].TYPE for rid in request_ids] == [m.SubmitReply.TYPE] * 20
-    assert cluster.now_ms - began_ms < 1_000, "it does not wait for the claim that is parked"
+    assert cluster.now_ms - started_ms < 1_000, "it does not wait for the claim that is parked"
     assert not worker.has(parked)
     assert_replicas_equal(cluster)
 
@@ -342,7 +342,7 @@ def test_partitioned_leader_does_not_return_empty_claim(wait_ms):
 
 def test_waiting_claim_at_old_leader_is_redirected():
     cluster = started()
-    leader, _near, _other = leader_and_followers(cluster)
+    leader, _follower, _other = leader_and_followers(cluster)
     worker = ScriptClient(cluster, leader)
     session = worker.register()
     parked = worker.ask_claim(session, 1, wait_ms=30_000)
@@ -485,7 +485,7 @@ def test_partitioned_leader_serves_no_linearizable_read():
 
 def test_leader_serves_linearizable_reads_after_network_delay():
     cluster = started()
-    leader, _near, _other = leader_and_followers(cluster)
+    leader, _follower, _other = leader_and_followers(cluster)
     script_client = ScriptClient(cluster, leader)
     script_client.submit(1)
     cluster.network.isolate(leader, cluster.hosts)
@@ -700,11 +700,11 @@ def test_a_new_leader_gives_each_lease_one_full_term():
     assert len(worker.claim(session)) == 1
     cluster.run(LEASES.lease_ms - 600)  # The worker sends no heartbeats
     fail(cluster, leader, "kill")
-    began_ms = cluster.now_ms
+    started_ms = cluster.now_ms
     cluster.run(LEASES.lease_ms - 200)
     assert worker.state(1) == "running"
     cluster.run_until(lambda: worker.state(1) == "pending", 2_000, "the lease has run out")
-    assert cluster.now_ms - began_ms >= LEASES.lease_ms
+    assert cluster.now_ms - started_ms >= LEASES.lease_ms
     assert_replicas_equal(cluster)
 
 
@@ -789,14 +789,14 @@ def test_every_node_reports_worker_availability():
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
     worker = ScriptClient(cluster, near)
-    talks = [worker, ScriptClient(cluster, other), ScriptClient(cluster, leader)]
+    clients = [worker, ScriptClient(cluster, other), ScriptClient(cluster, leader)]
     worker.submit(1)
-    for script_client in talks:
+    for script_client in clients:
         explanation = script_client.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
         assert "no connected worker" in explanation.why
         assert explanation.facts["has_worker"] is False
     worker.register()
-    for script_client in talks:
+    for script_client in clients:
         explanation = script_client.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
         assert "the next task" in explanation.why
         assert explanation.facts["has_worker"] is True
@@ -1027,8 +1027,8 @@ def test_leadership_transfer_loses_no_request():
     cluster.run(2)
     assert cluster.broker(leader).leadership.transfer.try_start("a test asks for it")
     request_ids += [script_client.ask(m.SubmitTask, [task(number)]) for number in range(20, 40)]
-    took_ms = cluster.run_until(lambda: cluster.leader() not in (None, leader), 2_000, "another one leads")
-    assert took_ms < 50
+    duration_ms = cluster.run_until(lambda: cluster.leader() not in (None, leader), 2_000, "another one leads")
+    assert duration_ms < 50
     for rid in request_ids:  # Every request receives a prompt response
         with suppress(NotLeader, BrokerUnavailable):
             script_client.answer(rid, 100)
@@ -1099,7 +1099,7 @@ def test_client_of_a_follower_is_not_slowed_by_batched_replication(monkeypatch):
 def test_transfer_sends_waiting_workers_a_notice_instead_of_a_redirect():
     """NOT_LEADER would make all of them reconnect together."""
     cluster = started()
-    old, _near, _other = leader_and_followers(cluster)
+    old, _follower, _other = leader_and_followers(cluster)
     worker = ScriptClient(cluster, old, features=[MOVES])
     session = worker.register()
     parked = worker.ask_claim(session, 1, wait_ms=30_000)

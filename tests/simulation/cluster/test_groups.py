@@ -33,8 +33,8 @@ def counted(cluster: SimCluster) -> None:
 @pytest.mark.parametrize("kill_after_ms", [0, 1, 3, 20], ids=lambda ms: f"dies after {ms} ms")
 def test_group_waiter_is_notified_once_across_leader_changes(kill_after_ms: int) -> None:
     cluster = started()
-    leader, near, _ = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, _ = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     tasks = [task(number) for number in range(40)]
     waits = task(TOTAL, depends_on=((GROUP, 0),))
     fan_out = ([*tasks, waits], True, [[GROUP, "all", None, [task_id(number) for number in range(40)], []]])
@@ -64,8 +64,8 @@ def test_group_waiter_is_notified_once_across_leader_changes(kill_after_ms: int)
 
 def test_group_operation_continues_on_next_leader() -> None:
     cluster = started()
-    leader, near, _ = leader_and_followers(cluster)
-    script_client = ScriptClient(cluster, near)
+    leader, follower, _ = leader_and_followers(cluster)
+    script_client = ScriptClient(cluster, follower)
     for first in range(0, 3_000, 1_000):
         numbers = range(first, first + 1_000)
         group = [GROUP, "many", 60_000, [task_id(number) for number in numbers], []]

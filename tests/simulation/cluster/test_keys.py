@@ -50,8 +50,8 @@ def guarded(seed: int = 1, required: Literal["true", "false"] = "true") -> SimCl
 
 def test_new_key_is_immediately_valid_on_every_node() -> None:
     cluster = guarded()
-    _leader, near, other = leader_and_followers(cluster)
-    admin = KeyClient(cluster, near, ADMIN)
+    _leader, follower, other = leader_and_followers(cluster)
+    admin = KeyClient(cluster, follower, ADMIN)
     for number in range(5):
         key = admin.make_key(f"ci{number}", "submit")
         for name in cluster.hosts:
@@ -65,14 +65,14 @@ def test_new_key_is_immediately_valid_on_every_node() -> None:
 
 def test_login_is_valid_on_every_node_without_leader() -> None:
     cluster = guarded()
-    leader, near, other = leader_and_followers(cluster)
-    key = KeyClient(cluster, near, ADMIN).make_key("ci", "submit", "read")
-    login = KeyClient(cluster, near, key).call(m.LogIn).login
+    leader, follower, other = leader_and_followers(cluster)
+    key = KeyClient(cluster, follower, ADMIN).make_key("ci", "submit", "read")
+    login = KeyClient(cluster, follower, key).call(m.LogIn).login
     cluster.settle()
     for name in (leader, other):
         assert KeyClient(cluster, name, login).call(m.WhoAmI).name == "ci"
     cluster.network.cut(leader, other)
-    cluster.network.cut(near, other)
+    cluster.network.cut(follower, other)
     cluster.run(5_000)
     assert KeyClient(cluster, other, login).call(m.WhoAmI).name == "ci"
 
@@ -80,12 +80,12 @@ def test_login_is_valid_on_every_node_without_leader() -> None:
 def test_leader_authorizes_from_its_own_state() -> None:
     """The leader rejects the write even though the relaying node has not applied the key's revocation."""
     cluster = guarded()
-    leader, near, other = leader_and_followers(cluster)
+    leader, follower, other = leader_and_followers(cluster)
     admin = KeyClient(cluster, leader, ADMIN)
     key = admin.make_key("ci", "submit", "read")
-    client = KeyClient(cluster, near, key)
+    client = KeyClient(cluster, follower, key)
     client.submit(1)
-    cluster.network.cut(leader, near)
+    cluster.network.cut(leader, follower)
     admin.call(m.Keys, "revoke", {"key": "ci"})
     with pytest.raises((BrokerUnavailable, Unauthenticated)):
         client.answer(client.ask(m.SubmitTask, [task(2)]), 10_000)
@@ -94,18 +94,18 @@ def test_leader_authorizes_from_its_own_state() -> None:
     assert isinstance(client.client.fatal, Unauthenticated)
     with pytest.raises(Unauthenticated):
         KeyClient(cluster, other, key)
-    listed = KeyClient(cluster, near, ADMIN).call(m.ListTasks, {}).tasks
+    listed = KeyClient(cluster, follower, ADMIN).call(m.ListTasks, {}).tasks
     assert [row["id"] for row in listed] == [task_id(1)]
 
 
 def test_disconnected_key_holder_does_not_become_anonymous() -> None:
     """When keys are optional, an anonymous client has every permission."""
     cluster = guarded(required="false")
-    leader, near, _other = leader_and_followers(cluster)
+    leader, follower, _other = leader_and_followers(cluster)
     admin = KeyClient(cluster, leader, None)
-    client = KeyClient(cluster, near, admin.make_key("ci", "submit"))
+    client = KeyClient(cluster, follower, admin.make_key("ci", "submit"))
     client.submit(1)
-    cluster.network.cut(leader, near)
+    cluster.network.cut(leader, follower)
     admin.call(m.Keys, "revoke", {"key": "ci"})
     for number in range(2, 6):
         client.ask(m.SubmitTask, [task(number)])
@@ -117,9 +117,9 @@ def test_disconnected_key_holder_does_not_become_anonymous() -> None:
 
 def test_forbidden_request_is_rejected_through_any_node() -> None:
     cluster = guarded()
-    leader, near, _other = leader_and_followers(cluster)
-    key = KeyClient(cluster, near, ADMIN).make_key("ci", "submit")
-    for name in (leader, near):
+    leader, follower, _other = leader_and_followers(cluster)
+    key = KeyClient(cluster, follower, ADMIN).make_key("ci", "submit")
+    for name in (leader, follower):
         client = KeyClient(cluster, name, key)
         with pytest.raises(PermissionDenied):
             client.call(m.ChangeCluster, "transfer", {})
@@ -129,23 +129,23 @@ def test_forbidden_request_is_rejected_through_any_node() -> None:
 
 def test_without_leader_only_key_file_admits_unknown_keys() -> None:
     cluster = guarded()
-    leader, near, other = leader_and_followers(cluster)
+    leader, follower, other = leader_and_followers(cluster)
     key = KeyClient(cluster, leader, ADMIN).make_key("ci", "submit", "read")
     cluster.settle()
     cluster.kill(leader)
     cluster.kill(other)
     cluster.run(3_000)
-    assert KeyClient(cluster, near, key).call(m.ListTasks, {}).tasks == []
-    assert KeyClient(cluster, near, ADMIN).call(m.Queues).queues == []
+    assert KeyClient(cluster, follower, key).call(m.ListTasks, {}).tasks == []
+    assert KeyClient(cluster, follower, ADMIN).call(m.Queues).queues == []
     with pytest.raises(BrokerUnavailable, match="cannot check with the leader"):
-        KeyClient(cluster, near, api_keys.new(cluster.random))
+        KeyClient(cluster, follower, api_keys.new(cluster.random))
 
 
 def test_revocation_ends_worker_session_on_another_node() -> None:
     cluster = guarded()
-    leader, near, other = leader_and_followers(cluster)
+    leader, follower, other = leader_and_followers(cluster)
     admin = KeyClient(cluster, other, ADMIN)
-    worker = KeyClient(cluster, near, admin.make_key("w", "work"))
+    worker = KeyClient(cluster, follower, admin.make_key("w", "work"))
     thief = KeyClient(cluster, leader, admin.make_key("x", "work"))
     session = worker.register()
     admin.submit(1)
@@ -161,23 +161,23 @@ def test_revocation_ends_worker_session_on_another_node() -> None:
 
 def test_audit_records_name_and_address_through_any_node() -> None:
     cluster = guarded()
-    leader, near, other = leader_and_followers(cluster)
-    admin = KeyClient(cluster, near, ADMIN)
+    leader, follower, other = leader_and_followers(cluster)
+    admin = KeyClient(cluster, follower, ADMIN)
     ana = KeyClient(cluster, other, admin.make_key("ana", "operate"))
     ana.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "x")
     rows = KeyClient(cluster, leader, ADMIN).call(m.Audit).rows
     assert [(row["by"], row["what"], row["address"]) for row in rows] == [
         ("ana", "queue.set", f"client at {other}"),
-        ("file-admin", "key.create", f"client at {near}"),
+        ("file-admin", "key.create", f"client at {follower}"),
     ]
 
 
 def test_old_leader_audits_leadership_transfer() -> None:
     cluster = guarded()
-    leader, near, other = leader_and_followers(cluster)
+    leader, follower, other = leader_and_followers(cluster)
     admin = KeyClient(cluster, other, ADMIN)
     admin.make_key("ci", "submit")
-    assert admin.call(m.ChangeCluster, "transfer", {"from": leader, "to": near}).answer["to"] == near
-    cluster.run_until(lambda: cluster.leader() == near, 5_000, "the other one leads")
-    (row, _created) = KeyClient(cluster, near, ADMIN).call(m.Audit).rows
-    assert (row["by"], row["what"], row["facts"]) == ("file-admin", "cluster.transfer", {"to": near})
+    assert admin.call(m.ChangeCluster, "transfer", {"from": leader, "to": follower}).answer["to"] == follower
+    cluster.run_until(lambda: cluster.leader() == follower, 5_000, "the other one leads")
+    (row, _created) = KeyClient(cluster, follower, ADMIN).call(m.Audit).rows
+    assert (row["by"], row["what"], row["facts"]) == ("file-admin", "cluster.transfer", {"to": follower})

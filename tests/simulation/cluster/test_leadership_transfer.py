@@ -12,7 +12,7 @@ from tq.errors import Backpressure, InvalidRequest, Unsupported, from_wire
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
 
-FAR_MS = limits.CLOCK_OFFSET_LEAD_MS_MAX + 10_000
+LARGE_OFFSET_MS = limits.CLOCK_OFFSET_LEAD_MS_MAX + 10_000
 
 
 @pytest.fixture(params=[1, 2, 3])
@@ -34,8 +34,8 @@ def test_transfer_does_not_wait_for_election_timeout(cluster: SimCluster) -> Non
     old = leader(cluster)
     term = cluster.broker(old).node.term
     assert cluster.broker(old).leadership.transfer.try_start("it stops")
-    took_ms = cluster.run_until(lambda: cluster.leader() not in (None, old), 2_000, "another leader")
-    assert took_ms < 150  # An election timeout takes at least 200 ms
+    duration_ms = cluster.run_until(lambda: cluster.leader() not in (None, old), 2_000, "another leader")
+    assert duration_ms < 150  # An election timeout takes at least 200 ms
     assert cluster.broker(leader(cluster)).node.term == term + 1
 
 
@@ -60,7 +60,7 @@ def test_transfer_chooses_reachable_node(cluster: SimCluster) -> None:
 
 def test_leader_with_wrong_clock_steps_down_and_stays_follower(cluster: SimCluster) -> None:
     old = leader(cluster)
-    cluster.hosts[old].clock.jump_wall_ms(FAR_MS)
+    cluster.hosts[old].clock.jump_wall_ms(LARGE_OFFSET_MS)
     cluster.run_until(lambda: cluster.leader() not in (None, old), 3 * POLL_INTERVAL_MS, "a leader with a right clock")
     states = {name: cluster.broker(name).remote_nodes.clock_skew.state for name in cluster.hosts}
     assert states == {name: ClockState.FAR if name == old else ClockState.OK for name in cluster.hosts}
@@ -70,7 +70,7 @@ def test_leader_with_wrong_clock_steps_down_and_stays_follower(cluster: SimClust
     cluster.hosts[new].wake_ms = cluster.now_ms
     cluster.run_until(lambda: cluster.leader() == old, 1_000, "it leads again")
     cluster.run_until(lambda: cluster.leader() not in (None, old), 3 * POLL_INTERVAL_MS, "and gives way again")
-    cluster.hosts[old].clock.jump_wall_ms(-FAR_MS)
+    cluster.hosts[old].clock.jump_wall_ms(-LARGE_OFFSET_MS)
     cluster.run(2 * POLL_INTERVAL_MS)
     assert cluster.broker(old).remote_nodes.clock_skew.state is ClockState.OK
 
@@ -78,7 +78,7 @@ def test_leader_with_wrong_clock_steps_down_and_stays_follower(cluster: SimClust
 def test_transfer_avoids_node_with_wrong_clock(cluster: SimCluster) -> None:
     old = leader(cluster)
     wrong, right = cluster.followers()
-    cluster.hosts[wrong].clock.jump_wall_ms(-FAR_MS)
+    cluster.hosts[wrong].clock.jump_wall_ms(-LARGE_OFFSET_MS)
     cluster.run(2 * POLL_INTERVAL_MS)
     assert cluster.leader() == old
     assert cluster.broker(old).leadership.transfer.try_start("it stops")
@@ -89,8 +89,8 @@ def test_leader_with_wrong_clock_stays_without_alternative(cluster: SimCluster) 
     old = leader(cluster)
     wrong, dead = cluster.followers()
     cluster.kill(dead)
-    cluster.hosts[old].clock.jump_wall_ms(FAR_MS)
-    cluster.hosts[wrong].clock.jump_wall_ms(-FAR_MS)
+    cluster.hosts[old].clock.jump_wall_ms(LARGE_OFFSET_MS)
+    cluster.hosts[wrong].clock.jump_wall_ms(-LARGE_OFFSET_MS)
     cluster.run(3 * POLL_INTERVAL_MS)
     assert cluster.broker(old).remote_nodes.clock_skew.state is ClockState.FAR
     assert cluster.leader() == old
@@ -119,8 +119,8 @@ def test_requested_node_becomes_leader(cluster: SimCluster, at: str) -> None:
     first, second = cluster.followers()
     for to in (first, second):
         assert ask(cluster, old if at == "leader" else second, old, to) == {"leader": old, "to": to}
-        took_ms = cluster.run_until(lambda to=to: cluster.leader() == to, 1_000, "it leads")  # type: ignore[misc]
-        assert took_ms < 150
+        duration_ms = cluster.run_until(lambda to=to: cluster.leader() == to, 1_000, "it leads")  # type: ignore[misc]
+        assert duration_ms < 150
         cluster.elect()
         old = to
 
@@ -162,7 +162,7 @@ def test_unsuitable_target_is_rejected_with_reason(cluster: SimCluster) -> None:
     first, second = cluster.followers()
     with pytest.raises(InvalidRequest, match="one of the other voters"):
         ask(cluster, old, old, "n9")
-    cluster.hosts[second].clock.jump_wall_ms(FAR_MS)
+    cluster.hosts[second].clock.jump_wall_ms(LARGE_OFFSET_MS)
     cluster.run(3 * POLL_INTERVAL_MS)
     with pytest.raises(InvalidRequest, match=f"{second}: its clock"):
         ask(cluster, old, old, second)

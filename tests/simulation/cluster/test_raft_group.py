@@ -59,8 +59,8 @@ def test_a_change_of_leader_takes_about_an_election():
         group = started(3, seed)
         group.commit(b"x")
         group.kill(group.elect())
-        took_ms = group.run_until(lambda group=group: group.leader() is not None, 5_000, "a new leader")  # type: ignore[misc]
-        assert took_ms < 2 * ELECTION_MS[1]
+        duration_ms = group.run_until(lambda group=group: group.leader() is not None, 5_000, "a new leader")  # type: ignore[misc]
+        assert duration_ms < 2 * ELECTION_MS[1]
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
@@ -69,8 +69,8 @@ def test_exited_leader_is_replaced_immediately(size):
         group = started(size, seed)
         group.commit(b"x")
         group.kill(group.elect())
-        took_ms = group.run_until(lambda group=group: group.leader() is not None, 5_000, "a new leader")  # type: ignore[misc]
-        assert took_ms < ELECTION_MS[0] / 3, seed
+        duration_ms = group.run_until(lambda group=group: group.leader() is not None, 5_000, "a new leader")  # type: ignore[misc]
+        assert duration_ms < ELECTION_MS[0] / 3, seed
         assert len(group.leaders.by_term) == 2, seed
 
 

@@ -102,7 +102,7 @@ def test_old_disk_is_disconnected_and_rejected() -> None:
     assert cluster.leader() == leader
     peers = cluster.hosts[lost].peers
     assert peers is not None
-    assert any("was rebuilt on another data directory" in refusal for refusal in peers.refusals)
+    assert any("was rebuilt on another data directory" in rejection for rejection in peers.refusals)
     assert cluster.broker(other).applied_index > applied
 
 

@@ -135,7 +135,7 @@ def test_two_restored_nodes_do_not_bootstrap() -> None:
     for name in ("n1", "n2"):
         host = cluster.hosts[name]
         assert host.peers is not None
-        assert any("were both restored" in refusal for refusal in host.peers.refusals)
+        assert any("were both restored" in rejection for rejection in host.peers.refusals)
 
 
 def test_node_of_restored_cluster_can_be_rebuilt() -> None:

@@ -282,8 +282,8 @@ def check_groups(txn: ReadTxn, model: Model) -> None:
             counts[column] += 1
         assert actual.counts == counts, f"the members of {id!r}"
     members = {id: task.member.group for id, raw in read_table(txn, Table.TASKS) if (task := t.unpack(id, raw)).member}
-    homes = {id: home.id for id in model.tasks if (home := model.groups.group_of(id))}
-    assert members == homes
+    group_ids = {id: home.id for id in model.tasks if (home := model.groups.group_of(id))}
+    assert members == group_ids
 
 
 def count_lines(txn: ReadTxn, queue_name: Callable[[int], str]) -> list[str]:

@@ -42,7 +42,7 @@ class Edges:
         became: dict[bytes, bytes | None] = {}
         visited: set[bytes] = set()
 
-        def judge(place: int, spec: Spec | None, refused: bool = False) -> None:
+        def validate_spec(place: int, spec: Spec | None, refused: bool = False) -> None:
             items[place] = item = one(place, spec, refused)
             if spec is not None and not became.get(spec.id):
                 outcome, id = (SubmitOutcome.CREATED, spec.id) if item == 0 else (item[0], item[2])
@@ -71,11 +71,11 @@ class Edges:
                 meant = {(successor(became.get(parent) or parent), on) for parent, on in spec.depends_on}
                 refused = any(became.get(parent, parent) is None for parent, _ in spec.depends_on)
                 taken = tuple((successor(became.get(parent) or parent), to) for parent, to in spec.inputs)
-                judge(place, spec._replace(depends_on=tuple(sorted(meant)), inputs=taken), refused)
+                validate_spec(place, spec._replace(depends_on=tuple(sorted(meant)), inputs=taken), refused)
 
         for place, spec in enumerate(specs):
             if spec is None or not spec.depends_on:
-                judge(place, spec)
+                validate_spec(place, spec)
         for id in named:
             if id not in visited:
                 visit(id)

@@ -318,7 +318,7 @@ class GroupSubmission:
         elif name not in (None, group.name):
             raise Conflict("")
         new: list[Member] = []
-        homes: set[bytes] = set()
+        group_ids: set[bytes] = set()
         known: list[bytes] = []
         for named, meant in members.items():
             home = self._check_membership(meant, named, group)
@@ -326,13 +326,13 @@ class GroupSubmission:
                 if meant not in [member.id for member in new]:
                     new.append(Member(meant, named in steps))
             elif home != id:
-                homes.add(home)
+                group_ids.add(home)
             else:
                 known.append(named)
-        if homes:
-            other = self.groups.groups.get(min(homes))
+        if group_ids:
+            other = self.groups.groups.get(min(group_ids))
             size = len(set(members.values()))
-            if other is None or len(homes) > 1 or new or other.name != name or len(other.rows) != size:
+            if other is None or len(group_ids) > 1 or new or other.name != name or len(other.rows) != size:
                 raise Conflict("")
             return SubmitOutcome.DUPLICATE, other.state, other.id
         if name is None and group is not None and (new or not self._has_row_for(group, self.named[id])):

@@ -68,13 +68,13 @@ class Undos:
         before = self.last(task)
         for number in list(task.undos_left):
             undo = task.undos[number]
-            outcome, _, there, _ = model.submit(c.Submit([encode(self.spec(undo, id, before))]))[0]
+            outcome, _, existing_id, _ = model.submit(c.Submit([encode(self.spec(undo, id, before))]))[0]
             if outcome == SubmitOutcome.QUEUE_FULL:
                 assert task.ended is not None
                 task.undo_at = model.time + min(max((model.time - task.ended) // 10, 1_000), 60_000)
                 return
             if outcome in (SubmitOutcome.CREATED, SubmitOutcome.DUPLICATE):
-                before, task.undos[number] = there, undo._replace(id=there)
+                before, task.undos[number] = existing_id, undo._replace(id=existing_id)
             else:
                 task.rejected_undos.add(number)
                 del task.undos[number]

@@ -81,9 +81,9 @@ class GroupCommandGenerator:
         if not groups:
             return self.submit()
         id, by = self.random.choice(groups), None
-        homes = [(task, home.id) for task, _ in running if (home := model.groups.group_of(task))]
-        if homes and self.one_in(2):
-            adder, id = self.random.choice(homes)
+        memberships = [(task, home.id) for task, _ in running if (home := model.groups.group_of(task))]
+        if memberships and self.one_in(2):
+            adder, id = self.random.choice(memberships)
             by = [adder, model.tasks[adder].fence]
         candidates = [member.id for member in model.groups.groups[id].rows]
         candidates += [

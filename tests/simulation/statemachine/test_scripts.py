@@ -20,7 +20,7 @@ from tq.model import cbor
 from tq.statemachine.commands import Op
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
-QUESTIONS = ("show", "history", "counts", "names", "keys", "audit", "crons")
+READ_COMMANDS = ("show", "history", "counts", "names", "keys", "audit", "crons")
 WITHOUT = {
     Op.SETTINGS_SET,
     Op.DEPENDENTS_STEP,
@@ -54,7 +54,7 @@ def block(source: str, pair: Harness, reader: ScriptParser, printer: Printer) ->
     if lines and (step := re.fullmatch(r"([+-])(\w+)", lines[0])):
         lines.pop(0)
         pair.time_ms += duration_ms(step[2]) * (1 if step[1] == "+" else -1)
-    if lines and lines[0].split()[0] in QUESTIONS:
+    if lines and lines[0].split()[0] in READ_COMMANDS:
         return [answer for line in lines for answer in printer.query(line)]
     if lines == ["restart"]:
         pair.restart()

@@ -69,7 +69,7 @@ class Pods:
         """Request the HTTP API as if through ``kubectl port-forward``, and return the status."""
         return ask(self._hosts["tq-0"], "/api/v1/queues", key, port=limits.PORT_HTTP, timeout=30)[0]
 
-    def standings(self) -> dict[str, str]:
+    def membership_statuses(self) -> dict[str, str]:
         key = (self.secret / "admin.key").read_text().strip()
 
         def ask() -> dict[str, str]:
@@ -112,12 +112,12 @@ def test_pods_form_cluster_run_task_and_scale(tmp_path: Path) -> None:
         assert pods.run(*echo) == "hello"
 
         pods.start("tq-3", "tq-4")
-        pods.eventually("tq-4", lambda: pods.standings() == votes | {"tq-3": "votes", "tq-4": "votes"})
+        pods.eventually("tq-4", lambda: pods.membership_statuses() == votes | {"tq-3": "votes", "tq-4": "votes"})
         assert "tq-4" in pods.run("cluster-status")
         pods.delete("tq-1")
         pods.start("tq-1")
         pods.run("cluster", "remove", "tq-3.tq", "tq-4.tq", "--yes")
-        assert pods.standings() == votes
+        assert pods.membership_statuses() == votes
         pods.delete("tq-3", "tq-4")
         assert pods.run(*echo) == "hello"
 

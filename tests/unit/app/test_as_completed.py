@@ -88,12 +88,12 @@ def test_duplicate_of_a_finished_task_is_yielded(broker: MemoryBroker) -> None:
 
 def test_timeout_applies_to_the_whole_iteration(broker: MemoryBroker) -> None:
     handles = [nap.submit(seconds) for seconds in (1, 1000, 3, 2000)]
-    began = broker.now
+    started = broker.now
     waiting = as_completed(handles, timeout=100)
     assert [next(waiting), next(waiting)] == [handles[0], handles[2]]
     with pytest.raises(WaitTimeout, match="100 s: 2 tasks"):
         next(waiting)
-    assert 100 <= (broker.now - began).total_seconds() < 103
+    assert 100 <= (broker.now - started).total_seconds() < 103
     assert [handle.result() for handle in as_completed(handles[1::2])] == [1000, 2000]
 
 
@@ -157,7 +157,7 @@ async def takes_the_first_two(timeout: float | None) -> list[float]:
 
 
 @app.task
-def takes_the_first_two_plainly(timeout: float | None) -> list[float]:
+def takes_the_first_two_sync(timeout: float | None) -> list[float]:
     note("before")
     results = []
     for handle in as_completed([ages.submit(seconds) for seconds in (900, 300, 600)], timeout=timeout):
@@ -169,7 +169,7 @@ def takes_the_first_two_plainly(timeout: float | None) -> list[float]:
 
 
 @pytest.mark.parametrize(
-    ("task", "timeout", "left"), [(takes_the_first_two, 500, 2), (takes_the_first_two_plainly, 200, 3)]
+    ("task", "timeout", "left"), [(takes_the_first_two, 500, 2), (takes_the_first_two_sync, 200, 3)]
 )
 def test_durable_task_frees_its_slot_and_replays_the_order(
     broker: MemoryBroker, task: Any, timeout: float, left: int

@@ -40,7 +40,7 @@ def test_submit_and_wait_from_a_coroutine(app: App, worker: Worker, backend: str
     task = app.task(name="t")(double)
     bad = app.task(name="f", give_up_on=Exception)(fails)
 
-    async def all_of_it() -> None:
+    async def run_all() -> None:
         handle = await task.asubmit(21)
         many = await task.options(queue="q").asubmit_many([(1,), {"n": 2}])
         broken = await bad.asubmit(1)
@@ -60,11 +60,11 @@ def test_submit_and_wait_from_a_coroutine(app: App, worker: Worker, backend: str
     async def opened() -> None:
         async with app:
             assert isinstance(app.async_client, AsyncClient)
-            await all_of_it()
+            await run_all()
         with pytest.raises(InvalidState):
             _ = app.async_client
 
-    run(backend, opened if is_open else all_of_it)
+    run(backend, opened if is_open else run_all)
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
@@ -119,14 +119,14 @@ def test_another_asyncio_task_can_exit_the_block(app: App) -> None:
     async def next_of(steps: AsyncIterator[None]) -> bool:
         return await anext(steps, "over") == "over"
 
-    async def uses_it() -> str:
+    async def uses_client() -> str:
         assert isinstance(app.async_client, AsyncClient)
         return (await task.asubmit(1)).outcome
 
     steps = fixture()
     with asyncio.Runner() as runner:
         assert not runner.run(next_of(steps))
-        assert runner.run(uses_it()) == "created"
+        assert runner.run(uses_client()) == "created"
         assert runner.run(next_of(steps))
 
 

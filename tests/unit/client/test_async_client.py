@@ -585,9 +585,9 @@ async def test_silently_dropped_idle_connection_is_replaced_quickly(
         async with LoopClient(broker) as client:
             await client.submit("echo")
             await trio.sleep(LONG_IDLE_MS / 1000)
-            began = trio.current_time()
+            started = trio.current_time()
             await client.submit("echo")
-            assert trio.current_time() - began < 2
+            assert trio.current_time() - started < 2
             assert broker.connections == 2
 
 

@@ -403,11 +403,11 @@ def test_rejected_key_ends_subscriptions() -> None:
 
 def test_rate_limited_call_waits_if_its_deadline_allows() -> None:
     rig = CoreRig()
-    patient, hasty = submit(rig), rig.ping(rig.clock.monotonic_ms() + 1_000)
+    patient, impatient = submit(rig), rig.ping(rig.clock.monotonic_ms() + 1_000)
     rig.connect()
     for request in rig.read():
         rig.reply_error(request.rid, RateLimited("500 a second", retry_after=2))
-    assert isinstance(hasty.error, RateLimited)
+    assert isinstance(impatient.error, RateLimited)
     assert rig.wait_ms() == 2_000
     rig.clock.advance_ms(2_000)
     rig.step()

@@ -19,7 +19,7 @@ class ForkObserver:
         self.times = 0
         register_for_fork(self)
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
         self.times += 1
 
 
@@ -36,15 +36,15 @@ def in_child(action: object) -> int:
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_only_the_child_is_reset() -> None:
-    told = ForkObserver()
-    assert in_child(lambda: told.times) == 1
-    assert told.times == 0
+    observer = ForkObserver()
+    assert in_child(lambda: observer.times) == 1
+    assert observer.times == 0
 
 
 def test_registration_does_not_keep_objects_alive() -> None:
-    told = ForkObserver()
-    seen = weakref.ref(told)
-    del told
+    observer = ForkObserver()
+    seen = weakref.ref(observer)
+    del observer
     assert seen() is None
 
 
@@ -52,15 +52,15 @@ def test_registration_does_not_keep_objects_alive() -> None:
 def test_child_generates_different_ids() -> None:
     ids = IdGenerator(VirtualClock(), RealRandom())
     ids.take(1)
-    told, tell = os.pipe()
+    observer, tell = os.pipe()
     assert in_child(lambda: 0 if os.write(tell, ids.take(1)[0].to_bytes(16, "big")) == 16 else 1) == 0
-    assert os.read(told, 16) != ids.take(1)[0].to_bytes(16, "big")
-    os.close(told)
+    assert os.read(observer, 16) != ids.take(1)[0].to_bytes(16, "big")
+    os.close(observer)
     os.close(tell)
 
 
 def test_ids_keep_increasing_after_a_reset() -> None:
     ids = IdGenerator(VirtualClock(), SeededRandom(1))
     first = ids.take(1)[0]
-    ids.begin_anew()
+    ids.restart()
     assert ids.take(1)[0] > first

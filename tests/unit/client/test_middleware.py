@@ -74,14 +74,14 @@ class Notes(ClientMiddleware):
 
     def __init__(self, name: str, log: list[Any]) -> None:
         self._name = name
-        self._heard = log
+        self._calls = log
 
     def before_submit(self, spec: TaskSpec) -> TaskSpec:
-        self._heard.append((self._name, "before", spec.type))
+        self._calls.append((self._name, "before", spec.type))
         return spec
 
     def after_submit(self, spec: TaskSpec, submitted: Submitted) -> None:
-        self._heard.append((self._name, "after", spec.type, submitted.outcome))
+        self._calls.append((self._name, "after", spec.type, submitted.outcome))
 
 
 class Times(ClientMiddleware):
@@ -99,7 +99,7 @@ class Times(ClientMiddleware):
         return result
 
 
-class Refusal(ClientMiddleware):
+class Rejecting(ClientMiddleware):
     def before_submit(self, spec: TaskSpec) -> TaskSpec:
         if spec.type == "bad":
             raise PermissionError("not this one")
@@ -144,11 +144,11 @@ def test_after_submit_sees_every_outcome(both: Any) -> None:
 def test_hook_exception_reaches_the_caller_and_nothing_is_sent(both: Any) -> None:
     with both() as (broker, client):
         with pytest.raises(PermissionError, match="not this one"):
-            client.call([Refusal()], "submit", "bad")
+            client.call([Rejecting()], "submit", "bad")
         with pytest.raises(PermissionError):
-            client.call([Refusal()], "submit_many", [TaskSpec("good"), TaskSpec("bad")])
+            client.call([Rejecting()], "submit_many", [TaskSpec("good"), TaskSpec("bad")])
         assert broker.requests == []
-        assert client.call([Refusal()], "submit", "good").outcome == "created"
+        assert client.call([Rejecting()], "submit", "good").outcome == "created"
 
 
 def test_around_sees_each_request_and_its_error(both: Any) -> None:
@@ -190,25 +190,25 @@ def test_first_around_hook_is_outermost(both: Any) -> None:
 def test_aborted_operation_gives_up_its_calls(both: Any) -> None:
     """A batch of several requests is aborted. None of them is resent when the connection is lost afterwards."""
     batches: list[Any] = []
-    are_there = threading.Event()
+    all_started = threading.Event()
 
     def answer(request: Any) -> Any:
         if len(request.specs) == 1:
             return reply_created(request)
         batches.append(request)
         if len(batches) == 3:
-            are_there.set()
+            all_started.set()
         return None
 
     class BreaksOff(ClientMiddleware):
         def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
             if verb == "submit":
-                if are_there.is_set():
+                if all_started.is_set():
                     broker.drop()
                 return (yield from steps)
             for _ in range(3):
                 yield next(steps)  # This starts one request.
-            assert are_there.wait(20)
+            assert all_started.wait(20)
             return None  # type: ignore[return-value]
 
     with both(answer) as (broker, client):

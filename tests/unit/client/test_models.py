@@ -109,9 +109,9 @@ def test_submit_items_are_decoded(item: object, outcome: str, state: str, error:
 def test_conflict_names_the_existing_task() -> None:
     error = Submitted.of([2, 4, b"o" * 16, to_wire(Conflict("this key is taken"))], ID).error
     assert error is not None
-    there = models.to_text(b"o" * 16)
-    assert error.message == f"this key is taken (existing task: {there}, completed)"
-    assert error.detail == {"id": there, "state": "completed"}
+    other_id = models.to_text(b"o" * 16)
+    assert error.message == f"this key is taken (existing task: {other_id}, completed)"
+    assert error.detail == {"id": other_id, "state": "completed"}
 
 
 def test_changes_jobs_and_events_are_decoded() -> None:

@@ -186,9 +186,9 @@ def test_priorities_follow_the_chosen_broker(broker: MemoryBroker) -> None:
 def test_retry_accepts_celery_call_forms(broker: MemoryBroker, way: str) -> None:
     with memory_broker(start=datetime.datetime.now(datetime.UTC)) as now:
         now.run(app)
-        began = now.now
+        started = now.now
         assert again.delay(way).get(timeout=10_000) == way
-        assert round((now.now - began).total_seconds() / 3600) == (0 if way == "caught" else 1)
+        assert round((now.now - started).total_seconds() / 3600) == (0 if way == "caught" else 1)
 
 
 def test_retry_rejects_new_arguments(broker: MemoryBroker) -> None:
@@ -215,18 +215,18 @@ def test_explicit_retry(broker: MemoryBroker) -> None:
     assert result.get(timeout=100) == 2
     assert [retries for retries, _id, _ in seen] == [0, 1, 2]
     assert {id for _, id, _ in seen} == {result.id}
-    began = broker.now
+    started = broker.now
     with pytest.raises(TaskFailed, match="Busy: later"):
         flaky.delay(5).get(timeout=1_000)
-    assert 20 <= (broker.now - began).total_seconds() <= 30
+    assert 20 <= (broker.now - started).total_seconds() <= 30
 
 
 def test_retry_without_exc_raises_max_retries_exceeded(broker: MemoryBroker) -> None:
     broker.worker(app, queues=["slow"])
-    began = broker.now
+    started = broker.now
     with pytest.raises(TaskFailed, match=MaxRetriesExceededError.__name__):
         hopeless.delay().get(timeout=1_000)
-    assert 180 <= (broker.now - began).total_seconds() <= 200
+    assert 180 <= (broker.now - started).total_seconds() <= 200
 
 
 def test_a_failure_is_final_unless_it_is_in_autoretry_for(broker: MemoryBroker) -> None:
@@ -237,9 +237,9 @@ def test_a_failure_is_final_unless_it_is_in_autoretry_for(broker: MemoryBroker) 
     assert "ValueError" in str(broken.get(propagate=False))
     assert "raise ValueError" in (broken.traceback or "")
     seen.clear()
-    began = broker.now
+    started = broker.now
     assert automatic.delay("busy").get(timeout=1_000) == "busy"
-    assert 6 <= (broker.now - began).total_seconds() < 8, "2 s and 4 s"
+    assert 6 <= (broker.now - started).total_seconds() < 8, "2 s and 4 s"
 
 
 def test_get_raises_the_task_exception(broker: MemoryBroker) -> None:

@@ -201,14 +201,14 @@ def test_random_values_round_trip_without_trailing_data(value: Any, tail: bytes)
 
 
 @given(st.lists(st.binary(max_size=12), max_size=4))
-def test_loads_joined_equals_decoding_one_array(datas: list[bytes]) -> None:
+def test_loads_joined_equals_decoding_one_array(payloads: list[bytes]) -> None:
     try:
-        expected = cbor.loads_shaped(cbor.array_header(len(datas)) + b"".join(datas))
+        expected = cbor.loads_shaped(cbor.array_header(len(payloads)) + b"".join(payloads))
     except ValueError:
         with pytest.raises(ValueError, match="CBOR"):
-            cbor.loads_joined(datas)
+            cbor.loads_joined(payloads)
     else:
-        assert repr(cbor.loads_joined(datas)) == repr(expected)  # NaN is not equal to itself
+        assert repr(cbor.loads_joined(payloads)) == repr(expected)  # NaN is not equal to itself
 
 
 def test_loads_joined_returns_each_value() -> None:

@@ -71,10 +71,10 @@ def test_clock_changes_match_a_brute_force_model(zone: str) -> None:
     for day in CHANGES[zone]:
         begin = datetime(*day, tzinfo=UTC) - timedelta(hours=24)
         minutes = [begin + timedelta(minutes=n) for n in range(60 * 60)]
-        walls = [minute.astimezone(place).replace(tzinfo=None) for minute in minutes]
+        wall_times = [minute.astimezone(place).replace(tzinfo=None) for minute in minutes]
         for expression, (at_minute, at_hour) in EXPRESSIONS.items():
-            expected, done = [], walls[0]
-            for minute, wall in zip(minutes[1:], walls[1:], strict=True):
+            expected, done = [], wall_times[0]
+            for minute, wall in zip(minutes[1:], wall_times[1:], strict=True):
                 if "*" in expression[:4]:
                     is_due = wall.minute in at_minute and wall.hour in at_hour
                 else:  # A run is due if a matching wall-clock time was newly reached or skipped.

@@ -66,11 +66,11 @@ def test_no_period_exceeds_the_rate_plus_the_burst(rate: Rate, requests: list[tu
             opens = rate.next_start_ms(moment)
             assert not rate.available(moment, opens - 1)
             assert rate.available(moment, opens)
-    for first, (began, _) in enumerate(starts):
+    for first, (started, _) in enumerate(starts):
         total = 0
         for at, count in starts[first:]:
             total += count
-            assert total <= rate.burst + (at - began) * rate.starts / rate.per_ms
+            assert total <= rate.burst + (at - started) * rate.starts / rate.per_ms
 
 
 def test_refunded_starts_are_available_again() -> None:

@@ -58,9 +58,9 @@ def test_address_can_contain_api_key(brokers: Any, key: str, monkeypatch: pytest
     "brokers", [f"tq://:{KEY}@a:1,tq://:{OTHER}@b", f"tq://:{KEY}@a:x", f"redis://:{KEY}@a:1", f"tq://:{KEY}x@a:1"]
 )
 def test_invalid_address_error_hides_api_key(brokers: str) -> None:
-    with pytest.raises(InvalidRequest) as refusal:
+    with pytest.raises(InvalidRequest) as rejection:
         ConnectionOptions(brokers)
-    assert KEY[-20:] not in f"{refusal.value} {refusal.value.detail}"
+    assert KEY[-20:] not in f"{rejection.value} {rejection.value.detail}"
 
 
 def test_ca_file_implies_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

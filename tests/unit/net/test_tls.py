@@ -72,7 +72,7 @@ def worker(brokers: str, **more: Any) -> None:
     """Covers both of the worker's connections."""
     access, address = ConnectionOptions(brokers, **more), parse_one(brokers.removeprefix("tqs://"))
 
-    async def talk() -> None:
+    async def exchange() -> None:
         connection = await connect(address, access, CachingResolver())
         try:
             await connection.handshake("w")
@@ -84,7 +84,7 @@ def worker(brokers: str, **more: Any) -> None:
         finally:
             connection.close()
 
-    anyio.run(talk, backend="trio")
+    anyio.run(exchange, backend="trio")
     wire = BlockingConnection(address, access, "w", 20.0, CachingResolver())
     assert wire.request(20.0, m.SubmitTask(1, [PAYLOAD])) == m.SubmitReply(1, 10, [0])
     wire.close()

@@ -22,10 +22,10 @@ def copy(
     }  # fmt: skip
 
 
-def cluster(*standings: str, **overrides: dict[str, Any]) -> dict[str, Any]:
+def cluster(*statuses: str, **overrides: dict[str, Any]) -> dict[str, Any]:
     """Return the status of nodes n1, n2, … with these membership states. ``overrides`` sets fields by node ID."""
     nodes: list[dict[str, Any]] = []
-    for number, one in enumerate(standings, 1):
+    for number, one in enumerate(statuses, 1):
         joining = None if one in ("votes", "leaves") else True
         node = {"id": f"n{number}", "reachable": True, "standing": one, "joining": joining}
         nodes.append(node | overrides.get(f"n{number}", {}))

@@ -296,17 +296,17 @@ def test_malformed_bodies_are_rejected(body: bytes) -> None:
 
 
 def _valid_or_typed(type_: int, body: bytes) -> None:
-    refusal: TqError | None = None
+    rejection: TqError | None = None
     try:
         message = decode(type_, body)
     except ProtocolError:
         return
     except (InvalidRequest, PayloadTooLarge, Unsupported) as error:
-        refusal = error
-    if refusal is not None:
+        rejection = error
+    if rejection is not None:
         assert 0 < type_ <= REQUEST_TYPE_MAX
-        rid = refusal.detail["rid"]
-        assert (rid is None and isinstance(refusal, Unsupported)) or 0 <= rid < 1 << 32
+        rid = rejection.detail["rid"]
+        assert (rid is None and isinstance(rejection, Unsupported)) or 0 <= rid < 1 << 32
         return
     again = encode(message)
     assert decode(again[4], again[5:]) == message

@@ -96,11 +96,11 @@ async def test_idle_driver_wakes_twice_a_second(broker, autojump_clock, nursery)
 async def test_wake_is_handled_immediately(broker, autojump_clock, nursery):
     start(nursery, broker)
     await trio.sleep(10.1)
-    began = trio.current_time()
+    started = trio.current_time()
     broker.submit(b"x")
     await settle()
     assert broker.log[-1] == b"x"
-    assert trio.current_time() == began
+    assert trio.current_time() == started
 
 
 async def test_turn_can_run_synchronously(broker, autojump_clock, nursery):
@@ -218,25 +218,25 @@ async def test_wakeup_is_thread_safe_and_latched():
 
 async def test_wait_ignores_earlier_deadline(autojump_clock):
     bell = driver.Wakeup()
-    began = trio.current_time()
+    started = trio.current_time()
     bell.notify()
     await bell.wait(1)
     for timeout, passed in [(5, 5), (0.5, 5.5), (2, 7.5), (100, 107.5)]:
         await bell.wait(timeout)
-        assert trio.current_time() - began == pytest.approx(passed)
+        assert trio.current_time() - started == pytest.approx(passed)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(bell.wait, 50)
         await settle()
         bell.notify()
-    assert trio.current_time() - began == pytest.approx(107.5)
+    assert trio.current_time() - started == pytest.approx(107.5)
     await bell.wait(60)  # the timer of the earlier wait must not end this one
-    assert trio.current_time() - began == pytest.approx(167.5)
+    assert trio.current_time() - started == pytest.approx(167.5)
     with trio.move_on_after(3):
         await bell.wait(10)
-    assert trio.current_time() - began == pytest.approx(170.5)
+    assert trio.current_time() - started == pytest.approx(170.5)
     bell.notify()
     await bell.wait(1)
-    assert trio.current_time() - began == pytest.approx(170.5)
+    assert trio.current_time() - started == pytest.approx(170.5)
     bell.close()
 
 

@@ -101,8 +101,8 @@ def test_transfer_under_load_loses_no_entries(size):
         group.propose(old, b"%d" % number)
     target = group.node(old).transfer_leadership()
     group.members[old].wake_ms = group.now_ms
-    took_ms = group.run_until(lambda: group.leader() == target, 2_000, "the new leader")
-    assert took_ms < 60  # no election timeout elapsed
+    duration_ms = group.run_until(lambda: group.leader() == target, 2_000, "the new leader")
+    assert duration_ms < 60  # no election timeout elapsed
     assert len(group.leaders.by_term) == 2
     group.finish()
     assert [entry.data for entry in group.committed.entries.values() if entry.data][:20] == [

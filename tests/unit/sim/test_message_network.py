@@ -75,11 +75,11 @@ def test_all_messages_in_transit_can_be_dropped(network):
 
 
 def test_same_seed_gives_same_deliveries():
-    def story(seed: int) -> list[tuple[str, str, bytes]]:
+    def scenario(seed: int) -> list[tuple[str, str, bytes]]:
         network = MessageNetwork(SeededRandom(seed))
         network.delay_ms, network.loss_permille, network.duplicate_permille = (1, 40), 200, 200
         for number in range(50):
             network.send(number, "a", "b", bytes([number]))
         return network.take_due(1_000)
 
-    assert story(1) == story(1) != story(2)
+    assert scenario(1) == scenario(1) != scenario(2)

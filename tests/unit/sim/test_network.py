@@ -101,8 +101,8 @@ def test_reset_reaches_both_ends(network):
     connection = connected(network)
     network.send(20, connection, "a", b"x")
     network.reset(20, connection)
-    heard = segments(network.take_due(40))
-    assert {item[0] for item in heard if item[1] is SegmentKind.RST} == {"a", "b"}
+    received = segments(network.take_due(40))
+    assert {item[0] for item in received if item[1] is SegmentKind.RST} == {"a", "b"}
 
 
 def test_send_buffer_is_limited(network):

@@ -153,12 +153,12 @@ def test_rollback_does_not_wait_for_copy(store: LmdbStore) -> None:
     reader = threading.Thread(target=read_on_late)
     reader.start()
     store.txn.put(TASKS, b"new", b"")
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     store.rollback()
-    took_s = time.monotonic() - began_s
+    duration_s = time.monotonic() - started_s
     ended.set()
     reader.join()
-    assert took_s < 2
+    assert duration_s < 2
     assert store.txn.get(TASKS, b"new") is None
     with pytest.raises(CopyAborted):
         copy.read()

@@ -407,7 +407,7 @@ def test_statistics_are_reported(open_store: Callable[[], LmdbStore]) -> None:
     assert facts.rows["tasks"] == facts.rows["ready"] == 50
 
 
-READ_FOR_EVER = """
+READ_FOREVER = """
 import sys, time
 import lmdb
 environment = lmdb.open(sys.argv[1], readonly=True, max_dbs=20, lib_version=0)
@@ -422,7 +422,7 @@ def test_killed_reader_does_not_grow_file(data: Path) -> None:
     store = LmdbStore.open(disk, "store", clock)
     store.txn.put(Table.TASKS, b"a", bytes(100_000))
     store.checkpoint(1)
-    argv = [sys.executable, "-c", READ_FOR_EVER, disk.real_path("store")]
+    argv = [sys.executable, "-c", READ_FOREVER, disk.real_path("store")]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as other:
         assert other.stdout is not None
         assert other.stdout.readline() == "reads\n"

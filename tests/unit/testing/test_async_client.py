@@ -54,7 +54,7 @@ def test_other_coroutines_run_before_time_advances(play: Play) -> None:
     async def scenario() -> None:
         with memory_broker() as broker:
             broker.worker(create_handlers(CallLog()))
-            began = broker.now
+            started = broker.now
             ended: list[str] = []
 
             async def wait_for(name: str, id: str) -> None:
@@ -71,9 +71,9 @@ def test_other_coroutines_run_before_time_advances(play: Play) -> None:
                 for _ in range(5):
                     await anyio.lowlevel.checkpoint()
                 assert await broker.async_client.cancel(never.id) == "cancelled"
-                assert (broker.now - began).total_seconds() < 1
+                assert (broker.now - started).total_seconds() < 1
             assert ended == ["never", "sooner", "later"]
-            assert 600 <= (broker.now - began).total_seconds() < 610
+            assert 600 <= (broker.now - started).total_seconds() < 610
 
     play(scenario)
 
@@ -82,12 +82,12 @@ def test_concurrent_waits_time_out_independently(play: Play) -> None:
     async def scenario() -> None:
         with memory_broker() as broker:
             task = await broker.async_client.submit("nobody")
-            began, ends = broker.now, []
+            started, ends = broker.now, []
 
             async def wait_for(seconds: float) -> None:
                 with pytest.raises(WaitTimeout):
                     await broker.async_client.wait(task.id, seconds)
-                ends.append(round((broker.now - began).total_seconds()))
+                ends.append(round((broker.now - started).total_seconds()))
 
             async with anyio.create_task_group() as group:
                 for seconds in (90, 10, 45):
@@ -106,10 +106,10 @@ def test_events_arrive_in_virtual_time(play: Play) -> None:
             task = await broker.async_client.submit("echo", delay=120)
             async with broker.async_client.events(task.id) as events:
                 assert [event.kind async for event in events] == ["ready", "started", "completed"]
-            began = broker.now
+            started = broker.now
             async with broker.async_client.events(timeout=7) as events:
                 assert [event async for event in events] == []
-            assert round((broker.now - began).total_seconds()) == 7
+            assert round((broker.now - started).total_seconds()) == 7
 
     play(scenario)
 

@@ -47,10 +47,10 @@ def test_client_supports_the_real_operations() -> None:
 def test_wait_times_out_in_virtual_time() -> None:
     with memory_broker() as broker:
         submitted = broker.client.submit("echo")
-        began = broker.now
+        started = broker.now
         with pytest.raises(WaitTimeout, match="after 300 s"):
             broker.client.wait(submitted.id, 300)
-        assert 299 < (broker.now - began).total_seconds() < 302
+        assert 299 < (broker.now - started).total_seconds() < 302
 
 
 def test_untimed_wait_fails_when_quiescent() -> None:
@@ -76,11 +76,11 @@ def test_long_wait_skips_time_without_polling(monkeypatch: pytest.MonkeyPatch) -
     )
     with memory_broker() as broker:
         broker.worker(create_handlers(CallLog()))
-        client, began = broker.client, broker.now
+        client, started = broker.client, broker.now
         submitted = client.submit("echo", b"x", delay=14 * DAY)
         with pytest.raises(WaitTimeout, match="still scheduled"):
             client.wait(submitted.id, 13 * DAY)
-        assert (broker.now - began).total_seconds() == pytest.approx(13 * DAY, abs=1)
+        assert (broker.now - started).total_seconds() == pytest.approx(13 * DAY, abs=1)
         assert client.wait(submitted.id).result == b"x"
 
         async def wait() -> None:
@@ -91,7 +91,7 @@ def test_long_wait_skips_time_without_polling(monkeypatch: pytest.MonkeyPatch) -
                 await broker.async_client.cancel(later.id)
 
         trio.run(wait)
-        assert (broker.now - began).total_seconds() == pytest.approx(15 * DAY, abs=1), "a wait ends with its task"
+        assert (broker.now - started).total_seconds() == pytest.approx(15 * DAY, abs=1), "a wait ends with its task"
     assert len(requests) < 40
 
 
@@ -135,9 +135,9 @@ def test_claim_waits_in_virtual_time() -> None:
     with memory_broker() as broker:
         session = broker.client.register_worker(["echo"])
         broker.client.submit("echo", delay=20)
-        began = broker.now
+        started = broker.now
         assert len(session.claim(wait=60)) == 1
-        assert 19 < (broker.now - began).total_seconds() < 22
+        assert 19 < (broker.now - started).total_seconds() < 22
         assert session.claim(wait=0) == []
 
 
@@ -145,10 +145,10 @@ def test_client_without_brokers_times_out() -> None:
     with cluster(3) as nodes:
         for name in nodes.nodes:
             nodes.kill(name)
-        began = nodes.now
+        started = nodes.now
         with pytest.raises(BrokerUnavailable):
             nodes.client.stats(timeout=7)
-        assert 6 < (nodes.now - began).total_seconds() < 8
+        assert 6 < (nodes.now - started).total_seconds() < 8
         for name in nodes.nodes:
             nodes.restart(name)
         assert nodes.client.submit("echo").outcome == "created"

@@ -18,10 +18,10 @@ class Owner:
 
     def __init__(self, nodes: Cluster, endpoint: str = "owner") -> None:
         self.world = nodes._runtime
-        self.told: list[Any] = []
+        self.notifications: list[Any] = []
         self.line = ReconnectingConnection(
             self.world, endpoint, "a test", AddressRotation(parse(self.world.addresses)), self.world.random.fork(),
-            lambda hello: self.told.append(f"hello of {hello.node}"), self.told.append, lambda: self.told.append("lost"),
+            lambda hello: self.notifications.append(f"hello of {hello.node}"), self.notifications.append, lambda: self.notifications.append("lost"),
         )  # fmt: skip
         self.world.actors.append(self)
         self.sessions: dict[bytes, int] = {}
@@ -37,10 +37,10 @@ def test_connection_handshakes_and_exchanges_messages() -> None:
     with cluster(3) as nodes:
         owner = Owner(nodes)
         nodes.advance(1)
-        assert owner.told == ["hello of n1"]
+        assert owner.notifications == ["hello of n1"]
         owner.line.send([m.Ping(1)])
         nodes.advance(1)
-        assert [type(message) for message in owner.told[1:]] == [m.PingReply]
+        assert [type(message) for message in owner.notifications[1:]] == [m.PingReply]
 
 
 def test_connection_fails_over_to_the_next_node() -> None:
@@ -49,7 +49,7 @@ def test_connection_fails_over_to_the_next_node() -> None:
         nodes.advance(1)
         nodes.kill("n1")
         nodes.advance(1)
-        assert owner.told == ["hello of n1", "lost", "hello of n2"]
+        assert owner.notifications == ["hello of n1", "lost", "hello of n2"]
         assert owner.line.due_ms() is None
 
 
@@ -60,12 +60,12 @@ def test_bytes_held_by_a_partition_arrive_after_healing() -> None:
         nodes._runtime.partitions = [{"owner"}, set(nodes.nodes)]
         owner.line.send([m.Ping(1)])
         nodes.advance(60)
-        assert owner.told == ["hello of n1"], "nobody told it that the connection is of no use"
+        assert owner.notifications == ["hello of n1"], "nobody told it that the connection is of no use"
         held = [connection for connection in nodes._runtime.hosts["n1"].clients if connection.socket.to_broker]
         assert len(held) == 1, "the broker has not seen it either"
         nodes.heal()
         nodes.advance(1)
-        assert [type(message) for message in owner.told[1:]] == [m.PingReply]
+        assert [type(message) for message in owner.notifications[1:]] == [m.PingReply]
 
 
 def test_unanswered_handshake_times_out() -> None:
@@ -75,10 +75,10 @@ def test_unanswered_handshake_times_out() -> None:
         owner.line.pump()  # HELLO is now in flight.
         runtime.partitions = [{"owner"}, set(nodes.nodes)]
         nodes.advance(HELLO_REPLY_TIMEOUT_MS / 1000 + 2)
-        assert owner.told == []
+        assert owner.notifications == []
         runtime.partitions = []
         nodes.advance(3)
-        assert len(owner.told) == 1
+        assert len(owner.notifications) == 1
 
 
 def test_connect_fails_for_dead_or_partitioned_nodes() -> None:
@@ -103,4 +103,4 @@ def test_aborted_connection_is_closed_at_the_broker() -> None:
         owner.line.abort()
         nodes.advance(1)
         assert nodes.client.stats()["connections"] == before, "it dialed again, and the old one is gone"
-        assert owner.told == ["hello of n1", "lost", "hello of n1"]
+        assert owner.notifications == ["hello of n1", "lost", "hello of n1"]

@@ -42,7 +42,7 @@ async def sell(order: str, cents: int) -> str:
 
 
 @app.task
-def sell_plainly(order: str) -> str:
+def sell_sync(order: str) -> str:
     return charge_here(order, 1) + charge_here(order, 2)
 
 
@@ -53,7 +53,7 @@ async def fails(order: str) -> None:
 
 
 @app.task
-async def hands_on(order: str) -> Workflow[int]:
+async def delegates(order: str) -> Workflow[int]:
     await charge(order, 1)
     return add.task(1, 2)
 
@@ -85,7 +85,7 @@ async def waits_in_vain(order: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("task", "args"), [(sell, ("o", 500)), (sell_plainly, ("o",)), (fails, ("o",)), (hands_on, ("o",))]
+    ("task", "args"), [(sell, ("o", 500)), (sell_sync, ("o",)), (fails, ("o",)), (delegates, ("o",))]
 )
 def test_deterministic_task_passes(task: Any, args: tuple[Any, ...]) -> None:
     crash_at_each_step(task, *args)
@@ -144,7 +144,7 @@ def test_open_promise_is_not_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @app.task
-async def ships_beside_its_steps(order: str) -> str:
+async def ships_concurrently_with_steps(order: str) -> str:
     if not current().is_rerun:
         shipped.clear()
     await charge(order, 1)
@@ -160,7 +160,7 @@ async def ships_beside_its_steps(order: str) -> str:
     [
         (pays_each_time, "not deterministic"),
         (differs, "after a crash"),
-        (ships_beside_its_steps, "it has left already"),
+        (ships_concurrently_with_steps, "it has left already"),
     ],
 )
 def test_nondeterministic_task_is_detected(task: Any, fragment: str) -> None:

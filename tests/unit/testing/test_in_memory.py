@@ -202,10 +202,10 @@ def test_app_gets_its_own_client_back_afterwards() -> None:
 def test_backoff_and_delay_use_the_virtual_clock() -> None:
     with memory_broker() as broker:
         broker.run(app)
-        began = broker.now
+        started = broker.now
         handle = broken.options(delay=1_000).submit("no")
         broker.run_until_done()
-        waited = (broker.now - began).total_seconds()
+        waited = (broker.now - started).total_seconds()
         assert 1_000 + 100 * 0.8 + 200 * 0.8 <= waited <= 1_000 + 100 * 1.2 + 200 * 1.2 + 1
         assert handle.status().attempt == 3
 
@@ -241,10 +241,10 @@ def test_wait_without_a_worker_times_out() -> None:
     with memory_broker() as broker:
         broker.use(app)
         handle = double.submit(Point(1))
-        began = broker.now
+        started = broker.now
         with pytest.raises(WaitTimeout, match="after 20 s"):
             handle.result(timeout=20)
-        assert (broker.now - began).total_seconds() == pytest.approx(20, abs=1)
+        assert (broker.now - started).total_seconds() == pytest.approx(20, abs=1)
         with pytest.raises(WaitTimeout, match=r"would never end: .* Is there a worker"):
             handle.result()
 
@@ -270,13 +270,13 @@ def test_inline_serializes_arguments_and_results() -> None:
 
 def test_inline_skips_backoffs_and_snoozes() -> None:
     with inline(app) as simulation:
-        began = simulation.now
+        started = simulation.now
         handle = broken.submit("no")
         assert [line for line in RAN if line[0] == "broken"] == [("broken", 1), ("broken", 2), ("broken", 3)]
         with pytest.raises(TaskFailed, match="no") as caught:
             handle.result()
         assert "ValueError" in str(caught.value)
-        assert (simulation.now - began).total_seconds() > 200
+        assert (simulation.now - started).total_seconds() > 200
         RAN.clear()
         assert sleepy.submit(3).result() == 4
         RAN.clear()

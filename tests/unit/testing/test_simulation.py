@@ -18,12 +18,12 @@ HOUR = 3_600
 
 def test_time_advances_only_on_request() -> None:
     with memory_broker() as broker:
-        began = broker.now
+        started = broker.now
         for _ in range(20):
             broker.client.submit("echo")
-        assert broker.now - began < timedelta(seconds=0.1)
+        assert broker.now - started < timedelta(seconds=0.1)
         broker.advance(90)
-        assert timedelta(seconds=90) <= broker.now - began < timedelta(seconds=90.1)
+        assert timedelta(seconds=90) <= broker.now - started < timedelta(seconds=90.1)
 
 
 def test_start_time_can_be_set() -> None:

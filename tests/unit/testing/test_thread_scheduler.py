@@ -66,7 +66,7 @@ async def on_asyncio(child: str) -> list[int]:
 
 
 @app.task(retry=Retry(max_attempts=1))
-def plainly(child: str) -> list[int]:
+def runs_sync(child: str) -> list[int]:
     """Wait from several threads concurrently, one of which runs an event loop."""
 
     async def ask() -> int:
@@ -89,7 +89,7 @@ def an_inline() -> Any:
 
 @pytest.mark.parametrize("make", [an_inline, a_broker, cluster])
 @pytest.mark.parametrize("child", CHILDREN)
-@pytest.mark.parametrize("parent", [on_trio, on_asyncio, plainly], ids=lambda task: task.name.rpartition(".")[2])
+@pytest.mark.parametrize("parent", [on_trio, on_asyncio, runs_sync], ids=lambda task: task.name.rpartition(".")[2])
 def test_handler_can_wait_for_its_threads(make: Any, parent: Any, child: str) -> None:
     with make() as simulation:
         if not isinstance(simulation, Inline):
@@ -161,9 +161,9 @@ def test_waiting_thread_does_not_advance_time() -> None:
     with memory_broker() as broker:
         broker.run(app)
         patient.submit()
-        began = broker.now
+        started = broker.now
         broker.advance(60)
-        assert (broker.now - began).total_seconds() == 60
+        assert (broker.now - started).total_seconds() == 60
     assert "still waiting" in str(caught[0])
 
 
@@ -183,18 +183,18 @@ def test_inline_runs_tasks_submitted_from_threads() -> None:
 
 
 @app.task(queue="nowhere")
-def nobodys() -> int:
+def unclaimed() -> int:
     return 7
 
 
 @app.task(runtime="trio", retry=Retry(max_attempts=1))
 async def awaits() -> int:
-    return await nobodys.submit().aresult()
+    return await unclaimed.submit().aresult()
 
 
 @app.task(runtime="trio", retry=Retry(max_attempts=1))
 async def awaits_a_thread() -> int:
-    return await trio.to_thread.run_sync(nobodys.submit().result)
+    return await trio.to_thread.run_sync(unclaimed.submit().result)
 
 
 @pytest.mark.parametrize("parent", [awaits, awaits_a_thread], ids=["awaits", "thread"])

@@ -21,10 +21,10 @@ def test_sleep_takes_no_real_time() -> None:
     call_log = CallLog()
     with memory_broker() as broker:
         broker.worker(create_handlers(call_log))
-        began = broker.now
+        started = broker.now
         submitted = broker.client.submit("nap", b"5000.5")
         assert broker.client.wait(submitted.id).result == b"5000.5"
-        assert (broker.now - began).total_seconds() == pytest.approx(5000.5, abs=0.1)
+        assert (broker.now - started).total_seconds() == pytest.approx(5000.5, abs=0.1)
 
 
 def test_ceil_ms_is_the_first_millisecond_of_the_deadline() -> None:

@@ -99,7 +99,7 @@ class Run:
         self.requests: list[m.Message] = []  # In flight.
         self.answers: list[m.Message] = []
         self.is_connected = False
-        self.said: set[int] = set()  # Fences whose outcome the broker must receive.
+        self.reported_fences: set[int] = set()  # Fences whose outcome the broker must receive.
 
     def turn(self, ms: int) -> None:
         self.requests += self.rig.advance(ms)
@@ -130,7 +130,7 @@ class Run:
             self.answers.clear()
             self.rig.core.on_disconnected()
 
-    def trouble(self) -> None:
+    def inject_fault(self) -> None:
         core, rng, broker = self.rig.core, self.chance, self.broker
         match rng.randint(0, 12):
             case 0:
@@ -163,7 +163,7 @@ class Run:
                 else:
                     outcome = rng.choice([(COMPLETE, ["", b""]), build_failure("E", "", ""), outcome_of_crash("C", "")])
                     if not attempt.is_abandoned and outcome[0] in (COMPLETE, FAIL):
-                        self.said.add(attempt.fence)
+                        self.reported_fences.add(attempt.fence)
                     core.on_finished(attempt, outcome)
 
     def deliver(self) -> None:
@@ -191,7 +191,7 @@ def test_no_grant_starts_twice_and_every_outcome_is_reported(number: int) -> Non
     run = Run(seed)
     for _ in range(STEPS):
         run.deliver()
-        run.trouble()
+        run.inject_fault()
         run.turn(run.chance.choice([0, 1, 50, 2_000]))
     core, broker = run.rig.core, run.broker
     assert len(run.rig.started) > 20, "too little happened to prove anything"
@@ -217,7 +217,7 @@ def test_no_grant_starts_twice_and_every_outcome_is_reported(number: int) -> Non
             for event, values in run.rig.log_events
             if event == "outcome discarded because the lease was lost"
         }
-        assert run.said <= broker.applied.keys() | broker.stale | too_late, "an outcome was lost"
+        assert run.reported_fences <= broker.applied.keys() | broker.stale | too_late, "an outcome was lost"
         assert not broker.leases, "a lease was kept"
     started = {attempt.fence for attempt in run.rig.started}
     by_others = {fence for fence, outcome in broker.applied.items() if fence not in started}

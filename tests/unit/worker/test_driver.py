@@ -45,7 +45,7 @@ class FakeCore:
     attempts: Orders = attrs.field(factory=Orders)
     log_events: list[Any] = attrs.field(factory=list)
     ended: list[Any] = attrs.field(factory=list)
-    heard: list[m.Message] = attrs.field(factory=list)
+    received: list[m.Message] = attrs.field(factory=list)
     failures: list[TqError] = attrs.field(factory=list)
     steps: int = 0
     connections: int = 0
@@ -67,7 +67,7 @@ class FakeCore:
         self._change()
 
     def on_message(self, message: m.Message) -> None:
-        self.heard.append(message)
+        self.received.append(message)
         self._change()
 
     def on_disconnected(self) -> None:
@@ -182,7 +182,7 @@ async def test_messages_are_sent_and_replies_delivered(nursery: trio.Nursery) ->
         await until(core, lambda: core.connections == 1)
         core.out = [m.Ping(1), m.Ping(2)]
         driver.wake()
-        await until(core, lambda: len(core.heard) == 2)
+        await until(core, lambda: len(core.received) == 2)
         nursery.cancel_scope.cancel()
 
 
@@ -235,10 +235,10 @@ async def test_only_other_threads_use_call_soon(nursery: trio.Nursery) -> None:
 
 
 async def test_rejection_is_reported_after_all_brokers_reject(nursery: trio.Nursery) -> None:
-    refusal = Unauthenticated("who are you?")
+    rejection = Unauthenticated("who are you?")
     with (
-        FakeBroker(lambda _: None, hello_error=refusal) as one,
-        FakeBroker(lambda _: None, hello_error=refusal) as other,
+        FakeBroker(lambda _: None, hello_error=rejection) as one,
+        FakeBroker(lambda _: None, hello_error=rejection) as other,
     ):
         core = FakeCore()
         nursery.start_soon(a_shell(core, f"{one.address},{other.address}").keep_connected)

@@ -63,11 +63,11 @@ def test_first_claim_waits_for_a_heartbeat():
     handlers.register("t", lambda payload, ctx: None)
     with FakeBroker(inside) as broker, Client(broker.address) as client:
 
-        def beside():
+        def in_background():
             assert until_ended(client, submit(client, "t")).state == "completed"
             stop()
 
-        assert Worker(broker, handlers).run(beside) == 0
+        assert Worker(broker, handlers).run(in_background) == 0
     assert events[:4] == ["rejection", "rejection", "rejection", "claim"]
 
 

@@ -31,27 +31,29 @@ class Layer(Middleware):
         self.log = log
         self.raises = raises or {}
 
-    def say(self, where: str, more: str = "") -> None:
+    def record_call(self, where: str, more: str = "") -> None:
         self.log.append(f"{self.name}.{where}{more}")
         if where in self.raises:
             raise self.raises[where]
 
     def before(self, ctx: Context) -> None:
-        self.say("before")
+        self.record_call("before")
 
     def after(self, ctx: Context, outcome: Outcome) -> None:
-        self.say("after", f" {outcome.result!r}" if outcome.error is None else f" {type(outcome.error).__name__}")
+        self.record_call(
+            "after", f" {outcome.result!r}" if outcome.error is None else f" {type(outcome.error).__name__}"
+        )
 
     def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
-        self.say("in")
+        self.record_call("in")
         result = call_next()
-        self.say("out")
+        self.record_call("out")
         return result
 
     async def around_async(self, ctx: Context, call_next: Callable[[], Awaitable[Any]]) -> Any:
-        self.say("in")
+        self.record_call("in")
         result = await call_next()
-        self.say("out")
+        self.record_call("out")
         return result
 
 
@@ -137,7 +139,7 @@ async def test_stopped_propagates_unchanged(rig: Rig) -> None:
 
 
 async def test_around_can_replace_results_and_catch_errors(rig: Rig) -> None:
-    class Mends(Middleware):
+    class Repairs(Middleware):
         def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
             try:
                 return b"[" + call_next() + b"]"
@@ -150,9 +152,9 @@ async def test_around_can_replace_results_and_catch_errors(rig: Rig) -> None:
             except ValueError:
                 return b"mended"
 
-    assert (await rig.run(Mends()))[1][1] == b"[in]"
+    assert (await rig.run(Repairs()))[1][1] == b"[in]"
     rig.raises = ValueError()
-    assert (await rig.run(Mends()))[1][1] == b"mended"
+    assert (await rig.run(Repairs()))[1][1] == b"mended"
 
 
 async def test_cancellation_is_observed_but_not_caught() -> None:

@@ -74,10 +74,10 @@ class Worker:
             ),
         )
 
-    def run(self, beside: Callable[[], None]) -> int:
+    def run(self, in_background: Callable[[], None]) -> int:
         def work() -> None:
             try:
-                beside()
+                in_background()
             except BaseException as error:  # noqa: BLE001  # re-raised below
                 self._failures.append(error)
                 os.kill(os.getpid(), signal.SIGTERM)
@@ -135,14 +135,14 @@ def test_all_executors_run_tasks_and_sigterm_stops_the_worker(inside: Broker) ->
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         ids = [submit(client, name, b"1") for name in ("thread", "async", "asyncio", "pid")]
 
-        def beside() -> None:
+        def in_background() -> None:
             infos = [until_ended(client, id) for id in ids]
             assert [info.state for info in infos] == ["completed"] * 4
             assert [info.result for info in infos[:3]] == [b"thread 1", b"async 1", b"asyncio 1"]
             assert int(infos[3].result) != os.getpid()
             stop()
 
-        assert Worker(broker, handlers).run(beside) == 0
+        assert Worker(broker, handlers).run(in_background) == 0
         heartbeat = inside.heartbeats[0]
         assert "draining" not in heartbeat.stats
         assert heartbeat.stats["slots"] == 4
@@ -164,13 +164,13 @@ def test_outcome_is_resent_after_a_lost_connection(inside: Broker) -> None:
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         id = submit(client, "t", b"once")
 
-        def beside() -> None:
+        def in_background() -> None:
             assert until_ended(client, id).result == b"once"
             while not (losses == [] and len([r for r in broker.requests if isinstance(r, m.TaskResult)]) == 3):
                 threading.Event().wait(0.002)
             stop()
 
-        assert Worker(broker, handlers).run(beside) == 0
+        assert Worker(broker, handlers).run(in_background) == 0
         sessions = {request.session for request in broker.requests if isinstance(request, m.RegisterWorker)}
         assert len(sessions) == 1
 
@@ -227,11 +227,11 @@ def test_drain_timeout_releases_tasks(inside: Broker) -> None:
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         id = submit(client, "t")
 
-        def beside() -> None:
+        def in_background() -> None:
             assert started.wait(20)
             stop()
 
-        assert Worker(broker, handlers, drain_ms=50).run(beside) == 0
+        assert Worker(broker, handlers, drain_ms=50).run(in_background) == 0
         info = client.get(id)
         assert (info.state, info.attempt, info.crashes) == ("pending", 0, 0)
 
@@ -253,13 +253,13 @@ def test_session_lost_on_a_heartbeat_is_reopened(inside: Broker) -> None:
     inside.intercept = end_the_first
     with FakeBroker(inside) as broker, Client(broker.address) as client:
 
-        def beside() -> None:
+        def in_background() -> None:
             assert renewed.wait(20)
             id = submit(client, "t", b"on")
             assert until_ended(client, id).result == b"on"
             stop()
 
-        assert Worker(broker, handlers).run(beside) == 0
+        assert Worker(broker, handlers).run(in_background) == 0
 
 
 def test_rejected_registration_stops_the_worker(inside: Broker) -> None:
@@ -325,13 +325,13 @@ def test_signal_cancels_a_pending_restart(inside: Broker) -> None:
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         id = submit(client, "slow")
 
-        def beside() -> None:
+        def in_background() -> None:
             assert started.wait(20)
             until_ended(client, submit(client, "quick"))
             stop()
             go_on.set()
 
-        assert Worker(broker, handlers, recycling=RecyclingLimits(tasks_max=1)).run(beside) == 0
+        assert Worker(broker, handlers, recycling=RecyclingLimits(tasks_max=1)).run(in_background) == 0
         assert client.get(id).state == "completed"
 
 
@@ -384,12 +384,12 @@ def test_lock_that_an_interrupt_left_locked_restarts_the_worker(
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         ids = []
 
-        def beside() -> None:
+        def in_background() -> None:
             while not is_locked.wait(0.5):  # On a busy machine, a task can time out before it starts.
                 client.submit("leaks", timeout=0.3, retry=Retry(max_attempts=1))
             ids.append(submit(client, "needs-lock"))
 
-        assert Worker(broker, handlers, drain_ms=3_600_000).run(beside) == worker.RESTART
+        assert Worker(broker, handlers, drain_ms=3_600_000).run(in_background) == worker.RESTART
         lock.release()
         info = client.get(ids[0])
         assert (info.state, info.attempt, info.crashes) == ("pending", 0, 0)
@@ -411,14 +411,15 @@ def test_recycling_waits_for_a_long_task_while_others_keep_running(
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         id = submit(client, "long")
 
-        def beside() -> None:
+        def in_background() -> None:
             assert started.wait(20)
             for _ in range(3):
                 until_ended(client, submit(client, "quick"))
             go_on.set()
 
         assert (
-            Worker(broker, handlers, drain_ms=0, recycling=RecyclingLimits(tasks_max=1)).run(beside) == worker.RESTART
+            Worker(broker, handlers, drain_ms=0, recycling=RecyclingLimits(tasks_max=1)).run(in_background)
+            == worker.RESTART
         )
         assert client.get(id).state == "completed"
 
@@ -475,7 +476,7 @@ def test_restart_behind_a_blocked_loop_uses_only_the_culprits_attempt(inside: Br
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         running = Worker(broker, handlers, hangs=codes.append)
 
-        def beside() -> None:
+        def in_background() -> None:
             other = submit(client, "bystander")
             assert started.wait(20)
             culprit = client.submit("blocks", retry=Retry(max_attempts=1)).id
@@ -487,7 +488,7 @@ def test_restart_behind_a_blocked_loop_uses_only_the_culprits_attempt(inside: Br
             assert (info.state, info.attempt, info.crashes) == ("pending", 0, 0)
             is_over.set()
 
-        running.run(beside)
+        running.run(in_background)
 
 
 def test_failing_resource_stops_the_worker_before_connecting(inside: Broker) -> None:
@@ -528,7 +529,7 @@ def test_prefetched_tasks_behind_a_blocked_loop_are_released(inside: Broker) -> 
         held = submit(client, "hold")
         behind = [submit(client, "quick") for _ in range(100)]
 
-        def beside() -> None:
+        def in_background() -> None:
             assert holds.wait(20)
             assert client.get(behind[0]).state == "running", "it is at hand"
             while any(client.get(id).state != "pending" for id in behind):
@@ -540,4 +541,4 @@ def test_prefetched_tasks_behind_a_blocked_loop_are_released(inside: Broker) -> 
                 assert (info.state, info.attempt, info.crashes) == ("completed", 1, 0)
             stop()
 
-        assert Worker(broker, handlers, slots=1).run(beside) == 0
+        assert Worker(broker, handlers, slots=1).run(in_background) == 0

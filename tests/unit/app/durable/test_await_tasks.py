@@ -74,7 +74,7 @@ async def tell(text: str) -> None:
 
 
 @step
-def tell_plainly(text: str) -> None:
+def notify_sync(text: str) -> None:
     done.append(text)
 
 
@@ -184,12 +184,12 @@ async def awaits_on_asyncio() -> list[Any]:
 
 
 @app.task
-def awaits_plainly() -> list[Any]:
+def awaits_sync() -> list[Any]:
     done.append("runs")
     return [add.task(1, 2).result(), slow.task().result(), group(add.task(n, n) for n in range(3)).result()]
 
 
-@pytest.mark.parametrize("task", [awaits, awaits_on_asyncio, awaits_plainly])
+@pytest.mark.parametrize("task", [awaits, awaits_on_asyncio, awaits_sync])
 def test_awaited_tasks_are_submitted_once(broker: MemoryBroker, task: Any) -> None:
     assert task.submit().result(timeout=200) == [3, "slow", [0, 2, 4]]
     assert sorted(map(str, done)) == sorted(map(str, ["runs", "runs", "slow", "slow", (1, 2), (0, 0), (1, 1), (2, 2)]))
@@ -222,13 +222,13 @@ async def waits_for_handles() -> list[Any]:
 
 
 @app.task
-def waits_for_handles_plainly() -> list[Any]:
-    tell_plainly("before")
+def waits_for_handles_sync() -> list[Any]:
+    notify_sync("before")
     handle, members = slow.submit(), group(add.task(n, n) for n in range(3)).submit()
     return [handle.result(), members.results()]
 
 
-@pytest.mark.parametrize("task", [waits_for_handles, waits_for_handles_plainly])
+@pytest.mark.parametrize("task", [waits_for_handles, waits_for_handles_sync])
 def test_waiting_for_a_submitted_handle_frees_the_slot(broker: MemoryBroker, task: Any) -> None:
     handle = task.submit()
     broker.advance(50)
@@ -352,12 +352,12 @@ class SecondFailure(CrashInjector):
 
 
 @app.task
-def needs_flaky_plainly() -> str:
+def needs_flaky_sync() -> str:
     done.append("runs")
     return f"{add.task(1, 2).result()} {flaky.task().result()}"
 
 
-@pytest.mark.parametrize("task", [needs_flaky, needs_flaky_plainly])
+@pytest.mark.parametrize("task", [needs_flaky, needs_flaky_sync])
 def test_worker_crash_does_not_retry_the_failed_child(task: Any) -> None:
     """Retrying it would discard a promise's outcome."""
     done.clear()
@@ -494,7 +494,7 @@ async def asks_a_slow_service() -> None:
 
 
 @app.task(runtime="asyncio")
-async def sleeps_beside_a_step() -> str:
+async def sleeps_during_a_step() -> str:
     _, rested = await asyncio.gather(step(key="slow")(asks_a_slow_service.function)(), sleeper(1_000))
     return str(rested)
 
@@ -503,11 +503,11 @@ def test_timeouts_of_other_tasks_do_not_prevent_suspension(broker: MemoryBroker)
     asks_a_slow_service.submit()
     broker.advance(1)
     handle = sleeper_on_asyncio.submit(100)
-    beside = sleeps_beside_a_step.submit()
+    concurrent_handle = sleeps_during_a_step.submit()
     broker.advance(50)
     assert (handle.status().state, handle.status().reason) == ("waiting", "asleep")
     broker.advance(350)
-    assert (beside.status().state, beside.status().reason) == ("waiting", "asleep")
+    assert (concurrent_handle.status().state, concurrent_handle.status().reason) == ("waiting", "asleep")
 
 
 @step
@@ -557,7 +557,7 @@ def test_cancellation_cascades_to_children_being_submitted(broker: MemoryBroker)
 
 
 @app.task(runtime="asyncio", retry=Retry(max_attempts=1))
-async def fails_beside() -> None:
+async def fails_concurrently() -> None:
     async def fails() -> None:
         raise OSError
 
@@ -566,7 +566,7 @@ async def fails_beside() -> None:
 
 
 def test_failed_task_submits_nothing_more(broker: MemoryBroker) -> None:
-    handle = fails_beside.submit()
+    handle = fails_concurrently.submit()
     broker.advance(10)
     assert handle.status().state == "dead"
     assert broker.client.list(type=add.name).tasks == []
@@ -651,7 +651,7 @@ def test_replay_does_not_resubmit(broker: MemoryBroker) -> None:
 
 
 @app.task
-async def submits_beside_its_first_step() -> str:
+async def submits_during_first_step() -> str:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(add.asubmit, 1, 2)
         await trio.lowlevel.checkpoint()
@@ -662,7 +662,7 @@ async def submits_beside_its_first_step() -> str:
 
 
 def test_submission_in_flight_during_the_first_step_is_not_repeated(broker: MemoryBroker) -> None:
-    assert submits_beside_its_first_step.submit().result(timeout=100) == "done"
+    assert submits_during_first_step.submit().result(timeout=100) == "done"
     broker.advance(10)
     assert done == ["first", (1, 2)]
 
@@ -685,7 +685,7 @@ def test_replay_does_not_extend_its_group_again(dies_at: int) -> None:
 
 
 @app.task
-async def submits_much(*, first: bool) -> list[Any]:
+async def submits_many(*, first: bool) -> list[Any]:
     """Submit a batch and workflows, either before or after the first step."""
     numbers = [1, 2]
     if not first:
@@ -701,9 +701,9 @@ async def submits_much(*, first: bool) -> list[Any]:
 
 
 @app.task
-def submits_much_plainly(*, first: bool) -> list[Any]:
+def submits_many_sync(*, first: bool) -> list[Any]:
     if not first:
-        tell_plainly("before")
+        notify_sync("before")
     many = add.submit_many([(1, 10), {"a": 2, "b": 10}])
     flow = add.task(1, 2).then(add, 20).submit()
     members = group(add.task(n, 30) for n in (1, 2)).submit()
@@ -712,15 +712,15 @@ def submits_much_plainly(*, first: bool) -> list[Any]:
 
 
 @pytest.mark.parametrize("first", [True, False])
-@pytest.mark.parametrize("task", [submits_much, submits_much_plainly])
+@pytest.mark.parametrize("task", [submits_many, submits_many_sync])
 def test_replay_does_not_resubmit_batches_or_workflows(broker: MemoryBroker, task: Any, *, first: bool) -> None:
     handle = task.submit(first=first)
     *ids, last, members = handle.result(timeout=200)
     assert handle.status().ended_at - handle.status().created_at == pytest.approx(100, abs=5)
     assert (last, members) == (23, [31, 32])
     assert sorted(one for one in done if one != "before") == [(1, 2), (1, 10), (1, 30), (2, 10), (2, 30), (3, 20)]
-    there = {one.id for one in broker.client.list(type=add.name).tasks}
-    assert set(ids[:-1]) <= there
+    existing_ids = {one.id for one in broker.client.list(type=add.name).tasks}
+    assert set(ids[:-1]) <= existing_ids
 
 
 @app.task

@@ -62,7 +62,7 @@ class Deployment(DurableTaskRig):
         super().__init__(lambda: None, loop=loop)
         self.is_durable = is_durable
         self.tries = 0
-        self.took_s = 0.0
+        self.duration_s = 0.0
         self.gives_up: Any = None
         self._clock: Callable[[], float] = lambda: 0.0
 
@@ -84,7 +84,7 @@ class Deployment(DurableTaskRig):
             self._clock = lambda: clock() - started_s
             run_once = run_on_trio if self.loop == "trio" else run_on_asyncio
             outcome = await run_once(functools.partial(ainvoke, handler, self.payload, context))
-            self.took_s, self._clock = self._clock(), lambda: 0.0
+            self.duration_s, self._clock = self._clock(), lambda: 0.0
             return outcome
 
         outcome: AttemptOutcome = run_in_virtual_time(self.loop, run)
@@ -239,7 +239,7 @@ def test_order_yields_to_reordered_steps(loop: Loop, is_durable: bool) -> None:
     task.completes(functools.partial(steps, "abc"))
     task.completes(functools.partial(steps, "cbad"))
     assert effects == list("abcd")
-    assert round(task.took_s) == (5 if is_durable else 0)
+    assert round(task.duration_s) == (5 if is_durable else 0)
 
 
 def test_slow_code_between_steps_does_not_diverge() -> None:
@@ -291,7 +291,7 @@ def test_replay_expires_a_recorded_timeout_immediately(loop: Loop, with_timeout:
 
     task = Deployment(loop, is_durable=is_durable)
     assert task.completes(check) == task.completes(check) == "report"
-    assert task.took_s < 1
+    assert task.duration_s < 1
     assert effects == ["report"]
 
 
@@ -318,7 +318,7 @@ def test_cancelled_step_runs_if_its_timeout_was_removed(loop: Loop) -> None:
     task.completes(functools.partial(check, 300))
     task.completes(functools.partial(check, math.inf))
     assert effects == ["probe"]
-    assert round(task.took_s) == 600
+    assert round(task.duration_s) == 600
 
 
 def test_loop_that_hides_its_state_still_orders_and_cancels(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -466,7 +466,7 @@ def test_divergence_timer_doubles_with_each_try() -> None:
     task.completes(sell)
     for task.tries, seconds in enumerate([10, 20, 40]):
         task.pauses(inserted)
-        assert round(task.took_s) == seconds
+        assert round(task.duration_s) == seconds
 
 
 @both_loops
@@ -480,7 +480,7 @@ def test_resolution_applies_to_all_later_runs(loop: Loop, code: Any, action: Act
     task.resolve(action, task.pauses(code))
     for _ in range(2):
         assert task.completes(code) == "charge"
-        assert task.took_s < 1
+        assert task.duration_s < 1
     assert effects == ["reserve", "charge", *new_effects]
 
 
@@ -621,7 +621,7 @@ def test_retry_reuses_the_outcomes_after_the_error(loop: Loop) -> None:
     task.completes(fan_out)
     task.completes(fan_out)
     assert effects == ["a", "b", "a"]
-    assert task.took_s < 1
+    assert task.duration_s < 1
 
 
 @both_loops

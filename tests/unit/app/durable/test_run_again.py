@@ -176,7 +176,7 @@ def test_failed_child_is_resubmitted(broker: MemoryBroker) -> None:
 
 
 @app.task
-async def hands_on() -> list[str]:
+async def delegates() -> list[str]:
     await pack("a")
     flow = await load.task("a").then(load).asubmit()
     await send("a")
@@ -184,7 +184,7 @@ async def hands_on() -> list[str]:
 
 
 def test_inherited_workflow_handles_keep_their_ids(broker: MemoryBroker) -> None:
-    first = hands_on.submit()
+    first = delegates.submit()
     ids = first.result(timeout=10)
     again = broker.client.run_again(first.id, key_of(broker, first.id, "send")).id
-    assert hands_on.handle(again).result(timeout=10) == ids
+    assert delegates.handle(again).result(timeout=10) == ids

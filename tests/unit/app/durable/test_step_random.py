@@ -52,7 +52,7 @@ class Play:
         self.loop = loop
         self.count = 0
         self.program = ("do", [self._node(3) for _ in range(3)])
-        self.runs = DurableTaskRig(self.run_plainly if loop == "thread" else self.run, loop=loop)
+        self.runs = DurableTaskRig(self.run_sync if loop == "thread" else self.run, loop=loop)
         self.runs.crash_point = lambda: self.chance.choice(["", "", "", "", "", "before", "after"])
 
     # ---- The program ---------------------------------------------------------------------------------
@@ -84,8 +84,8 @@ class Play:
     async def run(self) -> int:
         return await self.play(self.program)
 
-    def run_plainly(self) -> int:
-        return plainly(self.play(self.program))
+    def run_sync(self) -> int:
+        return run_without_loop(self.play(self.program))
 
     async def play(self, node: Node, last: int = 0) -> int:
         match node:
@@ -167,7 +167,7 @@ class Play:
         return self.chance.randrange(1_000_000)
 
 
-def plainly(coroutine: Coroutine[Any, Any, int]) -> int:
+def run_without_loop(coroutine: Coroutine[Any, Any, int]) -> int:
     """Run a coroutine that never waits, without an event loop."""
     try:
         coroutine.send(None)

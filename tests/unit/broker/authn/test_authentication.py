@@ -30,10 +30,10 @@ class Guarded(BrokerRig):
     def admin_keys(self) -> tuple[ApiKey, ...]:
         return (ADMIN,)
 
-    def come(self, key: ApiKey | None) -> Peer:
-        return self.come_with(None if key is None else key.text)
+    def connect_with_key(self, key: ApiKey | None) -> Peer:
+        return self.connect_with_text(None if key is None else key.text)
 
-    def come_with(self, text: str | None) -> Peer:
+    def connect_with_text(self, text: str | None) -> Peer:
         peer = Peer(self)
         peer.call(m.Hello, 1, 1, "test", [], None if text is None else ["key", text])
         return peer
@@ -59,14 +59,14 @@ def test_open_node_requires_no_key() -> None:
 def test_required_key_rejects_keyless_clients() -> None:
     rig = Guarded()
     with pytest.raises(Unauthenticated, match="api_key="):
-        rig.come(None)
+        rig.connect_with_key(None)
 
 
 def test_required_elsewhere_exempts_local_clients() -> None:
     """A keyless client that another node has admitted keeps its rights when it is relayed."""
     rig = Guarded("elsewhere")
     with pytest.raises(Unauthenticated):
-        rig.come(None)
+        rig.connect_with_key(None)
     peer = Peer(rig)
     for identity, principal in {"local": KEYLESS_LOCAL_CLIENT, "none": UNAUTHENTICATED}.items():
         rig.broker.authenticator.authenticate_relayed(peer.connection, identity)
@@ -92,10 +92,10 @@ def test_invalid_key_is_rejected_even_if_keys_are_optional() -> None:
 
 def test_admin_file_key_can_create_the_first_key() -> None:
     rig = Guarded()
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     assert admin.connection.principal is ADMIN_KEY_FILE_CLIENT
     key = make_key(admin, "ci", "submit")
-    client = rig.come(key)
+    client = rig.connect_with_key(key)
     assert client.connection.principal.name == "ci"
     assert client.submit(task(1)).items == [0]
     assert client.get(task_id(1))["state"] == "pending"
@@ -109,43 +109,43 @@ def test_admin_file_key_can_create_the_first_key() -> None:
 
 def test_revoking_a_key_closes_its_connections() -> None:
     rig = Guarded()
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     key = make_key(admin, "ci", "submit")
-    first, second = rig.come(key), rig.come(key)
+    first, second = rig.connect_with_key(key), rig.connect_with_key(key)
     admin.call(m.Keys, "revoke", {"key": "ci"})
     rig.settle()
     for peer in (first, second):
         assert isinstance(peer.fatal, Unauthenticated)
         assert peer.is_closed
     with pytest.raises(Unauthenticated, match="was revoked"):
-        rig.come(key)
+        rig.connect_with_key(key)
     with pytest.raises(Unauthenticated, match="never created"):  # A client without the secret learns nothing.
-        rig.come(api_keys.new(SeededRandom(7), key.id))
+        rig.connect_with_key(api_keys.new(SeededRandom(7), key.id))
     assert not admin.is_closed
 
 
 def test_rotated_secret_stays_valid_for_its_grace_period() -> None:
     rig = Guarded()
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     old = make_key(admin, "ci", "submit")
     new = api_keys.new(SeededRandom(2), old.id)
-    client = rig.come(old)
+    client = rig.connect_with_key(old)
     admin.call(m.Keys, "rotate", {"key": "ci", "secret": ["sha256", new.hash], "keep_ms": 5_000})
-    rig.come(new)
-    rig.come(old)
+    rig.connect_with_key(new)
+    rig.connect_with_key(old)
     assert not client.is_closed
     rig.advance_ms(5_100)
     assert isinstance(client.fatal, Unauthenticated)
-    assert not rig.come(new).is_closed
+    assert not rig.connect_with_key(new).is_closed
     with pytest.raises(Unauthenticated):
-        rig.come(old)
+        rig.connect_with_key(old)
 
 
 def test_removing_an_admin_key_closes_its_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     keys = [ADMIN, api_keys.new(SeededRandom(98))]
     monkeypatch.setattr(Guarded, "admin_keys", lambda _self: tuple(keys))
     rig = Guarded()
-    first, second = [rig.come(key) for key in keys]
+    first, second = [rig.connect_with_key(key) for key in keys]
     rig.clock.advance_ms(61_000)
     rig.tick()
     assert not first.is_closed
@@ -165,7 +165,7 @@ def test_admin_key_removed_right_after_its_acceptance_closes_the_connection(
     monkeypatch.setattr(Guarded, "admin_keys", lambda _self: remaining_reads.pop(0) if remaining_reads else ())
     rig = Guarded()
     remaining_reads.extend(reads)
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     assert admin.connection.principal is ADMIN_KEY_FILE_CLIENT
     rig.clock.advance_ms(61_000)
     rig.tick()
@@ -174,41 +174,41 @@ def test_admin_key_removed_right_after_its_acceptance_closes_the_connection(
 
 def test_login_replaces_its_key_for_twelve_hours() -> None:
     rig = Guarded()
-    admin = rig.come(ADMIN)
-    client = rig.come(make_key(admin, "ci", "submit"))
+    admin = rig.connect_with_key(ADMIN)
+    client = rig.connect_with_key(make_key(admin, "ci", "submit"))
     login = client.call(m.LogIn).login
-    visitor = rig.come_with(login)
+    visitor = rig.connect_with_text(login)
     assert visitor.connection.principal.name == "ci"
     assert visitor.call(m.LogIn).login is None, "a login cannot be renewed"
     with pytest.raises(Unauthenticated, match="login has expired"):
-        rig.come_with(login[:-1] + ("0" if login[-1] != "0" else "1"))
+        rig.connect_with_text(login[:-1] + ("0" if login[-1] != "0" else "1"))
     with pytest.raises(Unauthenticated, match="login has expired"):
-        rig.come_with(login.replace("_17", "_18"))
+        rig.connect_with_text(login.replace("_17", "_18"))
     rig.clock.advance_ms(LOGIN_MS)
     rig.tick()
     assert isinstance(visitor.fatal, Unauthenticated)
     assert not client.is_closed
     with pytest.raises(Unauthenticated, match="login has expired"):
-        rig.come_with(login)
+        rig.connect_with_text(login)
 
 
 def test_login_ends_with_its_key() -> None:
     rig = Guarded()
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     old = make_key(admin, "ci", "submit")
-    of_file, of_key = admin.call(m.LogIn).login, rig.come(old).call(m.LogIn).login
-    assert rig.come_with(of_file).connection.principal is ADMIN_KEY_FILE_CLIENT
-    visitor = rig.come_with(of_key)
+    of_file, of_key = admin.call(m.LogIn).login, rig.connect_with_key(old).call(m.LogIn).login
+    assert rig.connect_with_text(of_file).connection.principal is ADMIN_KEY_FILE_CLIENT
+    visitor = rig.connect_with_text(of_key)
     new = api_keys.new(SeededRandom(2), old.id)
     admin.call(m.Keys, "rotate", {"key": "ci", "secret": ["sha256", new.hash]})
     rig.settle()
     assert isinstance(visitor.fatal, Unauthenticated)
     with pytest.raises(Unauthenticated):
-        rig.come_with(of_key)
-    again = rig.come(new).call(m.LogIn).login
+        rig.connect_with_text(of_key)
+    again = rig.connect_with_key(new).call(m.LogIn).login
     admin.call(m.Keys, "revoke", {"key": "ci"})
     with pytest.raises(Unauthenticated):
-        rig.come_with(again)
+        rig.connect_with_text(again)
 
 
 def test_keyless_client_gets_no_login() -> None:
@@ -217,19 +217,19 @@ def test_keyless_client_gets_no_login() -> None:
 
 def test_key_expires_automatically() -> None:
     rig = Guarded()
-    key = make_key(rig.come(ADMIN), "ci", "submit", expires_in_ms=2_000)
-    client = rig.come(key)
+    key = make_key(rig.connect_with_key(ADMIN), "ci", "submit", expires_in_ms=2_000)
+    client = rig.connect_with_key(key)
     rig.advance_ms(2_100)
     assert isinstance(client.fatal, Unauthenticated)
     with pytest.raises(Unauthenticated, match="has expired"):
-        rig.come(key)
+        rig.connect_with_key(key)
 
 
 def test_worker_session_belongs_to_its_key() -> None:
     rig = Guarded()
-    admin = rig.come(ADMIN)
-    worker = rig.come(make_key(admin, "w", "work"))
-    other = rig.come(make_key(admin, "x", "work", seed=2))
+    admin = rig.connect_with_key(ADMIN)
+    worker = rig.connect_with_key(make_key(admin, "w", "work"))
+    other = rig.connect_with_key(make_key(admin, "x", "work", seed=2))
     session = worker.register()
     admin.submit(task(1))
     (grant,) = worker.claim(session, 1)
@@ -242,7 +242,7 @@ def test_worker_session_belongs_to_its_key() -> None:
     with pytest.raises(SessionLost):
         other.call(m.GiveUp, 99, [session, 1])
     with pytest.raises(PermissionDenied):
-        rig.come(make_key(admin, "app", "submit", seed=3)).call(m.GiveUp, 99, [session, 1])
+        rig.connect_with_key(make_key(admin, "app", "submit", seed=3)).call(m.GiveUp, 99, [session, 1])
     assert admin.get(task_id(1))["state"] == "running"
     admin.call(m.Keys, "revoke", {"key": "w"})
     rig.advance_ms(100)
@@ -253,8 +253,8 @@ def test_worker_session_belongs_to_its_key() -> None:
 
 def test_next_leader_closes_sessions_of_revoked_keys() -> None:
     rig = Guarded()
-    admin = rig.come(ADMIN)
-    worker = rig.come(make_key(admin, "w", "work"))
+    admin = rig.connect_with_key(ADMIN)
+    worker = rig.connect_with_key(make_key(admin, "w", "work"))
     worker.register()
     admin.call(m.Keys, "revoke", {"key": "w"})
     assert rig.broker.leadership.leases.sessions
@@ -267,8 +267,8 @@ def test_next_leader_closes_sessions_of_revoked_keys() -> None:
 def test_request_after_a_pending_revocation_is_rejected() -> None:
     """The request arrives in the same turn, so it would follow the revocation in the log."""
     rig = Guarded()
-    admin = rig.come(ADMIN)
-    client = rig.come(make_key(admin, "ci", "submit"))
+    admin = rig.connect_with_key(ADMIN)
+    client = rig.connect_with_key(make_key(admin, "ci", "submit"))
     admin.ask(m.Keys, "revoke", {"key": "ci"})
     rig.broker.flush()
     admin.serve()
@@ -279,8 +279,8 @@ def test_request_after_a_pending_revocation_is_rejected() -> None:
 
 def test_audit_log_records_changes_with_their_actor() -> None:
     rig = Guarded()
-    admin = rig.come(ADMIN)
-    operator = rig.come(make_key(admin, "ana", "operate"))
+    admin = rig.connect_with_key(ADMIN)
+    operator = rig.connect_with_key(make_key(admin, "ana", "operate"))
     settings = operator.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "somebody else").settings
     assert settings["paused"]["by"] == "ana"
     rows = admin.call(m.Audit).rows

@@ -23,10 +23,10 @@ def own_status(peer: Any) -> dict[str, Any]:
 
 def test_expiring_key_in_use_causes_a_warning() -> None:
     rig = Guarded()
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     key = make_key(admin, "ci", "submit", expires_in_ms=limits.KEY_EXPIRY_WARNING_MS + 30_000)
     make_key(admin, "idle", "submit", seed=2, expires_in_ms=60_000)
-    client = rig.come(key)
+    client = rig.connect_with_key(key)
     assert own_status(admin)["warnings"] == []
     with structlog.testing.capture_logs() as logs:
         rig.clock.advance_ms(61_000)
@@ -44,7 +44,7 @@ def test_expiring_key_in_use_causes_a_warning() -> None:
 def test_keyless_clients_are_counted() -> None:
     rig = Guarded("false")
     first, _second = rig.connect(), rig.connect()
-    rig.come(make_key(first, "ci", "submit"))
+    rig.connect_with_key(make_key(first, "ci", "submit"))
     assert own_status(first)["clients_without_key"] == 2
     first.close()
     rig.settle()
@@ -53,8 +53,8 @@ def test_keyless_clients_are_counted() -> None:
 
 def test_last_use_of_a_key_is_reported() -> None:
     rig = Guarded()
-    admin = rig.come(ADMIN)
-    client = rig.come(make_key(admin, "ci", "submit"))
+    admin = rig.connect_with_key(ADMIN)
+    client = rig.connect_with_key(make_key(admin, "ci", "submit"))
     make_key(admin, "idle", "submit", seed=2)
     rig.advance_ms(1_000)
     client.close()
@@ -70,7 +70,7 @@ def test_rejection_logging_is_rate_limited() -> None:
         for second in range(3):
             for seed in range(100):
                 with pytest.raises(Unauthenticated):
-                    rig.come(api_keys.new(SeededRandom(1_000 * (second + 1) + seed)))
+                    rig.connect_with_key(api_keys.new(SeededRandom(1_000 * (second + 1) + seed)))
             rig.advance_ms(1_000)
     refusals = [line for line in logs if line["event"] == "client rejected"]
     assert [line["rejected"] for line in refusals] == [1, 100, 100]
@@ -78,7 +78,7 @@ def test_rejection_logging_is_rate_limited() -> None:
 
 def test_permission_error_is_logged_on_the_receiving_node() -> None:
     rig = Guarded()
-    client = rig.come(make_key(rig.come(ADMIN), "ci", "submit"))
+    client = rig.connect_with_key(make_key(rig.connect_with_key(ADMIN), "ci", "submit"))
     with structlog.testing.capture_logs() as logs, pytest.raises(PermissionDenied):
         client.call(m.ListTasks, {})
     assert "listing tasks" in next(line["reason"] for line in logs if line["event"] == "client rejected")

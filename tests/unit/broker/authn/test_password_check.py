@@ -68,12 +68,12 @@ def test_wrong_password_delays_the_next_check() -> None:
 def test_client_authenticates_with_name_and_password(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "ROUNDS", 4)
     rig = Guarded()
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     secret = ["bcrypt", passwords.hash_password("correct horse")]
     requests = {"id": "0123456789ab", "name": "ana", "secret": secret, "permissions": ["read"]}
     admin.call(m.Keys, "create", requests)
 
-    def come(text: str) -> Peer:
+    def connect_with(text: str) -> Peer:
         peer = Peer(rig)
         rid = peer.ask(m.Hello, 1, 1, "test", [], ["key", text])
         rig.settle()
@@ -82,23 +82,23 @@ def test_client_authenticates_with_name_and_password(monkeypatch: pytest.MonkeyP
         peer.reply(rid)
         return peer
 
-    ana = come("ana:correct horse")
+    ana = connect_with("ana:correct horse")
     assert ana.connection.principal.name == "ana"
     assert ana.call(m.ListTasks, {}).tasks == []
     for wrong in ("ana:correct house", "ben:correct horse"):
         with pytest.raises(Unauthenticated, match="authentication failed"):
-            come(wrong)
+            connect_with(wrong)
     admin.call(m.Keys, "revoke", {"key": "ana"})
     assert isinstance(ana.fatal, Unauthenticated)
     with pytest.raises(Unauthenticated):
-        come("ana:correct horse")
+        connect_with("ana:correct horse")
 
 
 @pytest.mark.parametrize("password", ["correct horse", "correct house"])
 def test_key_that_is_revoked_during_the_check_is_rejected(monkeypatch: pytest.MonkeyPatch, password: str) -> None:
     monkeypatch.setattr(passwords, "ROUNDS", 4)
     rig = Guarded()
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     secret = ["bcrypt", passwords.hash_password("correct horse")]
     admin.call(m.Keys, "create", {"id": "0123456789ab", "name": "ana", "secret": secret, "permissions": ["read"]})
     checks = []

@@ -17,7 +17,7 @@ from tq.protocol import messages as m
 @pytest.fixture
 def admin() -> Peer:
     """An administrator's connection. Task 1 is cancelled, and task 2 is pending."""
-    admin = Guarded().come(ADMIN)
+    admin = Guarded().connect_with_key(ADMIN)
     admin.submit(task(1), task(2))
     admin.call(m.CancelTask, [task_id(1)], 0)
     return admin
@@ -59,7 +59,7 @@ def test_rejected_cluster_change_has_its_error_code(admin: Peer) -> None:
 
 def test_signal_is_recorded_only_for_an_operator(admin: Peer) -> None:
     admin.submit(task(40))
-    application = admin.rig.come(make_key(admin, "shop", "submit"))
+    application = admin.rig.connect_with_key(make_key(admin, "shop", "submit"))
     for sender, name in ((admin, "stop"), (application, "pay")):
         sender.call(m.Signal, name.encode().ljust(16), task_id(40), name, "", b"")
     recorded = [facts for what, facts, _outcome in changes(admin) if what == "tasks.signal"]

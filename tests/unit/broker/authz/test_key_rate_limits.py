@@ -40,7 +40,7 @@ def test_large_batch_passes_and_delays_later_requests() -> None:
 
 def test_submissions_and_reads_count_but_worker_requests_do_not() -> None:
     rig = Guarded()
-    peer = rig.come(make_key(rig.come(ADMIN), "ci", "submit", "read", "work", rate=5))
+    peer = rig.connect_with_key(make_key(rig.connect_with_key(ADMIN), "ci", "submit", "read", "work", rate=5))
     session = peer.register()
     peer.submit(*[task(number) for number in range(4)])
     peer.call(m.Queues)

@@ -132,11 +132,11 @@ class Cluster:
 
     def __init__(self, count: int, *, is_linked: bool = False) -> None:
         self.rig = Guarded()
-        admin = self.admin = self.rig.come(ADMIN)
+        admin = self.admin = self.rig.connect_with_key(ADMIN)
         key = make_key(admin, "ana", "submit", "read", "work", "operate", queues=["mail"])
         visible = [task(number, queue="mail", retry=ONCE) for number in (1, 4, 5)]
         admin.submit(*visible, task(2, queue="mail", tags=("dismissal",), retry=ONCE))
-        self.ana: Peer = self.rig.come(key)
+        self.ana: Peer = self.rig.connect_with_key(key)
         self.ana.register(1, queues=("mail",))
         self.theirs = admin.register(2, ("work", "fire"), ("mail", "salaries"))
         self.ana.call(m.SubmitTask, [task(21, queue="mail")], True, [[MY_GROUP, "g", None, [task_id(21)], []]])
@@ -144,7 +144,9 @@ class Cluster:
         self.ana.call(m.SetCron, b"m" * 16, "hourly", "set", {"plan": PLAN})
         for number in range(count):
             self._hide(number)
-            self.rig.come(make_key(admin, f"payroll-{number}", "read", seed=50 + number, expires_in_ms=86_400_000))
+            self.rig.connect_with_key(
+                make_key(admin, f"payroll-{number}", "read", seed=50 + number, expires_in_ms=86_400_000)
+            )
         if count:
             grants = admin.reply(admin.send_claim(self.theirs, 1, 2 * count, 0, ("salaries",))).grants
             admin.report(self.theirs, *[fail(grant) for grant in grants[1:]])

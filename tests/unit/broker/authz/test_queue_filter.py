@@ -21,10 +21,10 @@ class Both:
 
     def __init__(self) -> None:
         self.rig = Guarded()
-        self.admin = self.rig.come(ADMIN)
+        self.admin = self.rig.connect_with_key(ADMIN)
         self.admin.submit(task(1, queue="mail.a"), task(2, queue="secret", unique=("u", 1), idempotency_key="k"))
         key = make_key(self.admin, "ana", "submit", "read", "work", "operate", queues=["mail.*"])
-        self.ana: Peer = self.rig.come(key)
+        self.ana: Peer = self.rig.connect_with_key(key)
 
 
 @pytest.fixture
@@ -115,9 +115,9 @@ def test_worker_cannot_claim_from_hidden_queues(both: Both) -> None:
     session = both.ana.register(1, queues=("mail.a",))
     with pytest.raises(PermissionDenied):
         both.ana.reply(both.ana.send_claim(session, 1, queues=("secret",)))
-    nobodys = both.admin.register(2, queues=("secret",))
+    hidden_session = both.admin.register(2, queues=("secret",))
     with pytest.raises(SessionLost):
-        both.ana.claim(nobodys, 1)
+        both.ana.claim(hidden_session, 1)
     assert len(both.ana.claim(session, 1, 5)) == 1
 
 

@@ -39,7 +39,7 @@ def hidden_group(both: Both) -> None:
     both.admin.call(m.SubmitTask, [task(20, queue="secret")], True, [[GROUP, "g", None, [task_id(20)], []]])
 
 
-def refusal(both: Both, kind: type[m.Message], *fields: Any) -> tuple[type[TqError], str, Any]:
+def rejection(both: Both, kind: type[m.Message], *fields: Any) -> tuple[type[TqError], str, Any]:
     with pytest.raises(TqError) as raised:
         both.ana.call(kind, *fields)
     return type(raised.value), raised.value.message, raised.value.detail
@@ -56,8 +56,8 @@ def test_purged_task_or_group_looks_like_an_unknown_id(both: Both, kind: type[m.
     more = (0,) if kind is m.WaitTask else ()
     hidden_group(both)
     purge(both, id)
-    unknown = str(refusal(both, kind, UNKNOWN, *more))
-    assert str(refusal(both, kind, id, *more)) == unknown.replace(UNKNOWN.hex(), id.hex())
+    unknown = str(rejection(both, kind, UNKNOWN, *more))
+    assert str(rejection(both, kind, id, *more)) == unknown.replace(UNKNOWN.hex(), id.hex())
 
 
 def test_value_is_not_validated_against_a_hidden_promise(both: Both) -> None:
@@ -66,25 +66,25 @@ def test_value_is_not_validated_against_a_hidden_promise(both: Both) -> None:
         task(7, queue="secret", promise=True, headers=headers), task(8, queue="mail.a", promise=True, headers=headers)
     )
     hidden, visible = (task(number, queue="mail.a", promise=True) for number in (7, 8))
-    first, *others = [refusal(both, m.Settle, hidden, [0, [JSON, data]]) for data in (b'{"salary": 1}', b"1", b"{}")]
+    first, *others = [rejection(both, m.Settle, hidden, [0, [JSON, data]]) for data in (b'{"salary": 1}', b"1", b"{}")]
     assert first[0] is Conflict
     assert others == [first, first]
-    assert refusal(both, m.Settle, visible, [0, [JSON, b"1"]])[0] is InvalidRequest
+    assert rejection(both, m.Settle, visible, [0, [JSON, b"1"]])[0] is InvalidRequest
 
 
 def test_completing_a_promise_reveals_only_that_a_name_is_taken(both: Both) -> None:
-    live = refusal(both, m.Settle, task(2, queue="mail.a", promise=True), YES)
+    live = rejection(both, m.Settle, task(2, queue="mail.a", promise=True), YES)
     for key in ({"unique": ("u", 1)}, {"idempotency_key": "k"}):
-        assert refusal(both, m.Settle, task(7, queue="mail.a", promise=True, **key), YES) == live
+        assert rejection(both, m.Settle, task(7, queue="mail.a", promise=True, **key), YES) == live
     purge(both, OTHER)
-    assert refusal(both, m.Settle, task(2, queue="mail.a", promise=True), YES) == live
+    assert rejection(both, m.Settle, task(2, queue="mail.a", promise=True), YES) == live
 
 
 def test_purged_promise_of_the_callers_queue_is_reported_as_purged(both: Both) -> None:
     promise = task(7, queue="mail.a", promise=True)
     both.ana.submit(promise)
     purge(both, task_id(7))
-    assert refusal(both, m.Settle, promise, YES)[2] == {"purged": True}
+    assert rejection(both, m.Settle, promise, YES)[2] == {"purged": True}
 
 
 @pytest.mark.parametrize("atomic", [False, True])
@@ -135,7 +135,7 @@ def test_purged_task_or_group_of_a_visible_queue_is_reported_as_purged(both: Bot
     both.ana.call(m.SubmitTask, [task(20, queue="mail.a")], True, [[GROUP, "g", None, [task_id(20)], []]])
     for id in (VISIBLE, GROUP):
         purge(both, id)
-        assert refusal(both, kind, id, *((0,) if kind is m.WaitTask else ()))[2] == {"purged": True}
+        assert rejection(both, kind, id, *((0,) if kind is m.WaitTask else ()))[2] == {"purged": True}
 
 
 @pytest.mark.parametrize("records_queue", [True, False])
@@ -167,12 +167,12 @@ def test_id_of_a_purged_group_reveals_no_state(both: Both) -> None:
 def test_running_a_task_again_under_a_hidden_id_is_a_conflict(both: Both) -> None:
     both.admin.call(m.CancelTask, [VISIBLE, OTHER], 0)
     both.admin.call(m.RunAgain, task_id(7), OTHER, [])
-    assert refusal(both, m.RunAgain, task_id(7), VISIBLE, [])[0] is Conflict
+    assert rejection(both, m.RunAgain, task_id(7), VISIBLE, [])[0] is Conflict
 
 
 def test_key_can_use_only_its_own_key_value_prefix(both: Both) -> None:
-    operator = both.rig.come(make_key(both.admin, "bob", "operate", seed=2, queues=["mail"]))
-    viewer = both.rig.come(make_key(both.admin, "eve", "read", seed=3))
+    operator = both.rig.connect_with_key(make_key(both.admin, "bob", "operate", seed=2, queues=["mail"]))
+    viewer = both.rig.connect_with_key(make_key(both.admin, "eve", "read", seed=3))
     own, other = note_prefix("bob") + "1", note_prefix("ana") + "1"
     operator.call(m.ChangeNotes, [[0, own, b"value", 60_000]])
     assert operator.call(m.ReadNotes, [own]).notes == [b"value"]

@@ -46,11 +46,11 @@ def rig() -> Guarded:
 
 @pytest.mark.parametrize(("kind", "fields"), PLACES)
 def test_names_containing_a_secret_are_rejected(rig: Guarded, kind: type[m.Message], fields: tuple[Any, ...]) -> None:
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     index = rig.broker.applied_index
-    with pytest.raises(InvalidRequest, match=f"tq keys revoke {KEY.id}") as refusal:
+    with pytest.raises(InvalidRequest, match=f"tq keys revoke {KEY.id}") as rejection:
         admin.call(kind, *fields)
-    assert KEY.text[-20:] not in f"{refusal.value} {refusal.value.detail}"
+    assert KEY.text[-20:] not in f"{rejection.value} {rejection.value.detail}"
     assert rig.broker.applied_index == index, "a log entry was written"
 
 
@@ -58,7 +58,7 @@ def test_names_containing_a_secret_are_rejected(rig: Guarded, kind: type[m.Messa
     "more", [{"queue": KEY.text}, {"type": KEY.text}, {"tags": (KEY.text,)}, {"idempotency_key": KEY.text}, {"headers": (("k", KEY.text),)}]
 )  # fmt: skip
 def test_task_may_contain_a_secret_only_in_its_payload(rig: Guarded, more: dict[str, Any]) -> None:
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     fields = {"type": "work", "payload": b"about " + KEY.text.encode()}
     visible, other = [
         task_spec.encode(task_spec.Spec(task_id(number), **(fields | more_))) for number, more_ in ((1, {}), (2, more))
@@ -70,7 +70,7 @@ def test_task_may_contain_a_secret_only_in_its_payload(rig: Guarded, more: dict[
 
 
 def test_secrets_in_worker_reports_are_masked(rig: Guarded) -> None:
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     admin.submit(task(1))
     session = admin.register()
     (grant,) = admin.claim(session, 1)
@@ -83,7 +83,7 @@ def test_secrets_in_worker_reports_are_masked(rig: Guarded) -> None:
 
 @pytest.mark.parametrize("change", ["revoke", "rotate"])
 def test_leaked_key_is_revoked_by_pasting_it(rig: Guarded, change: str) -> None:
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     key = make_key(admin, "ci", "read")
     requests = {"key": f" {key.text}\n"}
     if change == "rotate":
@@ -95,7 +95,7 @@ def test_leaked_key_is_revoked_by_pasting_it(rig: Guarded, change: str) -> None:
 
 
 def test_leaked_password_is_revoked_by_pasting_it(rig: Guarded) -> None:
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     create(admin, KEY, "ana", "read", secret=["bcrypt", b"hash"])
     assert admin.call(m.Keys, "revoke", {"key": "ana:correct horse battery"}).keys[0]["revoked"]
     with pytest.raises(NotFound, match="'eva'"):
@@ -104,7 +104,7 @@ def test_leaked_password_is_revoked_by_pasting_it(rig: Guarded) -> None:
 
 
 def test_secrets_in_old_audit_records_are_masked(rig: Guarded) -> None:
-    admin = rig.come(ADMIN)
+    admin = rig.connect_with_key(ADMIN)
     make_key(admin, "ci", "read")
     note = commands.AuditNote("", "client", "key.revoke", [["key", KEY.text]], "NOT_FOUND")
     rig.broker.leadership.proposer.propose(note, 1, 100, lambda _answer, _index: None)

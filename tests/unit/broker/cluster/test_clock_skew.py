@@ -10,7 +10,7 @@ from tq.broker.cluster.status_fanout import ReportsCallback
 from tq.sim.clock import VirtualClock
 
 WARN_MS = limits.CLOCK_OFFSET_WARN_MS
-FAR_MS = limits.CLOCK_OFFSET_LEAD_MS_MAX
+LARGE_OFFSET_MS = limits.CLOCK_OFFSET_LEAD_MS_MAX
 
 
 class Rig:
@@ -32,13 +32,13 @@ class Rig:
 
     def ask(self, done: ReportsCallback) -> None:
         self.queries += 1
-        walls_ms = {
+        wall_times_ms = {
             peer: self.clock.wall_ms() - self.jumped_ms + offset_ms
             for peer, offset_ms in self.others_ms.items()
             if offset_ms is not None
         }
         self.clock.advance_ms(self.answer_ms)
-        for peer, wall_ms in walls_ms.items():
+        for peer, wall_ms in wall_times_ms.items():
             self.watch.on_report(peer, wall_ms)
         done({})
 
@@ -71,8 +71,8 @@ def test_peers_are_polled_every_few_seconds() -> None:
         (0, ClockState.OK),
         (WARN_MS, ClockState.OK),
         (WARN_MS + 1, ClockState.WARN),
-        (FAR_MS, ClockState.WARN),
-        (FAR_MS + 1, ClockState.FAR),
+        (LARGE_OFFSET_MS, ClockState.WARN),
+        (LARGE_OFFSET_MS + 1, ClockState.FAR),
     ],
 )
 def test_own_offset_is_measured(sign: int, off_ms: int, state: ClockState) -> None:
@@ -84,7 +84,7 @@ def test_own_offset_is_measured(sign: int, off_ms: int, state: ClockState) -> No
 
 
 def test_wrong_peer_clock_is_attributed_to_the_peer() -> None:
-    rig = Rig(n2=2 * FAR_MS, n3=10)
+    rig = Rig(n2=2 * LARGE_OFFSET_MS, n3=10)
     assert rig.poll() is ClockState.OK
     assert rig.watch.offset_ms == -10  # The clock of n3 is the median.
     assert rig.watch.is_too_skewed("n2")
@@ -94,15 +94,15 @@ def test_wrong_peer_clock_is_attributed_to_the_peer() -> None:
 
 def test_state_changes_are_reported_once() -> None:
     rig = Rig(n2=0, n3=0)
-    rig.jump(-FAR_MS - 1)
+    rig.jump(-LARGE_OFFSET_MS - 1)
     assert [rig.poll() for _ in range(3)] == [ClockState.FAR] * 3
-    rig.jump(FAR_MS + 1)
+    rig.jump(LARGE_OFFSET_MS + 1)
     assert [rig.poll() for _ in range(3)] == [ClockState.OK] * 3
     assert rig.changes == [(ClockState.OK, ClockState.FAR), (ClockState.FAR, ClockState.OK)]
 
 
 def test_two_differing_clocks_only_warn() -> None:
-    rig = Rig(n2=10 * FAR_MS, n3=None)
+    rig = Rig(n2=10 * LARGE_OFFSET_MS, n3=None)
     assert rig.poll() is ClockState.WARN
     assert not rig.watch.is_too_skewed("n2")
 
@@ -113,12 +113,12 @@ def test_unavailable_peer_counts_with_its_last_report() -> None:
     rig.others_ms["n3"] = None
     for _ in range(100):
         assert rig.poll() is ClockState.OK
-    rig.jump(FAR_MS + 1)
+    rig.jump(LARGE_OFFSET_MS + 1)
     assert rig.poll() is ClockState.FAR
 
 
 def test_non_voter_is_ignored() -> None:
-    rig = Rig(n2=0, n3=0, **{f"n{number}": 2 * FAR_MS for number in range(4, 8)})
+    rig = Rig(n2=0, n3=0, **{f"n{number}": 2 * LARGE_OFFSET_MS for number in range(4, 8)})
     assert rig.poll() is ClockState.FAR
     rig.voters[:] = ["n2", "n3"]
     assert rig.poll() is ClockState.OK

@@ -30,7 +30,7 @@ class Rig:
         self.clock = VirtualClock()
         self.formats = FormatGate("n1", lambda: self.voters, lambda: self.in_state, self.queries.append, self.clock)
 
-    def refusal(self, format_: int = NEXT) -> TqError | None:
+    def rejection(self, format_: int = NEXT) -> TqError | None:
         return self.formats.format_error(format_)
 
 
@@ -45,33 +45,33 @@ def rig() -> Rig:
 def test_format_is_allowed_when_all_voters_support_it(rig: Rig) -> None:
     rig.formats.on_report("n2", [1, NEXT])
     rig.formats.on_report("n3", [1, NEXT + 1])
-    assert rig.refusal() is None
-    refusal = rig.refusal(NEXT + 1)
-    assert isinstance(refusal, Unsupported)
-    assert refusal.detail == {"nodes": ["n2"]}
+    assert rig.rejection() is None
+    rejection = rig.rejection(NEXT + 1)
+    assert isinstance(rejection, Unsupported)
+    assert rejection.detail == {"nodes": ["n2"]}
 
 
 @pytest.mark.parametrize("reported", [None, [1, 2], "3", [1], {"a": 1}])
 def test_node_without_a_format_report_must_be_upgraded(rig: Rig, reported: object) -> None:
     rig.formats.on_report("n2", reported)
     rig.formats.on_report("n3", reported)
-    refusal = rig.refusal()
-    assert isinstance(refusal, Unsupported)
-    assert refusal.detail == {"nodes": ["n2", "n3"]}
-    assert "Upgrade n2 and n3" in refusal.message
-    assert rig.refusal(LEGACY_FORMAT) is None
+    rejection = rig.rejection()
+    assert isinstance(rejection, Unsupported)
+    assert rejection.detail == {"nodes": ["n2", "n3"]}
+    assert "Upgrade n2 and n3" in rejection.message
+    assert rig.rejection(LEGACY_FORMAT) is None
 
 
 def test_unqueried_node_is_queried_and_the_error_is_retryable(rig: Rig) -> None:
     rig.formats.on_report("n2", [1, NEXT])
     assert len(rig.queries) == 1  # One query is already in flight.
-    refusal = rig.refusal()
-    assert isinstance(refusal, BrokerUnavailable)
-    assert refusal.retryable
-    assert "n3" in refusal.message
+    rejection = rig.rejection()
+    assert isinstance(rejection, BrokerUnavailable)
+    assert rejection.retryable
+    assert "n3" in rejection.message
     assert len(rig.queries) == 1
     rig.queries[0]({})  # The query has ended without a response from n3.
-    rig.refusal()
+    rig.rejection()
     assert len(rig.queries) == 2
 
 
@@ -79,7 +79,7 @@ def test_unavailable_node_counts_with_its_last_report(rig: Rig) -> None:
     rig.formats.on_report("n2", [1, NEXT])
     rig.formats.on_report("n3", [1, NEXT])
     rig.formats.on_peer_changed("n3", False)
-    assert rig.refusal() is None
+    assert rig.rejection() is None
 
 
 def test_reconnected_node_must_report_again(rig: Rig) -> None:
@@ -87,31 +87,31 @@ def test_reconnected_node_must_report_again(rig: Rig) -> None:
     rig.formats.on_report("n3", [1, NEXT])
     rig.formats.on_peer_changed("n3", False)
     rig.formats.on_peer_changed("n3", True)
-    assert isinstance(rig.refusal(), BrokerUnavailable)  # Its formats are unknown again.
+    assert isinstance(rig.rejection(), BrokerUnavailable)  # Its formats are unknown again.
     rig.formats.on_report("n3", None)
-    refusal = rig.refusal()
-    assert isinstance(refusal, Unsupported)
-    assert "Upgrade n3" in refusal.message
+    rejection = rig.rejection()
+    assert isinstance(rejection, Unsupported)
+    assert "Upgrade n3" in rejection.message
 
 
 def test_node_that_the_leader_never_saw_must_be_started(rig: Rig) -> None:
     rig.formats.on_report("n2", [1, NEXT])
     rig.formats.on_peer_changed("n3", False)
-    refusal = rig.refusal()
-    assert isinstance(refusal, Unsupported)
-    assert "Start n3" in refusal.message
+    rejection = rig.rejection()
+    assert isinstance(rejection, Unsupported)
+    assert "Start n3" in rejection.message
 
 
 def test_format_in_the_state_is_always_allowed(rig: Rig) -> None:
     rig.in_state = NEXT
-    assert rig.refusal() is None
+    assert rig.rejection() is None
     assert rig.formats.allowed_format == NEXT
 
 
 def test_single_node_queries_no_peers() -> None:
     rig = Rig()
     rig.voters = ["n1"]
-    assert rig.refusal() is None
+    assert rig.rejection() is None
     assert rig.queries == []
 
 

@@ -25,18 +25,18 @@ from tq.sim.random import SeededRandom
 
 class Two:
     def __init__(self) -> None:
-        self.far, self.near = BrokerRig(1), BrokerRig(2)
+        self.leader_rig, self.follower_rig = BrokerRig(1), BrokerRig(2)
         self.reaches = True
-        self.to_far: deque[bytes] = deque()
-        self.to_near: deque[bytes] = deque()
-        self.near_relay = self.relay(self.near, self.to_far, 1)
-        self.far_relay = self.relay(self.far, self.to_near, 2)
-        self.leader = "far"
-        self.near.broker.handle_request = self.request  # type: ignore[method-assign]
+        self.to_leader: deque[bytes] = deque()
+        self.to_follower: deque[bytes] = deque()
+        self.follower_relay = self.relay(self.follower_rig, self.to_leader, 1)
+        self.leader_relay = self.relay(self.leader_rig, self.to_follower, 2)
+        self.leader = "leader"
+        self.follower_rig.broker.handle_request = self.request  # type: ignore[method-assign]
 
     def relay(self, rig: BrokerRig, out: deque[bytes], seed: int) -> Relay:
         def send(peer: str, message: bytes) -> bool:
-            assert peer in ("far", "near", "third")
+            assert peer in ("leader", "follower", "third")
             if self.reaches:
                 out.append(message)
             return self.reaches
@@ -50,32 +50,32 @@ class Two:
 
         return Relay(SeededRandom(seed), send, open_connection)
 
-    def at_far(self, message: bytes) -> None:
-        connection = self.far_relay.on_message("near", message)
+    def deliver_to_leader(self, message: bytes) -> None:
+        connection = self.leader_relay.on_message("follower", message)
         if connection is not None:
-            framing.handle_buffered_requests(self.far.broker, connection)
+            framing.handle_buffered_requests(self.leader_rig.broker, connection)
 
     def request(self, connection: Connection, message: m.Message) -> None:
         if isinstance(message, m.Hello):
-            self.near.broker.dispatcher.dispatch(connection, message)
+            self.follower_rig.broker.dispatcher.dispatch(connection, message)
             return
         try:
-            self.near_relay.forward(self.leader, connection, message)
+            self.follower_relay.forward(self.leader, connection, message)
         except NotLeader as error:
             connection.send_error(message.rid, error)  # type: ignore[attr-defined]
 
     def carry(self) -> None:
         """Deliver messages until none is in transit and both brokers are idle."""
         while True:
-            self.near.settle()
-            self.far.settle()
-            if not self.to_far and not self.to_near:
+            self.follower_rig.settle()
+            self.leader_rig.settle()
+            if not self.to_leader and not self.to_follower:
                 return
-            while self.to_far:
-                self.at_far(self.to_far.popleft())
-            while self.to_near:
-                self.near_relay.on_message("far", self.to_near.popleft())
-            self.near.broker.flush()
+            while self.to_leader:
+                self.deliver_to_leader(self.to_leader.popleft())
+            while self.to_follower:
+                self.follower_relay.on_message("leader", self.to_follower.popleft())
+            self.follower_rig.broker.flush()
 
     def ask(self, client: Peer, kind: type[m.Message], *fields: object) -> int:
         rid = client.ask(kind, *fields)
@@ -93,22 +93,22 @@ class Two:
 
 def test_leader_responds_as_to_a_direct_client() -> None:
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     submitted = two.call(client, m.SubmitTask, [task(1), task(2)])
     assert isinstance(submitted, m.SubmitReply)
-    assert two.far.connect().state(task_id(2)) == "pending"
+    assert two.leader_rig.connect().state(task_id(2)) == "pending"
     session = two.register(client)
     claimed = two.call(client, m.ClaimTask, session, 1, [], 2, 0)
     assert isinstance(claimed, m.ClaimReply)
     items = [complete(grant) for grant in claimed.grants]
     assert two.call(client, m.TaskResult, session, items).items == [0, 0]  # type: ignore[attr-defined]
-    assert two.far.connect().state(task_id(1)) == "completed"
-    assert len(two.far.broker.connections) == 3  # The relayed connection, and the two of this test.
+    assert two.leader_rig.connect().state(task_id(1)) == "completed"
+    assert len(two.leader_rig.broker.connections) == 3  # The relayed connection, and the two of this test.
 
 
 def test_concurrent_clients_get_their_own_responses() -> None:
     two = Two()
-    clients = [two.near.connect() for _ in range(5)]
+    clients = [two.follower_rig.connect() for _ in range(5)]
     requests = []
     for round_ in range(4):
         for number, client in enumerate(clients):
@@ -116,12 +116,12 @@ def test_concurrent_clients_get_their_own_responses() -> None:
     two.carry()
     for client, rid, number in requests:
         client.reply(rid)
-        assert two.far.connect().state(task_id(number)) == "pending"
+        assert two.leader_rig.connect().state(task_id(number)) == "pending"
 
 
 def test_leader_error_is_passed_through() -> None:
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     from tq.errors import SessionLost
 
     with pytest.raises(SessionLost):
@@ -130,11 +130,11 @@ def test_leader_error_is_passed_through() -> None:
 
 def test_parked_claim_is_woken_and_cancellation_is_pushed() -> None:
     two = Two()
-    worker = two.near.connect()
+    worker = two.follower_rig.connect()
     session = two.register(worker)
     rid = two.ask(worker, m.ClaimTask, session, 1, [], 1, 30_000)
     assert not worker.has_reply(rid)
-    other = two.far.connect()
+    other = two.leader_rig.connect()
     other.submit(task(7))
     two.carry()
     assert len(worker.reply(rid).grants) == 1
@@ -145,81 +145,81 @@ def test_parked_claim_is_woken_and_cancellation_is_pushed() -> None:
 
 def test_parked_claim_ends_with_its_client() -> None:
     two = Two()
-    worker = two.near.connect()
+    worker = two.follower_rig.connect()
     session = two.register(worker)
     two.ask(worker, m.ClaimTask, session, 1, [], 1, 30_000)
-    assert len(two.far.broker.leadership.claims) == 1
+    assert len(two.leader_rig.broker.leadership.claims) == 1
     worker.close()
     two.carry()
-    assert len(two.far.broker.leadership.claims) == 0
-    assert two.near_relay.statistics() == two.far_relay.statistics() == {"outgoing": 0, "incoming": 0}
+    assert len(two.leader_rig.broker.leadership.claims) == 0
+    assert two.follower_relay.statistics() == two.leader_relay.statistics() == {"outgoing": 0, "incoming": 0}
 
 
 def test_claim_is_abandoned_through_the_relay() -> None:
     two = Two()
-    worker = two.near.connect()
+    worker = two.follower_rig.connect()
     session = two.register(worker)
     rid = two.ask(worker, m.ClaimTask, session, 1, [], 1, 30_000)
-    assert len(two.far.broker.leadership.claims) == 1
+    assert len(two.leader_rig.broker.leadership.claims) == 1
     two.ask(worker, m.GiveUp, rid, [session, 1])
-    assert len(two.far.broker.leadership.claims) == 0
+    assert len(two.leader_rig.broker.leadership.claims) == 0
     assert worker.reply(rid).grants == []
-    other = two.far.connect()
+    other = two.leader_rig.connect()
     other.submit(task(7))
     assert other.get(task_id(7))["state"] == "pending"
 
 
 def test_undeliverable_grants_are_released_immediately() -> None:
     two = Two()
-    worker = two.near.connect()
+    worker = two.follower_rig.connect()
     session = two.register(worker)
     two.ask(worker, m.ClaimTask, session, 1, [], 1, 30_000)
     two.reaches = False
-    other = two.far.connect()
+    other = two.leader_rig.connect()
     other.submit(task(7))
-    two.far.settle()
+    two.leader_rig.settle()
     actual = other.get(task_id(7))
     assert (actual["state"], actual["attempt"], actual["crashes"]) == ("pending", 0, 0)
 
 
 def test_requests_in_flight_fail_once_when_the_link_is_lost() -> None:
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     rids = [client.ask(m.SubmitTask, [task(number)]) for number in range(3)]
-    two.near.settle()
-    two.to_far.clear()
-    two.near_relay.on_peer_lost("far")
-    two.near.broker.flush()
+    two.follower_rig.settle()
+    two.to_leader.clear()
+    two.follower_relay.on_peer_lost("leader")
+    two.follower_rig.broker.flush()
     for rid in rids:
         with pytest.raises(BrokerUnavailable, match="is unknown"):
             client.reply(rid)
     two.carry()
-    assert two.near_relay.statistics()["outgoing"] == 0
+    assert two.follower_relay.statistics()["outgoing"] == 0
     two.call(client, m.SubmitTask, [task(1)])
 
 
 def test_response_after_link_loss_is_ignored() -> None:
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
-    two.near.settle()
-    while two.to_far:
-        two.at_far(two.to_far.popleft())
-    two.far.settle()
-    late = list(two.to_near)
+    two.follower_rig.settle()
+    while two.to_leader:
+        two.deliver_to_leader(two.to_leader.popleft())
+    two.leader_rig.settle()
+    late = list(two.to_follower)
     assert late
-    two.to_near.clear()
-    two.near_relay.on_peer_lost("far")
+    two.to_follower.clear()
+    two.follower_relay.on_peer_lost("leader")
     for message in late:
-        two.near_relay.on_message("far", message)
-    two.near.broker.flush()
+        two.follower_relay.on_message("leader", message)
+    two.follower_rig.broker.flush()
     with pytest.raises(BrokerUnavailable):
         client.reply(rid)
 
 
 def test_unreachable_leader_rejects_without_effect() -> None:
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     two.reaches = False
     with pytest.raises(NotLeader, match="Nothing was changed"):
         two.call(client, m.SubmitTask, [task(1)])
@@ -227,13 +227,13 @@ def test_unreachable_leader_rejects_without_effect() -> None:
 
 def test_leader_change_fails_requests_in_flight_and_uses_the_new_leader() -> None:
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
-    two.near.settle()
-    two.to_far.clear()
+    two.follower_rig.settle()
+    two.to_leader.clear()
     two.leader = "third"
     later = client.ask(m.SubmitTask, [task(1)])
-    two.near.settle()
+    two.follower_rig.settle()
     with pytest.raises(BrokerUnavailable, match="leader changed"):
         client.reply(rid)
     assert not client.has_reply(later)
@@ -242,25 +242,25 @@ def test_leader_change_fails_requests_in_flight_and_uses_the_new_leader() -> Non
 def test_requests_at_another_node_fail_when_a_leader_is_known() -> None:
     """Otherwise, they would wait forever on a working link to a paused or unresponsive node."""
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
-    two.near.settle()
-    two.near_relay.on_leader_changed("far")
-    two.near.broker.flush()
+    two.follower_rig.settle()
+    two.follower_relay.on_leader_changed("leader")
+    two.follower_rig.broker.flush()
     assert not client.has_reply(rid)
-    two.near_relay.on_leader_changed("third")
-    two.near.broker.flush()
+    two.follower_relay.on_leader_changed("third")
+    two.follower_rig.broker.flush()
     with pytest.raises(BrokerUnavailable, match="leader changed"):
         client.reply(rid)
 
 
 def test_requests_in_flight_fail_without_a_leader() -> None:
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
-    two.near.settle()
-    two.near_relay.on_leader_changed(None)
-    two.near.broker.flush()
+    two.follower_rig.settle()
+    two.follower_relay.on_leader_changed(None)
+    two.follower_rig.broker.flush()
     with pytest.raises(BrokerUnavailable, match="leader was lost"):
         client.reply(rid)
 
@@ -270,53 +270,56 @@ def test_link_that_breaks_while_requests_are_failed_fails_each_once() -> None:
 
     def send(peer: str, _message: bytes) -> bool:
         if not two.reaches:
-            two.near_relay.on_peer_lost(peer)
+            two.follower_relay.on_peer_lost(peer)
         return two.reaches
 
-    two.near_relay = Relay(SeededRandom(1), send, lambda *_: pytest.fail("the follower opens no connection"))
-    requests = [(client, client.ask(m.SubmitTask, [task(1)])) for client in (two.near.connect(), two.near.connect())]
-    two.near.settle()
+    two.follower_relay = Relay(SeededRandom(1), send, lambda *_: pytest.fail("the follower opens no connection"))
+    requests = [
+        (client, client.ask(m.SubmitTask, [task(1)]))
+        for client in (two.follower_rig.connect(), two.follower_rig.connect())
+    ]
+    two.follower_rig.settle()
     two.reaches = False
-    two.near_relay.on_leader_changed("third")
-    two.near.broker.flush()
+    two.follower_relay.on_leader_changed("third")
+    two.follower_rig.broker.flush()
     assert [type(client.error(rid)) for client, rid in requests] == [BrokerUnavailable] * 2
-    assert two.near_relay.is_idle
+    assert two.follower_relay.is_idle
 
 
 def test_undeliverable_response_causes_a_later_close() -> None:
     """The link fails only in the return direction, and the client must not wait forever."""
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
-    two.near.settle()
-    while two.to_far:
-        two.at_far(two.to_far.popleft())
+    two.follower_rig.settle()
+    while two.to_leader:
+        two.deliver_to_leader(two.to_leader.popleft())
     two.reaches = False
-    two.far.settle()
-    two.far_relay.resend_closes()
+    two.leader_rig.settle()
+    two.leader_relay.resend_closes()
     two.reaches = True
-    two.far_relay.resend_closes()
+    two.leader_relay.resend_closes()
     two.carry()
     with pytest.raises(BrokerUnavailable, match="is unknown"):
         client.reply(rid)
-    assert two.far_relay.statistics()["incoming"] == 0
-    two.far_relay.resend_closes()
-    assert not two.to_near
+    assert two.leader_relay.statistics()["incoming"] == 0
+    two.leader_relay.resend_closes()
+    assert not two.to_follower
 
 
 def test_response_lost_in_transit_causes_a_later_close() -> None:
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
-    two.near.settle()
-    while two.to_far:
-        two.at_far(two.to_far.popleft())
-    two.far.settle()
-    two.to_near.clear()
+    two.follower_rig.settle()
+    while two.to_leader:
+        two.deliver_to_leader(two.to_leader.popleft())
+    two.leader_rig.settle()
+    two.to_follower.clear()
     two.reaches = False
-    two.far_relay.on_peer_lost("near")
+    two.leader_relay.on_peer_lost("follower")
     two.reaches = True
-    two.far_relay.resend_closes()
+    two.leader_relay.resend_closes()
     two.carry()
     with pytest.raises(BrokerUnavailable, match="is unknown"):
         client.reply(rid)
@@ -324,28 +327,28 @@ def test_response_lost_in_transit_causes_a_later_close() -> None:
 
 def test_client_closed_during_link_loss_is_closed_on_the_leader_later() -> None:
     two = Two()
-    worker = two.near.connect()
+    worker = two.follower_rig.connect()
     session = two.register(worker)
     two.ask(worker, m.ClaimTask, session, 1, [], 1, 30_000)
     two.reaches = False
-    two.near_relay.on_peer_lost("far")
-    assert two.far_relay.statistics()["incoming"] == 1
+    two.follower_relay.on_peer_lost("leader")
+    assert two.leader_relay.statistics()["incoming"] == 1
     two.reaches = True
-    two.near_relay.resend_closes()
+    two.follower_relay.resend_closes()
     two.carry()
-    assert two.far_relay.statistics()["incoming"] == 0
-    other = two.far.connect()
+    assert two.leader_relay.statistics()["incoming"] == 0
+    other = two.leader_rig.connect()
     other.submit(task(7))
-    two.far.settle()
+    two.leader_rig.settle()
     assert other.get(task_id(7))["state"] == "pending"  # The claim of a disconnected client has not taken it.
 
 
 def test_stopping_leader_responds_and_its_goaway_is_not_forwarded() -> None:
     two = Two()
-    worker = two.near.connect()
+    worker = two.follower_rig.connect()
     session = two.register(worker)
     rid = two.ask(worker, m.ClaimTask, session, 1, [], 1, 30_000)
-    two.far.stop()
+    two.leader_rig.stop()
     two.carry()
     assert worker.reply(rid).grants == []
     assert worker.pushes == []
@@ -353,37 +356,37 @@ def test_stopping_leader_responds_and_its_goaway_is_not_forwarded() -> None:
 
 def test_connection_ids_are_not_reused_after_a_restart() -> None:
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     two.call(client, m.SubmitTask, [task(1)])
-    first = next(iter(two.near_relay._outgoing))
-    restarted = two.relay(two.near, two.to_far, 3)
-    restarted.on_message("far", cbor.dumps([REPLY, first, encode(m.PingReply(1, 1))]))
+    first = next(iter(two.follower_relay._outgoing))
+    restarted = two.relay(two.follower_rig, two.to_leader, 3)
+    restarted.on_message("leader", cbor.dumps([REPLY, first, encode(m.PingReply(1, 1))]))
     assert restarted.statistics() == {"outgoing": 0, "incoming": 0}
 
 
 @pytest.mark.parametrize("message", [None, [], [9, b"x"], [0, b"x"], [2, "x"]])
 def test_malformed_relay_message_stops_the_node(message: object) -> None:
     with pytest.raises(InternalError, match="relay message"):
-        Two().near_relay.on_message("far", cbor.dumps(message))
+        Two().follower_relay.on_message("leader", cbor.dumps(message))
 
 
 def test_relay_is_idle_when_only_long_polls_are_pending() -> None:
     """Parked claims end with their connection, and their grants are released, so shutdown need not wait for them."""
     two = Two()
-    client = two.near.connect()
+    client = two.follower_rig.connect()
     session = two.register(client)
-    assert two.near_relay.is_idle
+    assert two.follower_relay.is_idle
     client.ask(m.SubmitTask, [task(1)], False)
-    two.near.settle()
-    assert not two.near_relay.is_idle
+    two.follower_rig.settle()
+    assert not two.follower_relay.is_idle
     two.carry()
-    assert two.near_relay.is_idle
+    assert two.follower_relay.is_idle
     assert len(two.call(client, m.ClaimTask, session, 1, [], 5, 1_000).grants) == 1  # type: ignore[attr-defined]
     two.ask(client, m.ClaimTask, session, 2, [], 5, 5_000)
-    assert two.near_relay.is_idle
+    assert two.follower_relay.is_idle
     client.ask(m.ClaimTask, session, 3, [], 5, 0)
-    two.near.settle()
-    assert not two.near_relay.is_idle
+    two.follower_rig.settle()
+    assert not two.follower_relay.is_idle
 
 
 def test_idle_check_cost_is_independent_of_client_count() -> None:
@@ -392,10 +395,10 @@ def test_idle_check_cost_is_independent_of_client_count() -> None:
     costs = []
     for count in (5, 50):
         for number in range(count):
-            client = two.near.connect()
+            client = two.follower_rig.connect()
             client.ask(m.ClaimTask, b"%016d" % number, 1, ["default"], 1, 1_000)
-        two.near.settle()
-        costs.append(count_bytecodes(lambda: two.near_relay.is_idle))
+        two.follower_rig.settle()
+        costs.append(count_bytecodes(lambda: two.follower_relay.is_idle))
     assert costs[0] == costs[1]
 
 
@@ -436,7 +439,7 @@ def test_principal_is_sent_only_to_a_leader_that_supports_keys(
     for rid in (1, 2):
         if reported is None:
             with pytest.raises(BrokerUnavailable):
-                relay.forward("far", client.connection, m.Workers(rid))
+                relay.forward("leader", client.connection, m.Workers(rid))
         else:
-            relay.forward("far", client.connection, m.Workers(rid))
+            relay.forward("leader", client.connection, m.Workers(rid))
     assert [message[3:] for message in sent] == (reported or [])

@@ -127,9 +127,9 @@ def test_error_explains_why_there_is_no_leader(rig):
     rig.routing.on_peer_changed("n3", is_reachable=True)
     assert "has no leader" in rig.routing.not_leader_error().message
     rig.led_by("n3")
-    refusal = rig.routing.not_leader_error()
-    assert refusal.leader == "127.0.0.1:7503"
-    assert "not the leader" in refusal.message
+    rejection = rig.routing.not_leader_error()
+    assert rejection.leader == "127.0.0.1:7503"
+    assert "not the leader" in rejection.message
 
 
 def test_removed_node_rejects_immediately(rig: Rig) -> None:

@@ -112,8 +112,8 @@ def test_invalid_requests_are_rejected(rig: BrokerRig) -> None:
 
 def test_restricted_key_sees_only_jobs_of_its_queues() -> None:
     rig = Guarded()
-    admin = rig.come(ADMIN)
-    ana = rig.come(make_key(admin, "ana", "submit", "read", "operate", queues=["mail.*"]))
+    admin = rig.connect_with_key(ADMIN)
+    ana = rig.connect_with_key(make_key(admin, "ana", "submit", "read", "operate", queues=["mail.*"]))
     for kind, first in ((m.BeginJob, (JOB,)), (m.DryRun, ())):
         for selected in ({}, {"queue": "secret"}):
             with pytest.raises(PermissionDenied):

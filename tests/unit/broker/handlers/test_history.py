@@ -92,9 +92,9 @@ def test_run_times_are_reported_by_type():
 
 def test_run_times_of_several_nodes_are_merged():
     """A node that was down, or is too old to record run times, contributes nothing."""
-    much = {"run_times": [["mail", "send", [[11, [[0, 10], [41, 90]]], [3, [[21, 4]]]]]]}
+    many_tasks = {"run_times": [["mail", "send", [[11, [[0, 10], [41, 90]]], [3, [[21, 4]]]]]]}
     little = {"run_times": [["mail", "send", [[11, [[0, 1]]]]]]}
-    (row,) = run_times.merge_run_times([{}, little, much], 11 * run_times.TYPE_RESOLUTION.step_ms)
+    (row,) = run_times.merge_run_times([{}, little, many_tasks], 11 * run_times.TYPE_RESOLUTION.step_ms)
     assert (row["median_ms"], row["slow_ms"]) == (1_024, 1_024)
     assert row["wait_median_ms"] is None
     assert [value for value in row["trend_ms"] if value is not None] == [32, 1_024]
@@ -146,9 +146,9 @@ def test_wait_percentiles_represent_a_whole_burst():
 
 def test_timings_come_from_the_node_that_counted_most():
     """An older node reports no timings, and a node that has restarted has missed tasks."""
-    much = {"timings": [[70, 5, [[0, 40]], [[41, 40]]], [3, 1, [[0, 1]], [[0, 1]]]]}
+    many_tasks = {"timings": [[70, 5, [[0, 40]], [[41, 40]]], [3, 1, [[0, 1]], [[0, 1]]]]}
     little = {"timings": [[70, 9, [[0, 9]], [[0, 9]]]]}
-    (row,) = run_times.merge_timings([{}, little, much], HOUR, 70 * 60_000)["timings"]
+    (row,) = run_times.merge_timings([{}, little, many_tasks], HOUR, 70 * 60_000)["timings"]
     assert (row["tasks"], row["samples"], row["run_ms"]) == (40, 5, [1_024] * 3)
 
 

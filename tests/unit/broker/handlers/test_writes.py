@@ -125,7 +125,7 @@ def test_oversized_payload_is_rejected_before_it_is_logged(rig):
 def test_tasks_with_too_many_values_are_rejected_before_parsing():
     """Parsing would block every node for seconds. A payload is bytes, and counts as one value."""
     peer = BrokerRig().connect()
-    strange = cbor.dumps([task_id(1), "work", b"", "default", 150, {7: [[]] * 300_000}])
+    malformed = cbor.dumps([task_id(1), "work", b"", "default", 150, {7: [[]] * 300_000}])
     with pytest.raises(PayloadTooLarge, match="more than 200,000 tags"):
-        peer.submit(strange)
+        peer.submit(malformed)
     assert peer.submit(*[task(n, payload=bytes(1_000)) for n in range(1_000)]).items == [0] * 1_000

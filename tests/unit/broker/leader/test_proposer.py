@@ -364,9 +364,9 @@ def test_unsupported_command_is_rejected_individually(rig):
     give_newer(rig, 1)
     rig.give(2)
     assert rig.proposer.before_turn()
-    [(number, refusal, index)] = rig.answers
+    [(number, rejection, index)] = rig.answers
     assert (number, index) == (1, 0)
-    assert isinstance(refusal, Unsupported)
+    assert isinstance(rejection, Unsupported)
     assert [command[0] for command in rig.log.commands(0)] == [Op.SESSION_CLOSE] * 2  # The entry has format 1.
     rig.proposer.on_applied(3, 11, ["a", "c"])
     assert rig.answers[1:] == [(0, "a", 11), (2, "c", 11)]

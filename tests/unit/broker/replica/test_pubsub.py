@@ -11,7 +11,7 @@ from tq.broker.replica import pubsub
 from tq.errors import Backpressure
 from tq.protocol import messages as m
 
-EAR, OTHER = b"e" * 16, b"o" * 16
+SUBSCRIBER, OTHER = b"e" * 16, b"o" * 16
 
 
 @pytest.fixture
@@ -19,7 +19,9 @@ def rig() -> BrokerRig:
     return BrokerRig()
 
 
-def listen(peer: Peer, after: int = 0, wait_ms: int = 30_000, subscriber: bytes = EAR, topics=(("news", None),)) -> int:
+def listen(
+    peer: Peer, after: int = 0, wait_ms: int = 30_000, subscriber: bytes = SUBSCRIBER, topics=(("news", None),)
+) -> int:
     return peer.ask(m.Hear, subscriber, [list(topic) for topic in topics], after, wait_ms)
 
 
@@ -58,7 +60,7 @@ def test_messages_are_buffered_until_acknowledged(rig):
 
 def test_subscription_matches_one_key_or_all(rig):
     peer = rig.connect()
-    for subscriber, topics in ((EAR, [("reply", "me")]), (OTHER, [("reply", None), ("news", None)])):
+    for subscriber, topics in ((SUBSCRIBER, [("reply", "me")]), (OTHER, [("reply", None), ("news", None)])):
         peer.reply(listen(peer, wait_ms=0, subscriber=subscriber, topics=topics))
     assert publish(peer, "for me", topic="reply", key="me") == 2
     assert publish(peer, "for you", topic="reply", key="you") == 1

@@ -23,7 +23,7 @@ class InstallingRig(SnapshotRig):
     def _on_installed(self) -> None:
         self.replaced.append((self.store.checkpointed_index, list(self.node.log)))
 
-    def arrive(self, index: int, *, spoil: bool = False) -> bytes:
+    def arrive(self, index: int, *, corrupt: bool = False) -> bytes:
         """Deliver a complete snapshot, and return the digest of its state."""
         other = MemoryStore()
         self.fill(index, store=other)
@@ -36,7 +36,7 @@ class InstallingRig(SnapshotRig):
         self.disk.make_directory(DIRECTORY)
         file = self.disk.open(path, create=True)
         file.append(data)
-        if spoil:
+        if corrupt:
             self.disk.flip_bit(path, len(data) // 2)
         self.node.commit_queue.pending_snapshot = PendingSnapshot(index, 5, path)
         self.node.incoming_snapshot.complete_id = snapshot_id
@@ -105,7 +105,7 @@ def test_newer_snapshot_follows_one_that_has_already_replaced_the_file(rig):
 
 def test_corrupt_snapshot_is_not_installed(rig):
     before = state_digest(rig.store.txn)
-    rig.arrive(30, spoil=True)
+    rig.arrive(30, corrupt=True)
     rig.installing.tick()
     with pytest.raises(DataDamaged, match="does not match its digest"):
         rig.installing.tick()

@@ -99,18 +99,18 @@ def test_oldest_idle_connection_is_evicted():
 def test_connections_per_address_can_be_limited():
     rig = BrokerRig()
     here = ConnectionLimits(100, address_max=2)
-    near = [rig.connect().connection for _ in range(4)]
-    far = rig.connect().connection
-    far.origin = "192.0.2.1:5"
-    for connection in (*near, far):
-        connection.origin = connection.origin if connection is far else f"192.0.2.9:{id(connection)}"
+    local_connections = [rig.connect().connection for _ in range(4)]
+    remote_connection = rig.connect().connection
+    remote_connection.origin = "192.0.2.1:5"
+    for connection in (*local_connections, remote_connection):
+        connection.origin = connection.origin if connection is remote_connection else f"192.0.2.9:{id(connection)}"
         here.add(connection)
-    here.admit(far, 0)
+    here.admit(remote_connection, 0)
     with pytest.raises(Backpressure, match="at most 2 connections from one address"):
-        here.admit(near[0], 0)
+        here.admit(local_connections[0], 0)
     assert here.is_flooded_by("192.0.2.9:1")
     assert not here.is_flooded_by("192.0.2.1:1")
-    here.remove(near[0])
-    here.remove(near[1])
-    here.admit(near[2], 0)
+    here.remove(local_connections[0])
+    here.remove(local_connections[1])
+    here.admit(local_connections[2], 0)
     assert not here.is_flooded_by("192.0.2.9:1")

@@ -116,11 +116,11 @@ async def test_invalid_requests_are_harmless(data):
 async def test_silent_connection_is_closed(autojump_clock):
     async with serving() as port:
         stream = await trio.open_tcp_stream("127.0.0.1", port)
-        began = trio.current_time()
+        started = trio.current_time()
         async with stream:
             await stream.send_all(b"GET / HT")
             assert await stream.receive_some(100) == b""
-        assert trio.current_time() - began == pytest.approx(health.IO_TIMEOUT_S, abs=1)
+        assert trio.current_time() - started == pytest.approx(health.IO_TIMEOUT_S, abs=1)
 
 
 async def test_early_disconnect_is_harmless():
@@ -181,7 +181,7 @@ async def test_many_concurrent_connections(autojump_clock):
 
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.ENFILE, errno.ECONNABORTED])
 async def test_server_survives_descriptor_exhaustion(number, autojump_clock):
-    class Poor:
+    class ExhaustedListener:
         def __init__(self, inner: Any) -> None:
             self.inner = inner
             self.refusals = 0
@@ -195,7 +195,7 @@ async def test_server_survives_descriptor_exhaustion(number, autojump_clock):
                 raise OSError(number, "no")
             return self.inner.accept()
 
-    async with serving(Poor) as port:
+    async with serving(ExhaustedListener) as port:
         assert (await exchange(port, get("/health/live"))).startswith(b"HTTP/1.1 200")
 
 

@@ -236,11 +236,11 @@ async def test_flooding_address_is_closed_without_a_response():
 async def test_connection_without_hello_times_out(autojump_clock):
     async with running() as run:
         client = await run.connect(hello=False)
-        began = trio.current_time()
+        started = trio.current_time()
         with pytest.raises(BrokerUnavailable, match=r"within 10 s.*sent nothing"):
             await client.answer(None)
         await client.until_closed()
-        assert trio.current_time() - began == pytest.approx(limits.HELLO_TIMEOUT_MS / 1000, abs=1)
+        assert trio.current_time() - started == pytest.approx(limits.HELLO_TIMEOUT_MS / 1000, abs=1)
         await trio.sleep(listen.LINGER_S + 1)
         assert not run.rig.broker.connections
 
@@ -249,7 +249,7 @@ async def test_incomplete_hello_times_out(autojump_clock):
     async with running() as run:
         client = await run.connect(hello=False)
         data = ClientConnection().send(m.Hello(1, 1, 1, "slow"))
-        began = trio.current_time()
+        started = trio.current_time()
 
         async def trickle() -> None:
             for at in range(len(data) - 1):
@@ -264,7 +264,7 @@ async def test_incomplete_hello_times_out(autojump_clock):
             with pytest.raises(BrokerUnavailable, match=r"missing (\d+ of its \d+ bytes|part of its 5-byte header)"):
                 await client.answer(None)
             nursery.cancel_scope.cancel()
-        assert trio.current_time() - began < 2 * limits.HELLO_TIMEOUT_MS / 1000
+        assert trio.current_time() - started < 2 * limits.HELLO_TIMEOUT_MS / 1000
 
 
 async def test_idle_connection_is_closed_unless_it_pings(autojump_clock):
@@ -273,9 +273,9 @@ async def test_idle_connection_is_closed_unless_it_pings(autojump_clock):
         for _ in range(3):
             await trio.sleep(limits.IDLE_TIMEOUT_MS / 1000 - 10)
             await client.call(m.Ping)
-        began = trio.current_time()
+        started = trio.current_time()
         await client.until_closed()
-        assert trio.current_time() - began == pytest.approx(limits.IDLE_TIMEOUT_MS / 1000, abs=2)
+        assert trio.current_time() - started == pytest.approx(limits.IDLE_TIMEOUT_MS / 1000, abs=2)
         assert "PING" in client.answers[-1].reason, "GOAWAY gives the reason"
 
 
@@ -365,9 +365,9 @@ async def test_unsupported_protocol_version_is_rejected_with_a_reason():
 async def test_listener_recovers_from_descriptor_exhaustion(monkeypatch):
     async with running() as run:
         await run.connect()
-        refusals = [0]
+        rejections = [0]
 
-        class Poor:
+        class ExhaustedListener:
             """A listener whose first three accepts fail for lack of file descriptors."""
 
             family = socket.AF_INET
@@ -379,17 +379,17 @@ async def test_listener_recovers_from_descriptor_exhaustion(monkeypatch):
                 return self.inner.fileno()
 
             def accept(self) -> Any:
-                if refusals[0] < 3:
-                    refusals[0] += 1
+                if rejections[0] < 3:
+                    rejections[0] += 1
                     raise OSError(24, "too many open files")
                 return self.inner.accept()
 
         port = free_port()
         with open_listener(port) as listener:
-            poor: Any = Poor(listener)
-            run.nursery.start_soon(listen.accept_clients, run.rig.broker, [poor], run.nursery)
+            exhausted: Any = ExhaustedListener(listener)
+            run.nursery.start_soon(listen.accept_clients, run.rig.broker, [exhausted], run.nursery)
             await run.connect(port=port)
-        assert refusals == [3]
+        assert rejections == [3]
 
 
 async def test_nearly_full_leader_does_not_attract_more_clients(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -44,7 +44,7 @@ async def serving(signer: Signer, *, takes_plain: bool = False) -> AsyncIterator
         yield run
 
 
-def shake_hands(port: int, context: ssl.SSLContext, host: str) -> None:
+def handshake(port: int, context: ssl.SSLContext, host: str) -> None:
     """Run a handshake as most clients do, sending an alert if it fails."""
     with socket.create_connection(("127.0.0.1", port)) as sock:
         context.wrap_socket(sock, server_hostname=host)
@@ -181,7 +181,7 @@ async def test_certificate_rejection_by_a_client_is_explained(signer: Signer, tm
         async with running(config, ClientTls(config, allows_plaintext=False)) as run:
             with pytest.raises(ssl.SSLCertVerificationError):
                 await trio.to_thread.run_sync(
-                    shake_hands, run.port, client, "elsewhere.example" if case == "host" else "127.0.0.1"
+                    handshake, run.port, client, "elsewhere.example" if case == "host" else "127.0.0.1"
                 )
             await eventually(lambda: not run.rig.broker.connections)
     reported = " ".join(str(line.get("error")) for line in logs)

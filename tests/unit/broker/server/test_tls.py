@@ -78,10 +78,10 @@ async def test_nodes_with_the_same_ca_can_connect(ours: Signer) -> None:
 
 async def test_certificate_of_another_ca_is_rejected_by_both_sides(ours: Signer, others: Signer) -> None:
     server, client = tls.peer_contexts(node(ours))
-    strange_server, strange_client = tls.peer_contexts(node(others))
-    received, _ = await exchange(server, strange_client)
+    foreign_server, foreign_client = tls.peer_contexts(node(others))
+    received, _ = await exchange(server, foreign_client)
     assert isinstance(received, trio.BrokenResourceError)
-    _, received = await exchange(strange_server, client)
+    _, received = await exchange(foreign_server, client)
     assert isinstance(received, trio.BrokenResourceError)
 
 
@@ -236,7 +236,7 @@ def test_key_with_a_passphrase_is_rejected_without_a_prompt(ours: Signer, tmp_pa
 # ---- clients -------------------------------------------------------------------------------------------
 
 
-def shake(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
+def handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
     tls._handshake_in_memory(server, client, "127.0.0.1")
 
 
@@ -246,10 +246,10 @@ def test_client_cannot_choose_a_slow_curve(ours: Signer) -> None:
         Config(tls=TlsSection(client_cert_file=cert, client_key_file=key)), prefer_fast_curve=True
     )
     client = ours.client()
-    shake(server, client)
+    handshake(server, client)
     client.set_ecdh_curve("secp521r1")
     with pytest.raises(ssl.SSLError, match="NO_SUITABLE_KEY_SHARE"):
-        shake(server, client)
+        handshake(server, client)
 
 
 def test_another_curve_is_used_if_the_fast_one_is_forbidden(ours: Signer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -267,4 +267,4 @@ def test_another_curve_is_used_if_the_fast_one_is_forbidden(ours: Signer, monkey
     )
     client = ours.client()
     client.set_ecdh_curve("secp384r1")
-    shake(server, client)
+    handshake(server, client)

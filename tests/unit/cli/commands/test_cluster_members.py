@@ -28,8 +28,8 @@ class Cluster:
         self.members = list(voters)
         self.steps = [list(names) for names in steps]
         self.waits = waits
-        self.asked: list[str] = []
-        self.asked_at = NOW
+        self.requests: list[str] = []
+        self.requested_at = NOW
         self.busy = 0
         self.emptied: list[str] = []
         self.fields: dict[str, dict[str, Any]] = {}  # These override the status of a node.
@@ -46,8 +46,8 @@ class Cluster:
         self.time += seconds
 
     def status(self) -> dict[str, Any]:
-        if self.time >= self.asked_at + 1:  # The replaced nodes have restarted.
-            self.emptied = [name for name in self.emptied if name not in self.asked]
+        if self.time >= self.requested_at + 1:  # The replaced nodes have restarted.
+            self.emptied = [name for name in self.emptied if name not in self.requests]
         nodes = [{"id": name, "reachable": name not in self.emptied, "snapshot": None} for name in self.members]
         nodes = [node | self.fields.get(str(node["id"]), {}) for node in nodes]
         nodes[0]["newcomers"] = [{"id": name, "reachable": True} for name in self.waits if name not in self.members]
@@ -56,7 +56,7 @@ class Cluster:
     def plan(self, add: list[str] | None = None, remove: list[str] | None = None) -> dict[str, Any]:
         if unknown := set(add or ()) - {*self.waits, *self.members}:
             raise InvalidRequest(f"no node has heard of {min(unknown)}")
-        if self.asked and self.steps:
+        if self.requests and self.steps:
             self.voters = self.steps.pop(0)
         replaced = [name for name in add or () if name in self.emptied]
         return {"members": list(self.members), "voters": self.voters, "steps": list(self.steps), "replaced": replaced}
@@ -68,8 +68,8 @@ class Cluster:
                 raise Backpressure("the change of voters before is not committed yet", retry_after=0.5)
             if name not in self.emptied or do != self.members.append:
                 do(name)
-            self.asked.append(name)
-            self.asked_at = self.time
+            self.requests.append(name)
+            self.requested_at = self.time
 
         return ask
 
@@ -85,7 +85,7 @@ def test_add_shows_the_plan_confirms_and_waits_for_voters() -> None:
         "  after          5                   2",
         "Add d and e? [y/N]:d and e are voters. The cluster tolerates 2 node failures",
     ]
-    assert cluster.asked == ["d", "e"]
+    assert cluster.requests == ["d", "e"]
 
 
 def test_single_new_node_becomes_a_standby() -> None:
@@ -149,7 +149,7 @@ def test_dry_run_or_declining_changes_nothing(typed: tuple[str, ...]) -> None:
     assert "after          3" in cluster.run(*typed, "--dry-run").stdout
     assert cluster.run(*typed, interactive=True, text="n\n").exit_code == 1
     assert cluster.run(*typed).exit_code == 2
-    assert cluster.asked == []
+    assert cluster.requests == []
 
 
 def test_unknown_node_is_rejected_after_a_short_wait() -> None:
@@ -183,7 +183,7 @@ def test_ctrl_c_leaves_the_change_running() -> None:
 
     cluster.pause = pause  # type: ignore[method-assign]
     result = cluster.run("add", "d", "e", "--yes")
-    assert (result.exit_code, cluster.asked) == (130, ["d", "e"])
+    assert (result.exit_code, cluster.requests) == (130, ["d", "e"])
     assert "tq cluster-status" in result.stderr
 
 
@@ -194,9 +194,9 @@ def test_member_with_an_empty_directory_is_replaced_after_confirmation() -> None
     assert "directory of b would be permanently discarded" in cluster.run("add", "b", "--dry-run").stdout
     refused = cluster.run("add", "b", interactive=True, text="n\n")
     assert question in refused.output
-    assert cluster.asked == []
+    assert cluster.requests == []
     result = cluster.run("add", "b", interactive=True, text="y\n")
-    assert cluster.asked == ["b"]
+    assert cluster.requests == ["b"]
     assert cluster.emptied == [], "the command waits until the node is running"
     assert "Add b?" not in result.output
     assert "b is a voter. The cluster tolerates 1 node failure" in result.stderr
@@ -209,7 +209,7 @@ def test_adding_a_member_that_is_down_fails_before_anything_is_changed() -> None
     cluster = Cluster()
     cluster.fields["b"] = DOWN
     result = cluster.run("add", "d", "b", "--yes")
-    assert (result.exit_code, cluster.asked) == (1, [])
+    assert (result.exit_code, cluster.requests) == (1, [])
     assert str(DOWN["reason"]) in result.stderr
 
 
@@ -242,7 +242,7 @@ def test_a_change_shows_that_it_waits_for_a_leader() -> None:
     plan = cluster.plan
 
     def leaderless(**changes: Any) -> dict[str, Any]:
-        if cluster.asked and cluster.time < NOW + 2:
+        if cluster.requests and cluster.time < NOW + 2:
             raise BrokerUnavailable("there is no leader")
         return plan(**changes)
 
@@ -257,14 +257,14 @@ def test_a_repeated_command_succeeds_without_another_request(command: str) -> No
     cluster = Cluster("abcd" if command == "remove" else "abc")
     assert cluster.run(command, "d", "d", "--yes").exit_code == 0
     assert cluster.run(command, "d").exit_code == 0
-    assert cluster.asked == ["d"]
+    assert cluster.requests == ["d"]
 
 
 def test_a_removal_can_be_withdrawn_while_the_node_is_down() -> None:
     cluster = Cluster("abcde")
     cluster.fields["b"] = DOWN | {"standing": "leaves"}
     result = cluster.run("add", "b", "--yes")
-    assert (result.exit_code, cluster.asked) == (0, ["b"])
+    assert (result.exit_code, cluster.requests) == (0, ["b"])
     assert "tolerates 1 node failure" in result.stderr
 
 

@@ -26,9 +26,9 @@ class Cluster(FakeClient):
 
     def replace_node(self, node: str, incarnation: bytes | None, **_: Any) -> dict[str, Any]:
         self.calls.append((node, incarnation))
-        refusal = self.refusals.pop(0) if self.refusals else None
-        if refusal is not None:
-            raise refusal
+        rejection = self.refusals.pop(0) if self.refusals else None
+        if rejection is not None:
+            raise rejection
         if incarnation is None:
             return {}
         members = {"n1": b"1" * 16, node: incarnation, "n3": b"3" * 16}
@@ -93,9 +93,9 @@ def test_root_rebuilds_as_the_brokers_user(file: Path, broker_owned_dir: Path) -
 
 def test_files_are_untouched_until_the_cluster_and_user_agree(file: Path) -> None:
     before = used(file)
-    for refusal, code in ((InvalidRequest("n2 runs: stop it"), 1), (BrokerUnavailable("no leader"), 3)):
-        result = run(Cluster(refusal), "cluster", "rebuild", "--config", str(file), "--yes")
-        assert (result.exit_code, refusal.message in result.stderr) == (code, True)
+    for rejection, code in ((InvalidRequest("n2 runs: stop it"), 1), (BrokerUnavailable("no leader"), 3)):
+        result = run(Cluster(rejection), "cluster", "rebuild", "--config", str(file), "--yes")
+        assert (result.exit_code, rejection.message in result.stderr) == (code, True)
     result = run(Cluster(), "cluster", "rebuild", "--config", str(file))
     assert result.exit_code == 2
     result = run(Cluster(), "cluster", "rebuild", "--config", str(file), interactive=True, text="n\n")

@@ -21,19 +21,19 @@ class Lent:
 
     def __init__(self) -> None:
         self.core = CoreRig().core
-        self.near, self.far = socket.socketpair()
-        self.near.setblocking(False)
+        self.local, self.remote = socket.socketpair()
+        self.local.setblocking(False)
         self.ended, self.ends = socket.socketpair()
         done = self.call()
         done.done = True
-        self.fast_path = FastPath(self.near.fileno(), self.ended.fileno(), self.core.last_index_heap, done)
+        self.fast_path = FastPath(self.local.fileno(), self.ended.fileno(), self.core.last_index_heap, done)
 
     def call(self) -> Call:
         return self.core.prepare(m.Queues, None)
 
     def answer(self, call: Call, index: int = 5) -> bytes:
         data = encode(m.QueuesReply(call.number + 1, index, []))
-        self.far.sendall(data)
+        self.remote.sendall(data)
         return data
 
 
@@ -41,7 +41,7 @@ class Lent:
 def here() -> Iterator[Lent]:
     lent_connection = Lent()
     yield lent_connection
-    for sock in (lent_connection.near, lent_connection.far, lent_connection.ended, lent_connection.ends):
+    for sock in (lent_connection.local, lent_connection.remote, lent_connection.ended, lent_connection.ends):
         sock.close()
 
 
@@ -58,7 +58,7 @@ def test_callers_use_the_connection_one_at_a_time(here: Lent) -> None:
         assert here.fast_path.begin(here.call()) is None, "one is under way"
         here.answer(call, index)
         here.fast_path.perform(trip, 10_000)
-        assert here.far.recv(1_000) == call.frame
+        assert here.remote.recv(1_000) == call.frame
         assert call.done
         assert call.reply.index == index
         assert here.core.last_index == max(7, index)
@@ -71,9 +71,9 @@ def test_request_is_not_written_after_the_fast_path_ends(here: Lent) -> None:
     assert here.fast_path.end() == UnfinishedCall(call, 0)
     here.fast_path.perform(trip, 0)
     assert not call.done
-    here.far.setblocking(False)
+    here.remote.setblocking(False)
     with pytest.raises(BlockingIOError):
-        here.far.recv(1)
+        here.remote.recv(1)
 
 
 def test_reply_is_not_read_after_the_fast_path_ends(here: Lent) -> None:
@@ -83,7 +83,7 @@ def test_reply_is_not_read_after_the_fast_path_ends(here: Lent) -> None:
     data = here.answer(call)
     here.fast_path.perform(trip, 0)
     assert not call.done
-    assert here.near.recv(1_000) == data
+    assert here.local.recv(1_000) == data
 
 
 @pytest.mark.parametrize("case", ["more", "less", "another", "nonsense", "the end"])
@@ -94,16 +94,16 @@ def test_anything_but_a_single_reply_is_left_to_the_io_thread(here: Lent, case: 
         "more": frame + frame[:3], "less": frame[:-1], "another": encode(m.QueuesReply(call.number, 5, [])),
         "nonsense": frame[:-1] + b"\xff", "the end": b"",
     }[case]  # fmt: skip
-    here.far.sendall(data)
+    here.remote.sendall(data)
     if not data:
-        here.far.shutdown(socket.SHUT_WR)
+        here.remote.shutdown(socket.SHUT_WR)
     here.fast_path.perform(trip, 10_000)
     assert not call.done
     assert here.fast_path.end() == UnfinishedCall(call, trip.size, data)
 
 
 def test_lost_connection_is_left_to_the_io_thread(here: Lent) -> None:
-    here.far.close()
+    here.remote.close()
     call, trip = begin(here)
     here.fast_path.perform(trip, 10_000)
     assert here.fast_path.end() == UnfinishedCall(call, 0)

@@ -70,9 +70,9 @@ def test_leaked_key_is_revoked_by_its_text() -> None:
         client = broker.client
         created = client.create_key("ci")
         assert client.revoke_key(f"{created.key}\n").id == created.id
-        strange = api_keys.new(SeededRandom(9))
+        unknown_key = api_keys.new(SeededRandom(9))
         with pytest.raises(NotFound, match=r"auth\.admin_key_file") as missing:
-            client.revoke_key(strange.text)
-        assert strange.id in missing.value.message
-        assert strange.text[-20:] not in missing.value.message
-        assert not [change for change in client.audit() if strange.text[-20:] in str(change)]
+            client.revoke_key(unknown_key.text)
+        assert unknown_key.id in missing.value.message
+        assert unknown_key.text[-20:] not in missing.value.message
+        assert not [change for change in client.audit() if unknown_key.text[-20:] in str(change)]

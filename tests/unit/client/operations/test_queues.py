@@ -31,11 +31,11 @@ def request_of(method: str, *args: Any, **kwargs: Any) -> Any:
     """Return the single request that a client method sends."""
     rig = CoreRig()
     verbs = Operations(rig.core, rig.clock, rig.random, 1_000)
-    talk = ScriptedRunner(
+    runner = ScriptedRunner(
         getattr(verbs, method)(*args, **kwargs), lambda request: m.SetQueueReply(request.rid, 1, {}), rig.clock
     )
-    assert talk.run() == QueueSettings()
-    (request,) = talk.requests
+    assert runner.run() == QueueSettings()
+    (request,) = runner.requests
     assert isinstance(request, m.SetQueue)
     return request
 

@@ -209,9 +209,9 @@ def test_deferred_approval_is_replayed(harness: Harness) -> None:
     agent = Agent(model, tools=[transfer], output_type=[str, DeferredToolRequests], capabilities=[Steps()])
 
     async def program(_is_replay: bool) -> Any:
-        asked = await agent.run("Refund")
-        approvals = DeferredToolResults(approvals={call.tool_call_id: True for call in asked.output.approvals})
-        return (await agent.run(message_history=asked.all_messages(), deferred_tool_results=approvals)).output
+        first_run = await agent.run("Refund")
+        approvals = DeferredToolResults(approvals={call.tool_call_id: True for call in first_run.output.approvals})
+        return (await agent.run(message_history=first_run.all_messages(), deferred_tool_results=approvals)).output
 
     assert harness.replay(program) == "paid"
     assert harness.calls == {"model": 2, "pay": 1}

@@ -116,8 +116,8 @@ def test_auto_mode_considers_typical_and_outlier_latency(took_ms: list[int], mod
     clock, rung = VirtualClock(), threading.Event()
     sync = AutoSync(clock)
     sync.wake = rung.set
-    for took in [*took_ms * 3, 0]:
-        sync.start(lambda took=took: clock.advance_ms(took))
+    for duration_ms in [*took_ms * 3, 0]:
+        sync.start(lambda duration_ms=duration_ms: clock.advance_ms(duration_ms))
         actual_mode = sync.statistics().mode
         done = sync.take() if actual_mode == "auto: inline" else until_done(sync, rung)
         assert done is not None

@@ -12,26 +12,30 @@ SECRET = b"s" * 32
 HELLO_BYTES = 6 + NONCE_BYTES
 
 
-def pair(dialer_secret: bytes = SECRET, acceptor_secret: bytes = SECRET) -> tuple[Handshake, Handshake]:
+def pair(initiator_secret: bytes = SECRET, acceptor_secret: bytes = SECRET) -> tuple[Handshake, Handshake]:
     return (
-        Handshake(Side.INITIATOR, dialer_secret, SeededRandom(1)),
+        Handshake(Side.INITIATOR, initiator_secret, SeededRandom(1)),
         Handshake(Side.ACCEPTOR, acceptor_secret, SeededRandom(2)),
     )
 
 
 @pytest.mark.parametrize("step", [1, 7, 10_000])
 def test_handshake_completes_and_keeps_trailing_bytes(step: int) -> None:
-    dialer, acceptor = pair()
-    for side, other, tail in ((dialer, acceptor, b""), (acceptor, dialer, b"more"), (dialer, acceptor, b"IDENT")):
+    initiator, acceptor = pair()
+    for side, other, tail in (
+        (initiator, acceptor, b""),
+        (acceptor, initiator, b"more"),
+        (initiator, acceptor, b"IDENT"),
+    ):
         data = side.data_to_send() + tail
         for at in range(0, len(data), step):
             if other.is_done:
                 other.trailing_data += data[at : at + step]  # as the peer connection does
             else:
                 other.receive(data[at : at + step])
-    assert dialer.is_done
+    assert initiator.is_done
     assert acceptor.is_done
-    assert (dialer.trailing_data, acceptor.trailing_data) == (b"more", b"IDENT")
+    assert (initiator.trailing_data, acceptor.trailing_data) == (b"more", b"IDENT")
 
 
 OLD, NEW = b"the-old-secret-of-ours", b"the-new-secret-of-ours"
@@ -46,10 +50,10 @@ OLD, NEW = b"the-old-secret-of-ours", b"the-new-secret-of-ours"
     ],
 )
 def test_secret_rotates_one_node_at_a_time(one: bytes, other: bytes) -> None:
-    for dialer, acceptor in (pair(one, other), pair(other, one)):
-        for side, peer in ((dialer, acceptor), (acceptor, dialer), (dialer, acceptor)):
+    for initiator, acceptor in (pair(one, other), pair(other, one)):
+        for side, peer in ((initiator, acceptor), (acceptor, initiator), (initiator, acceptor)):
             peer.receive(side.data_to_send())
-        assert dialer.is_done
+        assert initiator.is_done
         assert acceptor.is_done
 
 
@@ -60,19 +64,19 @@ def test_binary_secret_is_not_split() -> None:
 
 
 def test_acceptor_proves_secret_first() -> None:
-    dialer, acceptor = pair(acceptor_secret=b"x" * 32)
-    first = dialer.data_to_send()
+    initiator, acceptor = pair(acceptor_secret=b"x" * 32)
+    first = initiator.data_to_send()
     assert len(first) == HELLO_BYTES
     acceptor.receive(first)
     with pytest.raises(ProtocolError, match="has a different cluster secret"):
-        dialer.receive(acceptor.data_to_send())
-    assert dialer.data_to_send() == b""
-    assert not dialer.is_done
+        initiator.receive(acceptor.data_to_send())
+    assert initiator.data_to_send() == b""
+    assert not initiator.is_done
 
 
 def test_dialer_with_wrong_secret_is_rejected() -> None:
     _, acceptor = pair()
-    other, _ = pair(dialer_secret=b"x" * 32)
+    other, _ = pair(initiator_secret=b"x" * 32)
     acceptor.receive(other.data_to_send())
     acceptor.data_to_send()
     with pytest.raises(ProtocolError, match="has a different cluster secret"):
@@ -80,11 +84,11 @@ def test_dialer_with_wrong_secret_is_rejected() -> None:
 
 
 def test_replayed_handshake_is_rejected() -> None:
-    dialer, acceptor = pair()
-    hello = dialer.data_to_send()
+    initiator, acceptor = pair()
+    hello = initiator.data_to_send()
     acceptor.receive(hello)
-    dialer.receive(acceptor.data_to_send())
-    proof = dialer.data_to_send()
+    initiator.receive(acceptor.data_to_send())
+    proof = initiator.data_to_send()
     again = Handshake(Side.ACCEPTOR, SECRET, SeededRandom(3))
     again.receive(hello)
     with pytest.raises(ProtocolError, match="has a different cluster secret"):
@@ -93,13 +97,13 @@ def test_replayed_handshake_is_rejected() -> None:
 
 def test_reflected_proof_is_rejected() -> None:
     """In a reflection attack, the attacker opens a second connection and replays the node's own proofs."""
-    dialer, _ = pair()
-    hello = dialer.data_to_send()
+    initiator, _ = pair()
+    hello = initiator.data_to_send()
     with pytest.raises(ProtocolError, match="nonce"):
-        dialer.receive(hello + b"\0" * PROOF_BYTES)
-    dialer, _ = pair()
+        initiator.receive(hello + b"\0" * PROOF_BYTES)
+    initiator, _ = pair()
     acceptor = Handshake(Side.ACCEPTOR, SECRET, SeededRandom(4))
-    acceptor.receive(dialer.data_to_send())
+    acceptor.receive(initiator.data_to_send())
     answer = acceptor.data_to_send()
     with pytest.raises(ProtocolError, match="has a different cluster secret"):
         acceptor.receive(answer[HELLO_BYTES:])

@@ -31,28 +31,28 @@ class Pair:
 
     def __init__(self, n1: Ident = N1, n2: Ident = N2, judge=anyone, secret: bytes = b"s" * 32) -> None:
         self.clock = VirtualClock()
-        self.dialer = PeerConnection(Side.INITIATOR, n1, b"s" * 32, anyone, self.clock, SeededRandom(1))
+        self.initiator = PeerConnection(Side.INITIATOR, n1, b"s" * 32, anyone, self.clock, SeededRandom(1))
         self.acceptor = PeerConnection(Side.ACCEPTOR, n2, secret, judge, self.clock, SeededRandom(2))
 
     def move(self) -> list[tuple[int, bytes]]:
         messages = []
         while True:
-            there, back = self.dialer.data_to_send(), self.acceptor.data_to_send()
-            if not there and not back:
+            outbound, back = self.initiator.data_to_send(), self.acceptor.data_to_send()
+            if not outbound and not back:
                 return messages
-            if there:
-                messages += self.acceptor.receive(there)
+            if outbound:
+                messages += self.acceptor.receive(outbound)
             if back:
-                assert self.dialer.receive(back) == []
+                assert self.initiator.receive(back) == []
 
 
 def test_peers_exchange_identities_and_messages_flow_one_way() -> None:
     pair = Pair()
     assert pair.move() == []
     assert pair.acceptor.peer == N1
-    assert pair.dialer.peer == attrs.evolve(N2, to_id="n1")
-    pair.dialer.send_queue.push(frames.CHANNEL_RAFT, b"hello")
-    pair.dialer.send_queue.push(frames.CHANNEL_FORWARD, b"x" * 1_000_000)
+    assert pair.initiator.peer == attrs.evolve(N2, to_id="n1")
+    pair.initiator.send_queue.push(frames.CHANNEL_RAFT, b"hello")
+    pair.initiator.send_queue.push(frames.CHANNEL_FORWARD, b"x" * 1_000_000)
     assert pair.move() == [(0, b"hello"), (1, b"x" * 1_000_000)]
 
 
@@ -68,7 +68,7 @@ def test_identity_includes_admission_index() -> None:
 def test_closed_connection_delivers_nothing() -> None:
     pair = Pair()
     pair.move()
-    pair.dialer.send_queue.push(frames.CHANNEL_RAFT, b"said before it was ruled out")
+    pair.initiator.send_queue.push(frames.CHANNEL_RAFT, b"said before it was ruled out")
     pair.acceptor.is_closed = True
     assert pair.move() == []
 
@@ -79,7 +79,7 @@ def test_message_in_wrong_direction_is_rejected() -> None:
     pair.acceptor.send_queue.push(frames.CHANNEL_RAFT, b"the wrong way")
     with pytest.raises(ProtocolError, match="wrong direction"):
         pair.move()
-    assert pair.dialer.is_closed
+    assert pair.initiator.is_closed
 
 
 @pytest.mark.parametrize(
@@ -99,9 +99,9 @@ def test_rejection_reaches_peer() -> None:
     pair = Pair(judge=lambda ident: Rejection(f"{ident.node_id} belongs to another cluster"))
     with pytest.raises(ProtocolError, match="another cluster"):
         pair.move()
-    pair.dialer.receive(pair.acceptor.build_bye("n1 belongs to another cluster"))
-    assert pair.dialer.bye_reason == "n1 belongs to another cluster"
-    assert pair.dialer.is_closed
+    pair.initiator.receive(pair.acceptor.build_bye("n1 belongs to another cluster"))
+    assert pair.initiator.bye_reason == "n1 belongs to another cluster"
+    assert pair.initiator.is_closed
 
 
 @pytest.mark.parametrize("code", [REMOVED, OUTDATED, b""])
@@ -109,15 +109,15 @@ def test_rejection_code_is_independent_of_text(code: bytes) -> None:
     pair = Pair(judge=lambda _: Rejection("n1 was removed from the cluster", code))
     with pytest.raises(ProtocolError):
         pair.move()
-    pair.dialer.receive(pair.acceptor.build_bye("other words"))
-    assert (pair.dialer.bye_reason, pair.dialer.bye_code) == ("other words", code)
+    pair.initiator.receive(pair.acceptor.build_bye("other words"))
+    assert (pair.initiator.bye_reason, pair.initiator.bye_code) == ("other words", code)
 
 
 def test_unauthenticated_peer_gets_no_close_reason() -> None:
     pair = Pair(secret=b"x" * 32)
     with pytest.raises(ProtocolError, match="secret"):
         pair.move()
-    assert pair.dialer.build_bye("why") == b""
+    assert pair.initiator.build_bye("why") == b""
 
 
 @pytest.mark.parametrize(
@@ -133,9 +133,9 @@ def test_malformed_identity_is_rejected(ident: bytes) -> None:
 
 def test_identity_comes_first_and_once() -> None:
     pair = Pair()
-    pair.acceptor.receive(pair.dialer.data_to_send())
-    pair.dialer.receive(pair.acceptor.data_to_send())
-    proof_and_ident = pair.dialer.data_to_send()
+    pair.acceptor.receive(pair.initiator.data_to_send())
+    pair.initiator.receive(pair.acceptor.data_to_send())
+    proof_and_ident = pair.initiator.data_to_send()
     with pytest.raises(ProtocolError, match="IDENT"):
         pair.acceptor.receive(proof_and_ident[:32] + encode_frame(frames.WHOLE, b"\0x"))
     pair = Pair()
@@ -148,16 +148,16 @@ def test_idle_connection_is_pinged_then_closed() -> None:
     pair = Pair()
     pair.move()
     pair.clock.advance_ms(limits.PEER_PING_MS)
-    pair.dialer.tick()
+    pair.initiator.tick()
     pair.acceptor.tick()
     pair.move()
     pair.clock.advance_ms(limits.PEER_SILENCE_MS - 1)
-    pair.dialer.tick()
-    assert not pair.dialer.is_closed
-    pair.dialer.data_to_send()  # lost
+    pair.initiator.tick()
+    assert not pair.initiator.is_closed
+    pair.initiator.data_to_send()  # lost
     pair.clock.advance_ms(1)
-    pair.dialer.tick()
-    assert pair.dialer.is_closed
+    pair.initiator.tick()
+    assert pair.initiator.is_closed
 
 
 def test_handshake_times_out() -> None:
@@ -184,8 +184,8 @@ def test_dialer_sends_tokens_before_messages() -> None:
     assert pair.move() == []
     assert validated == [None, MARKS]
     later = RollbackTokens(4, (b"d" * 8, *MARKS.recent))
-    pair.dialer.send_tokens(later)
-    pair.dialer.send_queue.push(frames.CHANNEL_STATUS, cbor.dumps([1, 7, {}]))
+    pair.initiator.send_tokens(later)
+    pair.initiator.send_queue.push(frames.CHANNEL_STATUS, cbor.dumps([1, 7, {}]))
     assert pair.move() == [(frames.CHANNEL_STATUS, cbor.dumps([1, 7, {}]))]
     assert validated == [None, MARKS, later]
 
@@ -198,8 +198,8 @@ def test_outdated_peer_is_rejected_and_silenced() -> None:
     with pytest.raises(ProtocolError, match="an older copy"):
         pair.move()
     assert pair.acceptor.is_closed
-    pair.dialer.receive(pair.acceptor.build_bye("an older copy"))
-    assert pair.dialer.bye_reason == "an older copy"
+    pair.initiator.receive(pair.acceptor.build_bye("an older copy"))
+    assert pair.initiator.bye_reason == "an older copy"
 
 
 def test_first_release_ignores_tokens() -> None:
@@ -219,7 +219,7 @@ def test_first_release_ignores_tokens() -> None:
 def test_malformed_tokens_are_rejected(fields: list[object]) -> None:
     pair = Pair()
     pair.move()
-    pair.dialer.send_queue.push(frames.CHANNEL_STATUS, cbor.dumps(fields))
+    pair.initiator.send_queue.push(frames.CHANNEL_STATUS, cbor.dumps(fields))
     with pytest.raises(ProtocolError, match="marks"):
         pair.move()
 

@@ -21,13 +21,13 @@ class Node:
     """A node that records its peer table's events and the connections that the table closed."""
 
     def __init__(self, name: str, clock: VirtualClock, *peers: str) -> None:
-        self.told: list[object] = []
+        self.notifications: list[object] = []
         self.stopped: list[object] = []
         self.table = PeerTable(
             get_ident=lambda: Ident(b"c" * 16, name, b"i" * 16, ""), peers=peers, secret=b"s" * 32, validate_peer=lambda _: None,
-            on_message=lambda ident, channel, message: self.told.append((ident.node_id, channel, message)),
-            on_change=lambda peer, is_reachable: self.told.append((peer, is_reachable)),
-            on_peer_exit=lambda peer: self.told.append((peer, "gone")), stop=self.stopped.append, clock=clock,
+            on_message=lambda ident, channel, message: self.notifications.append((ident.node_id, channel, message)),
+            on_change=lambda peer, is_reachable: self.notifications.append((peer, is_reachable)),
+            on_peer_exit=lambda peer: self.notifications.append((peer, "gone")), stop=self.stopped.append, clock=clock,
             random=SeededRandom(int(name[1:])),
         )  # fmt: skip
 
@@ -41,17 +41,17 @@ class Pair:
         self.clock = VirtualClock()
         self.n1, self.n2 = Node("n1", self.clock, "n2"), Node("n2", self.clock, "n1")
 
-    def connect(self, dialer: Node, acceptor: Node) -> tuple[ConnectionHandle, ConnectionHandle]:
-        (peer,) = dialer.table.peers
-        dialer.table.on_connecting(peer)
-        ends = dialer.table.on_connected(peer), acceptor.accepted()
-        self.move(dialer, acceptor, ends)
+    def connect(self, initiator: Node, acceptor: Node) -> tuple[ConnectionHandle, ConnectionHandle]:
+        (peer,) = initiator.table.peers
+        initiator.table.on_connecting(peer)
+        ends = initiator.table.on_connected(peer), acceptor.accepted()
+        self.move(initiator, acceptor, ends)
         return ends
 
-    def move(self, dialer: Node, acceptor: Node, ends: tuple[ConnectionHandle, ConnectionHandle]) -> None:
-        while (there := ends[0].protocol.data_to_send()) + (back := ends[1].protocol.data_to_send()):
-            acceptor.table.receive(ends[1], there)
-            dialer.table.receive(ends[0], back)
+    def move(self, initiator: Node, acceptor: Node, ends: tuple[ConnectionHandle, ConnectionHandle]) -> None:
+        while (outbound := ends[0].protocol.data_to_send()) + (back := ends[1].protocol.data_to_send()):
+            acceptor.table.receive(ends[1], outbound)
+            initiator.table.receive(ends[0], back)
 
 
 def test_messages_use_outbound_connection() -> None:
@@ -61,9 +61,9 @@ def test_messages_use_outbound_connection() -> None:
     assert pair.n1.table.send("n2", CHANNEL_RAFT, b"hello")
     assert not pair.n2.table.send("n1", CHANNEL_RAFT, b"that way is not open")
     pair.move(pair.n1, pair.n2, ends)
-    assert (pair.n1.told, pair.n2.told) == ([("n2", True)], [("n1", CHANNEL_RAFT, b"hello")])
+    assert (pair.n1.notifications, pair.n2.notifications) == ([("n2", True)], [("n1", CHANNEL_RAFT, b"hello")])
     assert pair.n1.table.on_outbound_closed("n2", "the peer closed it")
-    assert pair.n1.told[-1] == ("n2", False)
+    assert pair.n1.notifications[-1] == ("n2", False)
     assert pair.n1.table.statistics()["n2"]["reason"] == "the peer closed it"
 
 
@@ -77,7 +77,7 @@ def test_reconnect_replaces_older_connection() -> None:
     pair.n2.table.on_inbound_closed(older)
     pair.n1.table.send("n2", CHANNEL_RAFT, b"hello")
     pair.move(pair.n1, pair.n2, ends)
-    assert pair.n2.told == [("n1", CHANNEL_RAFT, b"hello")]
+    assert pair.n2.notifications == [("n1", CHANNEL_RAFT, b"hello")]
 
 
 def test_peer_exit_needs_refused_connect_and_no_inbound() -> None:
@@ -85,15 +85,15 @@ def test_peer_exit_needs_refused_connect_and_no_inbound() -> None:
     _, received = pair.connect(pair.n2, pair.n1)
     pair.n1.table.on_connecting("n2")
     pair.n1.table.on_outbound_closed("n2", "refused", is_refused=True)
-    assert pair.n1.told == []
+    assert pair.n1.notifications == []
     pair.n1.table.on_inbound_closed(received)
-    assert pair.n1.told == [("n2", "gone")]
+    assert pair.n1.notifications == [("n2", "gone")]
     pair.n1.table.on_connecting("n2")
     pair.n1.table.on_outbound_closed("n2", "refused", is_refused=True)
-    assert pair.n1.told == [("n2", "gone")] * 2
+    assert pair.n1.notifications == [("n2", "gone")] * 2
     pair.n1.table.on_connecting("n2")
     pair.n1.table.on_outbound_closed("n2", "no answer")
-    assert pair.n1.told == [("n2", "gone")] * 2
+    assert pair.n1.notifications == [("n2", "gone")] * 2
 
 
 @pytest.mark.parametrize(("waits_ms", "stopped"), [(STALLED_ATTEMPT_MS - 1, []), (STALLED_ATTEMPT_MS, ["n2"])])
@@ -107,12 +107,12 @@ def test_stalled_connect_is_abandoned_on_inbound_connection(waits_ms: int, stopp
 
 def test_newly_rejected_peer_is_disconnected() -> None:
     pair = Pair()
-    there, back = pair.connect(pair.n1, pair.n2), pair.connect(pair.n2, pair.n1)
+    outbound, back = pair.connect(pair.n1, pair.n2), pair.connect(pair.n2, pair.n1)
     pair.n2.table.send("n1", CHANNEL_RAFT, b"under way")
     pair.n1.table.disconnect_rejected(lambda ident: ident.node_id == "n2")
     pair.move(pair.n2, pair.n1, back)
-    assert (pair.n1.told, pair.n1.stopped) == ([("n2", True)], [back[1], "n2"])
-    assert there[0].protocol.is_closed
+    assert (pair.n1.notifications, pair.n1.stopped) == ([("n2", True)], [back[1], "n2"])
+    assert outbound[0].protocol.is_closed
 
 
 @pytest.mark.parametrize("data", [b"", GREETING])

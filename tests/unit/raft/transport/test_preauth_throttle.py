@@ -22,7 +22,7 @@ from tq.raft.transport.preauth_throttle import (
 )
 
 HANDSHAKE_S = 0.004
-Come = Callable[[PreauthTicket], object]
+Arrive = Callable[[PreauthTicket], object]
 
 
 def busy() -> PreauthBudget:
@@ -30,21 +30,21 @@ def busy() -> PreauthBudget:
     return PreauthBudget(trio.current_time)
 
 
-async def visit(budget: PreauthBudget, come: Come, address: str = "192.0.2.1") -> None:
+async def visit(budget: PreauthBudget, arrive: Arrive, address: str = "192.0.2.1") -> None:
     one = PreauthTicket(budget, address)
     await one.wait_for_budget()
     one.spend(HANDSHAKE_S)
-    come(one)
+    arrive(one)
     one.close()
 
 
 async def test_thousand_clients_are_not_throttled(autojump_clock: object) -> None:
     budget = PreauthBudget()
-    began_s = trio.current_time()
+    started_s = trio.current_time()
     async with trio.open_nursery() as nursery:
         for number in range(1_000):
             nursery.start_soon(visit, budget, PreauthTicket.on_authenticated, f"192.0.2.{number}")
-    assert trio.current_time() - began_s < 1
+    assert trio.current_time() - started_s < 1
 
 
 async def test_unthrottled_connection_does_not_yield(autojump_clock: object) -> None:
@@ -59,9 +59,9 @@ async def test_idle_loop_raises_budget(autojump_clock: object) -> None:
     ):
         await budget.wait_for_budget()
         budget.charge(BURST_S + 0.04)
-        began_s = trio.current_time()
+        started_s = trio.current_time()
         await budget.wait_for_budget()
-        assert trio.current_time() - began_s == pytest.approx(waits_s, abs=0.1)
+        assert trio.current_time() - started_s == pytest.approx(waits_s, abs=0.1)
 
 
 async def test_unauthenticated_connections_are_limited_to_budget(autojump_clock: object) -> None:
@@ -71,7 +71,7 @@ async def test_unauthenticated_connections_are_limited_to_budget(autojump_clock:
     def count(_visit: PreauthTicket) -> None:
         arrivals[0] += 1
 
-    async def knock() -> None:
+    async def attempt() -> None:
         while True:
             with suppress(Backpressure):
                 await visit(budget, count)
@@ -79,7 +79,7 @@ async def test_unauthenticated_connections_are_limited_to_budget(autojump_clock:
     with trio.move_on_after(100):
         async with trio.open_nursery() as nursery:
             for _ in range(10):
-                nursery.start_soon(knock)
+                nursery.start_soon(attempt)
     assert arrivals[0] * HANDSHAKE_S == pytest.approx(BURST_S + CPU_SHARE * 100, rel=0.1)
 
 
@@ -88,7 +88,7 @@ async def test_flood_admits_newest_and_rejects_oldest(autojump_clock: object) ->
     budget.charge(BURST_S + CPU_SHARE * (WAIT_TIMEOUT_S - 0.1))
     order: list[int] = []
 
-    async def knock(number: int) -> None:
+    async def attempt(number: int) -> None:
         try:
             await visit(budget, lambda _visit: order.append(number))
         except Backpressure:
@@ -96,7 +96,7 @@ async def test_flood_admits_newest_and_rejects_oldest(autojump_clock: object) ->
 
     async with trio.open_nursery() as nursery:
         for number in (1, 2, 3):
-            nursery.start_soon(knock, number)
+            nursery.start_soon(attempt, number)
             await trio.sleep(0.01)
     assert (order[0], sorted(order[1:])) == (3, [-2, -1])
 
@@ -114,7 +114,7 @@ async def test_known_address_is_not_throttled(autojump_clock: object) -> None:
 
 async def test_work_per_connection_is_measured(autojump_clock: object) -> None:
     used_s = [0.0]
-    began_s = trio.current_time()
+    started_s = trio.current_time()
     budget = PreauthBudget(lambda: trio.current_time() + used_s[0])
     one = PreauthTicket(budget, "192.0.2.1")
 
@@ -135,7 +135,7 @@ async def test_work_per_connection_is_measured(autojump_clock: object) -> None:
         await budget.wait_for_budget()
     await trio.sleep((2 - BURST_S) / CPU_SHARE - 2 * WAIT_TIMEOUT_S)
     await budget.wait_for_budget()
-    assert trio.current_time() - began_s == pytest.approx((2 - BURST_S) / CPU_SHARE, abs=1)
+    assert trio.current_time() - started_s == pytest.approx((2 - BURST_S) / CPU_SHARE, abs=1)
 
 
 async def test_earlier_work_does_not_delay_waiters(autojump_clock: object) -> None:
@@ -221,16 +221,16 @@ async def test_rejected_waiters_do_not_keep_the_budget_negative(autojump_clock: 
 
 async def test_clients_that_give_up_do_not_throttle_the_others(autojump_clock: object) -> None:
     budget = busy()
-    began_s = trio.current_time()
+    started_s = trio.current_time()
     for number in range(3_000):
         await visit(budget, PreauthTicket.on_authenticated if number % 3 else PreauthTicket.close, f"host {number}")
-    assert trio.current_time() - began_s < 1
+    assert trio.current_time() - started_s < 1
 
 
 async def test_mass_abandonment_leaves_no_long_debt(autojump_clock: object) -> None:
     budget = busy()
 
-    async def shake_hands(number: int, finish: Come) -> None:
+    async def handshake(number: int, finish: Arrive) -> None:
         ticket = PreauthTicket(budget, f"host {number}")
         with suppress(Backpressure):
             await ticket.wait_for_budget()
@@ -239,9 +239,9 @@ async def test_mass_abandonment_leaves_no_long_debt(autojump_clock: object) -> N
             finish(ticket)
 
     for number in range(50):
-        await shake_hands(number, PreauthTicket.on_authenticated)
+        await handshake(number, PreauthTicket.on_authenticated)
     async with trio.open_nursery() as nursery:
         for number in range(1_000, 2_000):
-            nursery.start_soon(shake_hands, number, PreauthTicket.close)
+            nursery.start_soon(handshake, number, PreauthTicket.close)
     with trio.fail_after(1):
         await visit(budget, PreauthTicket.on_authenticated)

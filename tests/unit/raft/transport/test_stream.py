@@ -68,7 +68,7 @@ async def test_data_arrives_in_order(is_tls: bool) -> None:
 
 @pytest.mark.parametrize("is_tls", [False, True], ids=["plain", "tls"])
 async def test_send_never_blocks(is_tls: bool) -> None:
-    async with joined(is_tls) as (near, _far):
+    async with joined(is_tls) as (near, _remote):
         assert near.send_now(b"entry") == 5
         sent = 0
         while taken := near.send_now(LARGE):
@@ -84,7 +84,7 @@ async def test_peer_close_is_detected() -> None:
 
 
 async def test_close_wakes_waiters() -> None:
-    async with joined(False) as (near, _far), trio.open_nursery() as nursery:
+    async with joined(False) as (near, _remote), trio.open_nursery() as nursery:
 
         async def wait() -> None:
             with pytest.raises(trio.ClosedResourceError):
@@ -138,8 +138,8 @@ async def reasons(server: ssl.SSLContext | None, client: ssl.SSLContext | None) 
 
 async def test_both_sides_report_tls_mismatch() -> None:
     server, client = tls_contexts()
-    for told_by_both in (await reasons(server, None), await reasons(None, client)):
-        for text in told_by_both:
+    for reasons_of_both_sides in (await reasons(server, None), await reasons(None, client)):
+        for text in reasons_of_both_sides:
             assert "[tls]" in text
 
 

@@ -187,9 +187,9 @@ async def test_rejection_follows_message_in_progress() -> None:
         Side.INITIATOR, Ident(None, "n1", None, "n2"), SECRET, lambda _: None, RealClock(), RealRandom()
     )
     link._handshake = None  # Simulate a completed handshake.
-    near, far = socket.socketpair()
-    near.setblocking(False)
-    writer = tcp.Writer(link, stream.SocketStream(near))
+    local, remote = socket.socketpair()
+    local.setblocking(False)
+    writer = tcp.Writer(link, stream.SocketStream(local))
     link.send_queue.push(CHANNEL_RAFT, b"message")
     writer.flush()
     async with trio.open_nursery() as nursery:
@@ -198,11 +198,11 @@ async def test_rejection_follows_message_in_progress() -> None:
         nursery.cancel_scope.cancel()
     inbox = MessageReader()
     inbox.allow_large_frames()
-    inbox.receive(far.recv(1_000))
+    inbox.receive(remote.recv(1_000))
     assert inbox.next() == (WHOLE, CHANNEL_RAFT, b"message")
     assert inbox.next() == (BYE, 0, b"you may not come back")
-    near.close()
-    far.close()
+    local.close()
+    remote.close()
 
 
 async def test_peer_exit_is_reported(pair: tuple[Peer, Peer]) -> None:
@@ -276,13 +276,13 @@ async def test_unreachable_peer_falls_back_to_original_address(
 async def test_reconnect_replaces_older_connection(pair: tuple[Peer, Peer]) -> None:
     """The older connection may be half-open and would occupy a slot forever."""
     one, two = pair
-    twin = Peer("n1")
+    clone = Peer("n1")
     async with two.running(n1=one.port), one.running(n2=two.port):
         await one.until(lambda: one.changes == [("n2", True)])
-        async with twin.running(n2=two.port) as to_two:
-            await twin.until(lambda: reaches(to_two, "n2"))
+        async with clone.running(n2=two.port) as to_two:
+            await clone.until(lambda: reaches(to_two, "n2"))
             await one.until(lambda: ("n2", False) in one.changes)
-    twin.close()
+    clone.close()
 
 
 @pytest.mark.slow
@@ -315,11 +315,11 @@ async def test_peers_reconnect_while_unauthenticated_work_is_throttled(
         await two.until(lambda: two.changes == [("n1", True)])
         assert two.transport is not None
         two.transport._budget.charge(1)  # more than the budget recovers during a handshake
-        began_s = trio.current_time()
+        started_s = trio.current_time()
         for connection in to_one._inbound.values():
             connection.stop()
         await one.until(lambda: one.changes == [("n2", True), ("n2", False), ("n2", True)])
-        assert trio.current_time() - began_s < 1
+        assert trio.current_time() - started_s < 1
         two.transport._budget._exemptions.clear()
         with socket.create_connection(("127.0.0.1", two.port)) as unauthenticated_socket:
             unauthenticated_socket.sendall(Handshake(Side.INITIATOR, SECRET, RealRandom()).data_to_send())

@@ -512,11 +512,11 @@ def test_outcome_when_a_completed_task_was_retried() -> None:
 
 
 def test_listing_is_checked_as_reads() -> None:
-    asked: Line = {"op": 9, "by": "r", "t": 40, "call": "list", "min_index": 12}
+    request: Line = {"op": 9, "by": "r", "t": 40, "call": "list", "min_index": 12}
     answer: Line = {"op": 9, "by": "r", "t": 41, "index": 12, "rows": [["a", "completed", f(10)]]}
-    assert rules(GOOD, [asked, answer]) == []
-    assert rules(GOOD, [asked, answer | {"rows": [["a", "running", f(10)]]}]) == ["read"]
-    assert rules(GOOD, [asked, answer | {"index": 11, "rows": []}]) == ["read"]
+    assert rules(GOOD, [request, answer]) == []
+    assert rules(GOOD, [request, answer | {"rows": [["a", "running", f(10)]]}]) == ["read"]
+    assert rules(GOOD, [request, answer | {"index": 11, "rows": []}]) == ["read"]
 
 
 def test_stale_linearizable_read() -> None:

@@ -15,7 +15,7 @@ GOOD = ("a", "completed", "result of a")
 BAD = ("b", "dead", None)
 
 
-def violations(*rows: Any, came: bool = True) -> list[str]:
+def violations(*rows: Any, arrived: bool = True) -> list[str]:
     """Check the inputs received by task c, which depends on a (completed) and b (failed)."""
     history = History()
     for id, after in (("a", []), ("b", []), ("c", [["a", ON_SUCCESS], ["b", ON_DONE]])):
@@ -25,8 +25,8 @@ def violations(*rows: Any, came: bool = True) -> list[str]:
         FinalState("a", "completed", 7, 1, 0, None, "result of a", ()),
         FinalState("b", "dead", 8, 1, 0, None, None, ()),
     ]
-    history.grants.append(Grant("w1", 3, 4, 1, "c", 9, 1, 0, False, (None,), came))
-    history.inputs_received += [InputsReceived("c", 9, rows)] if came else []
+    history.grants.append(Grant("w1", 3, 4, 1, "c", 9, 1, 0, False, (None,), arrived))
+    history.inputs_received += [InputsReceived("c", 9, rows)] if arrived else []
     return [violation.message for violation in check_inputs(history, group_by_task(history))]
 
 
@@ -52,4 +52,4 @@ def test_incorrect_inputs_are_reported(rows: list[Any], what: str) -> None:
 
 
 def test_missing_inputs_are_reported() -> None:
-    assert violations(came=False) == ["the grant with fence 9 had no inputs"]
+    assert violations(arrived=False) == ["the grant with fence 9 had no inputs"]

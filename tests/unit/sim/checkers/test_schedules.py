@@ -21,9 +21,9 @@ class Log:
         """Apply the entry that creates the task for the scheduled time ``time_ms``."""
         headers = ((CRON_HEADER, "beat"), (CRON_TIME_HEADER, str(time_ms)))
         id = index.to_bytes(16, "big")
-        happened = EventBatch()
-        happened.add(int(EventKind.CREATED), id, 0, 0, 0)
-        applied = ApplyResult(index, time_ms + late_ms, [], happened, {}, [], [], [], [], [])
+        events = EventBatch()
+        events.add(int(EventKind.CREATED), id, 0, 0, 0)
+        applied = ApplyResult(index, time_ms + late_ms, [], events, {}, [], [], [], [], [])
         self.promises.check_entry(applied, lambda id: encode(Spec(id, "work", b"", headers=headers)))
 
 

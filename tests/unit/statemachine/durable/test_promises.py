@@ -27,7 +27,7 @@ def spec(n: int, **fields: Any) -> bytes:
     return encode(Spec(id_of(n), "allowed", b"", **{"promise": True, **fields}))
 
 
-def asked(**fields: Any) -> Driver:
+def create_promise(**fields: Any) -> Driver:
     """Return a driver in which task 2 waits for promise 1."""
     d = Driver()
     d.open_session()
@@ -38,12 +38,12 @@ def asked(**fields: Any) -> Driver:
     return d
 
 
-def answer(d: Driver, promise: bytes, said: list[Any], by: str = "ana") -> Any:
-    return d.execute(c.Settle(promise, said, by))
+def answer(d: Driver, promise: bytes, outcome: list[Any], by: str = "ana") -> Any:
+    return d.execute(c.Settle(promise, outcome, by))
 
 
 def test_first_promise_result_wins_and_wakes_waiters() -> None:
-    d = asked()
+    d = create_promise()
     assert (d.claim(), d.view(1)["reason"]) == ([], "unanswered")
     assert answer(d, id_of(1), YES) == [APPLIED, COMPLETED]
     assert answer(d, spec(1), YES, by="bob") == [ALREADY, COMPLETED]
@@ -55,7 +55,7 @@ def test_first_promise_result_wins_and_wakes_waiters() -> None:
 
 
 def test_failed_promise_can_be_retried() -> None:
-    d = asked()
+    d = create_promise()
     assert answer(d, id_of(1), BROKEN) == [APPLIED, DEAD]
     assert answer(d, id_of(1), BROKEN) == [ALREADY, DEAD]
     assert isinstance(answer(d, id_of(1), YES), Conflict)
@@ -99,7 +99,7 @@ def test_promise_expires_after_a_year_by_default() -> None:
 
 
 def test_promises_end_with_their_waiter() -> None:
-    d = asked()
+    d = create_promise()
     d.execute(c.Cancel([id_of(2)], 0))
     assert d.state(1) == "cancelled"
     assert isinstance(answer(d, id_of(1), YES), InvalidState)
@@ -118,7 +118,7 @@ def test_promises_end_with_their_waiter() -> None:
     ids=["unknown", "a task", "nonsense", "of a task", "of another queue", "full"],
 )
 def test_rejected_promise_completion_changes_nothing(promise: bytes, error: type[Exception]) -> None:
-    d = asked()
+    d = create_promise()
     d.execute(c.QueueSet(d.new_operation_id(), "full", "ana", [["max_length", 0]]))
     before = d.digest()
     assert isinstance(answer(d, promise, YES), error)

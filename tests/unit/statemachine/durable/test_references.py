@@ -91,7 +91,7 @@ def test_promise_with_a_dependent_stays_open(broker: MemoryBroker) -> None:
 
 
 @app.task
-def fails_while_asking() -> bool:
+def fails_while_waiting() -> bool:
     sleep(0)
     request = approval.task().submit()
     if not is_fixed:
@@ -100,7 +100,7 @@ def fails_while_asking() -> bool:
 
 
 def test_retry_reopens_a_closed_promise(broker: MemoryBroker) -> None:
-    handle = fails_while_asking.submit()
+    handle = fails_while_waiting.submit()
     with pytest.raises(TaskFailed):
         handle.result()
     (promise,) = broker.client.list(type="approval").tasks

@@ -46,7 +46,7 @@ def remembered(d: Driver, n: int) -> list[tuple[int, bytes]]:
     return [(time_ms, row) for time_ms, row in rows or []]
 
 
-def there(d: Driver, *ns: int) -> list[int]:
+def existing(d: Driver, *ns: int) -> list[int]:
     return [n for n in ns if queries.state_of(d.txn, id_of(n)) is not None]
 
 
@@ -99,7 +99,7 @@ def test_successor_alone_runs_inherited_undos() -> None:
         again(d, 2, 0, 1, 2)
         d.now_ms += limits.UNDO_AFTER_MS_DEFAULT
         d.advance(Timer.UNDO)
-        assert there(d, 10, 11) == [], how
+        assert existing(d, 10, 11) == [], how
         ((id, fence),) = d.claim()
         d.fail(id, fence, permanent=True)
         assert run(d) == [11, 10], how
@@ -107,9 +107,9 @@ def test_successor_alone_runs_inherited_undos() -> None:
             ((_state, refused),) = d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
             assert "taken over" in refused[1]
             assert f"run again as task {id_of(2).hex()}" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
-        refusal = again(d, 3, 0)
-        assert isinstance(refusal, InvalidState)
-        assert f"task {id_of(2).hex()}" in refusal.message
+        rejection = again(d, 3, 0)
+        assert isinstance(rejection, InvalidState)
+        assert f"task {id_of(2).hex()}" in rejection.message
         assert again(d, 3) == 2
 
 
@@ -119,19 +119,19 @@ def test_completed_rerun_is_not_compensated() -> None:
     assert run(d) == [2]
     d.now_ms += limits.UNDO_AFTER_MS_DEFAULT
     d.advance(Timer.UNDO)
-    assert there(d, 10) == []
+    assert existing(d, 10) == []
     assert again(d, 3, 0, of=2) == 2, "and can be run again itself"
 
 
 def test_repeated_steps_are_compensated_first() -> None:
     d = ended("failed", 0, 10, 11)
-    refusal = again(d, 2, 0, 1)
-    assert isinstance(refusal, InvalidState)
-    assert "Cancel" in refusal.message
+    rejection = again(d, 2, 0, 1)
+    assert isinstance(rejection, InvalidState)
+    assert "Cancel" in rejection.message
     d.execute(c.Cancel([id_of(1)], 0))
-    refusal = again(d, 2, 0, 1)
-    assert isinstance(refusal, InvalidState)
-    assert "`undo`" in refusal.message
+    rejection = again(d, 2, 0, 1)
+    assert isinstance(rejection, InvalidState)
+    assert "`undo`" in rejection.message
     assert again(d, 2, 0) == 0, "it waits for that"
     assert run(d) == [11, 10, 2]
 
@@ -142,9 +142,9 @@ def test_full_undo_queue_blocks_rerun() -> None:
     e.execute(c.QueueSet(e.new_operation_id(), "default", "ana", [["max_length", 1]]))
     e.submit(5)
     e.execute(c.Cancel([id_of(1)], 0))
-    refusal = again(e, 2)
-    assert isinstance(refusal, InvalidState)
-    assert "being compensated" in refusal.message
+    rejection = again(e, 2)
+    assert isinstance(rejection, InvalidState)
+    assert "being compensated" in rejection.message
     assert again(d, 2) == 0
     assert run(d) == [10, 2]
 
@@ -159,9 +159,9 @@ def test_rerun_reuses_inputs_or_reports_them_gone() -> None:
     assert queries.get_task(d.txn, id_of(2), 7)["depends_on"]
     assert run(d) == [2]
     d.execute(c.Purge(d.new_operation_id(), [id_of(5)]))
-    refusal = again(d, 3)
-    assert isinstance(refusal, InvalidRequest), refusal
-    assert id_of(5).hex() in refusal.message
+    rejection = again(d, 3)
+    assert isinstance(rejection, InvalidRequest), rejection
+    assert id_of(5).hex() in rejection.message
 
 
 def test_rerun_conflicts_only_with_other_tasks_keys() -> None:
@@ -169,9 +169,9 @@ def test_rerun_conflicts_only_with_other_tasks_keys() -> None:
     assert again(d, 2, 0) == 2
     d = ended("completed", 0, unique=("held", UNIQUE_PENDING))
     d.submit(5, unique=("held", UNIQUE_PENDING))
-    refusal = again(d, 2, 0)
-    assert isinstance(refusal, Conflict)
-    assert "holds its unique key" in refusal.message
+    rejection = again(d, 2, 0)
+    assert isinstance(rejection, Conflict)
+    assert "holds its unique key" in rejection.message
     run(d)
     assert again(d, 2, 0) == 2
 
@@ -213,17 +213,17 @@ def test_earlier_successor_does_not_compensate_repeated_steps() -> None:
     """The earlier successor may still fail, or may have failed without being compensated yet."""
     d = ended("failed", 10)
     again(d, 2, 0)
-    refusal = again(d, 3)
-    assert isinstance(refusal, InvalidState), "it is under way"
-    assert f"task {id_of(2).hex()}" in refusal.message
+    rejection = again(d, 3)
+    assert isinstance(rejection, InvalidState), "it is under way"
+    assert f"task {id_of(2).hex()}" in rejection.message
     ((id, fence),) = d.claim()
     d.fail(id, fence)
     again(d, 4, 0, of=2)
     ((id, fence),) = d.claim()
     d.fail(id, fence)
-    refusal = again(d, 3)
-    assert isinstance(refusal, InvalidState), "it can be retried for a day"
-    assert f"task {id_of(4).hex()}" in refusal.message
+    rejection = again(d, 3)
+    assert isinstance(rejection, InvalidState), "it can be retried for a day"
+    assert f"task {id_of(4).hex()}" in rejection.message
     d.execute(c.Cancel([id_of(4)], 0))
     assert again(d, 3) == 0, "when that is undone"
     assert run(d) == [10, 3]
@@ -246,7 +246,7 @@ def test_successors_compensation_waits_for_the_old_tasks_running_step(is_held_be
     if not is_held_before:
         d.execute(c.UndosHold([id_of(1)]))
     d.execute(c.Cancel([id_of(2)], 0))
-    assert there(d, 10) == []
+    assert existing(d, 10) == []
     d.now_ms += d.settings.lease_ms
     d.advance(Timer.UNDO)
     assert run(d) == [10]

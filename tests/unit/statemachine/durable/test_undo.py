@@ -32,7 +32,7 @@ def running(*undos: int, **fields: Any) -> tuple[Driver, int]:
     return d, fence
 
 
-def there(d: Driver, *ns: int) -> list[int]:
+def existing(d: Driver, *ns: int) -> list[int]:
     return [n for n in ns if queries.state_of(d.txn, id_of(n)) is not None]
 
 
@@ -70,7 +70,7 @@ def test_undo_waits_for_its_running_step() -> None:
 def test_completed_task_is_not_compensated() -> None:
     d, fence = running(10)
     d.complete(id_of(1), fence)
-    assert there(d, 10) == []
+    assert existing(d, 10) == []
 
 
 def test_cancel_and_deadline_compensate_idle_task_immediately() -> None:
@@ -85,7 +85,7 @@ def test_cancel_and_deadline_compensate_idle_task_immediately() -> None:
         else:
             d.now_ms += 50_000
             d.advance(Timer.DEADLINE)
-        assert there(d, 10) == [10], end
+        assert existing(d, 10) == [10], end
 
 
 def test_interrupted_attempt_delays_undo_by_one_lease() -> None:
@@ -93,12 +93,12 @@ def test_interrupted_attempt_delays_undo_by_one_lease() -> None:
     d.now_ms += 50_000
     d.advance(Timer.DEADLINE)
     d.execute(c.Cancel([id_of(1)], 0))
-    assert there(d, 10) == [], "nor does a cancel take it away"
+    assert existing(d, 10) == [], "nor does a cancel take it away"
     ((_state, refused),) = d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     assert "being compensated" in refused[1]
     d.now_ms += d.settings.lease_ms
     d.advance(Timer.UNDO)
-    assert there(d, 10) == [10]
+    assert existing(d, 10) == [10]
 
 
 def test_cancel_after_timeout_delays_undo_by_one_lease() -> None:
@@ -107,10 +107,10 @@ def test_cancel_after_timeout_delays_undo_by_one_lease() -> None:
     d.advance(Timer.TIMEOUT)
     for _ in range(2):
         d.execute(c.Cancel([id_of(1)], 0))
-        assert (d.state(1), there(d, 10)) == ("dead", []), "its step may still run"
+        assert (d.state(1), existing(d, 10)) == ("dead", []), "its step may still run"
     d.now_ms += d.settings.lease_ms
     d.advance(Timer.UNDO)
-    assert there(d, 10) == [10]
+    assert existing(d, 10) == [10]
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
@@ -120,10 +120,10 @@ def test_timeout_delays_undo_by_one_lease(is_cancelled: bool) -> None:
         d.execute(c.Cancel([id_of(1)], 10_000))
     d.now_ms += 5_000
     d.advance(Timer.TIMEOUT)
-    assert (d.state(1), there(d, 10)) == ("cancelled" if is_cancelled else "dead", [])
+    assert (d.state(1), existing(d, 10)) == ("cancelled" if is_cancelled else "dead", [])
     d.now_ms += d.settings.lease_ms
     d.advance(Timer.UNDO)
-    assert there(d, 10) == [10]
+    assert existing(d, 10) == [10]
 
 
 def test_exhausted_task_can_be_retried_for_a_day() -> None:
@@ -135,7 +135,7 @@ def test_exhausted_task_can_be_retried_for_a_day() -> None:
         d.advance(Timer.DUE)
         ((_id, fence),) = d.claim()
         d.report(id_of(1), fence, Outcome.FAIL, [["E", "m", "t"], False, 0])
-    assert (d.state(1), there(d, 10)) == ("dead", [])
+    assert (d.state(1), existing(d, 10)) == ("dead", [])
     ((_state, refused),) = d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     assert "Cancel" in refused[1]
     assert d.execute(c.Retry(d.new_operation_id(), [id_of(1)])) == [[2, None]]
@@ -148,10 +148,10 @@ def test_exhausted_task_can_be_retried_for_a_day() -> None:
         fence = next(iter(d.claim()), (b"", 0))[1]
     d.now_ms += DAY_MS - 10
     d.advance(Timer.UNDO)
-    assert there(d, 10) == []
+    assert existing(d, 10) == []
     d.now_ms += 10
     d.advance(Timer.UNDO)
-    assert there(d, 10) == [10]
+    assert existing(d, 10) == [10]
     ((_state, refused),) = d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
     assert "`tq run-again`" in refused[1]
 
@@ -159,10 +159,10 @@ def test_exhausted_task_can_be_retried_for_a_day() -> None:
 def test_cancelling_dead_task_starts_undo() -> None:
     d, fence = running(10, retry=ONCE)
     d.fail(id_of(1), fence)
-    assert (d.state(1), there(d, 10)) == ("dead", [])
+    assert (d.state(1), existing(d, 10)) == ("dead", [])
     assert "compensated in 1 d" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
     d.execute(c.Cancel([id_of(1)], 0))
-    assert (d.state(1), there(d, 10)) == ("dead", [10])
+    assert (d.state(1), existing(d, 10)) == ("dead", [10])
     assert queries.explain(d.txn, id_of(1), d.now_ms, None)[0].endswith("has started; last error: E: m")
     d.execute(c.Cancel([id_of(1)], 0))
     assert run(d) == [10]
@@ -172,22 +172,22 @@ def test_child_failure_leaves_time_to_retry() -> None:
     d, fence = running(10)
     body = [["E", "m", "t"], True, None, True]
     assert d.report(id_of(1), fence, Outcome.FAIL, body) == 0
-    assert (d.state(1), d.view(1)["reason"], there(d, 10)) == ("dead", "unmet", [])
+    assert (d.state(1), d.view(1)["reason"], existing(d, 10)) == ("dead", "unmet", [])
     assert d.report(id_of(1), fence, Outcome.FAIL, body) == 1, "the same again is known"
     assert d.report(id_of(1), fence, Outcome.FAIL, body[:3]) == [2, 8], "and this is another end"
     d.now_ms += DAY_MS
     d.advance(Timer.UNDO)
-    assert there(d, 10) == [10]
+    assert existing(d, 10) == [10]
 
 
 def test_undo_delay_is_configurable() -> None:
     for own_ms, at_once in ((0, [10]), (5_000, [])):
         d, fence = running(10, retry=ONCE, undo_after_ms=own_ms)
         d.fail(id_of(1), fence)
-        assert there(d, 10) == at_once
+        assert existing(d, 10) == at_once
         d.now_ms += own_ms
         d.advance(Timer.UNDO)
-        assert there(d, 10) == [10]
+        assert existing(d, 10) == [10]
 
 
 def test_retention_and_bulk_purge_wait_for_undos() -> None:
@@ -202,7 +202,7 @@ def test_retention_and_bulk_purge_wait_for_undos() -> None:
     assert d.state(1) == "dead"
     d.now_ms += DAY_MS
     d.advance(Timer.UNDO)
-    assert there(d, 10) == [10]
+    assert existing(d, 10) == [10]
     operation = d.new_operation_id()
     d.execute(c.JobBegin(operation, 1, Filter.from_map({"state": "dead"}).to_command()))
     assert d.execute(c.JobStep(operation, 500))["done"] == 0, "its undo takes it"
@@ -216,7 +216,7 @@ def test_full_queue_blocks_undos_in_order(monkeypatch: pytest.MonkeyPatch) -> No
     d, fence = running(10, 11, 12)
     d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["max_length", 1]]))
     d.fail(id_of(1), fence, permanent=True)
-    assert there(d, 10, 11, 12) == [12]
+    assert existing(d, 10, 11, 12) == [12]
     held_up = "queue 'default' is full (1 of 1"
     assert held_up in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
     assert "in its queue" in queries.explain(d.txn, id_of(1), d.now_ms, None, lambda _id: False)[0]
@@ -252,12 +252,12 @@ def test_full_name_table_blocks_undos(monkeypatch: pytest.MonkeyPatch) -> None:
     d.execute(c.Remember([[id_of(1), fence, 1, b"row", undo, False]]))
     monkeypatch.setattr(limits, "NAMES_MAX", 1)
     d.fail(id_of(1), fence, permanent=True)
-    assert there(d, 10, 11) == []
+    assert existing(d, 10, 11) == []
     assert "capacity in queue 'default'" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
     monkeypatch.undo()
     d.now_ms += 1_000
     d.advance(Timer.UNDO)
-    assert there(d, 10, 11) == [10, 11]
+    assert existing(d, 10, 11) == [10, 11]
 
 
 def test_undos_are_submitted_in_slices_in_any_format(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -265,7 +265,7 @@ def test_undos_are_submitted_in_slices_in_any_format(monkeypatch: pytest.MonkeyP
     d, fence = running(10, 11, 12, 13, 14, 15, 16)
     d.format = None
     d.fail(id_of(1), fence, permanent=True)
-    assert 0 < len(there(d, *range(10, 17))) < 7
+    assert 0 < len(existing(d, *range(10, 17))) < 7
     while queries.has_workflow_work(d.txn):
         d.execute(c.DependentsStep())
     assert run(d) == [16, 15, 14, 13, 12, 11, 10]
@@ -339,12 +339,12 @@ def test_undo_backs_off_while_queue_is_full() -> None:
     d, fence = running(10)
     d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["max_length", 0]]))
     d.fail(id_of(1), fence, permanent=True)
-    asked = 0
+    calls = 0
     end_ms = d.now_ms + DAY_MS
     while (next_ms := queries.next_due_ms(d.txn, Timer.UNDO, d.settings) or 0) < end_ms:
         d.now_ms = next_ms
-        asked += d.advance(Timer.UNDO)
-    assert asked < 1_600
+        calls += d.advance(Timer.UNDO)
+    assert calls < 1_600
     d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["max_length", None]]))
     d.now_ms += 60_000
     d.advance(Timer.UNDO)
@@ -360,7 +360,7 @@ def test_cancel_after_a_crash_delays_undo_from_format_6(format_: int) -> None:
     d.execute(c.Remember([[id, fence, 0, b"row", encode(Spec(id_of(10), "echo", b"")), False]]))
     d.execute(c.LeasesExpire([[id, fence]]))
     d.execute(c.Cancel([id], 0))
-    assert there(d, 10) == ([10] if format_ == 5 else [])
+    assert existing(d, 10) == ([10] if format_ == 5 else [])
 
 
 def test_hold_outlasts_a_cancellation_of_the_dead_task() -> None:
@@ -372,4 +372,4 @@ def test_hold_outlasts_a_cancellation_of_the_dead_task() -> None:
     d.restart()
     d.execute(c.Cancel([id_of(1)], 0))
     assert queries.next_due_ms(d.txn, Timer.UNDO, d.settings) == d.now_ms + d.settings.lease_ms
-    assert there(d, 10) == []
+    assert existing(d, 10) == []

@@ -41,8 +41,8 @@ def shown(status: dict[str, Any]) -> str:
 
 def test_page_shows_membership_and_joining_nodes() -> None:
     new = {"id": "n6", "address": "n6:7379", "peer": "n6:7380", "version": "1", "reachable": True, "reason": None}
-    far = {"copy": copy(GIB, 2 * GIB, left_s=60)}
-    text = shown(cluster(*THREE, "spare", "leaves", n1={"newcomers": [new]}, n3=DOWN, n4=far))
+    copying = {"copy": copy(GIB, 2 * GIB, left_s=60)}
+    text = shown(cluster(*THREE, "spare", "leaves", n1={"newcomers": [new]}, n3=DOWN, n4=copying))
     assert re.search(r"n3\b.*Connection refused.*\bn4\b.* tq cluster remove n3", text)
     assert re.search(r"n4 at:7379 \D*1\.0 of 2\.0 GiB\D*1 min", text)
     assert re.search(r"n5 at:7379 [a-z ]*leav", text)

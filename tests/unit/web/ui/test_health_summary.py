@@ -17,7 +17,7 @@ from tq.web.ui.health_summary import compute_metrics, select_top_problems, summa
 HOUR = 360
 QUIET = (0,) * HOUR
 HISTORY = History(10.0, 0.0, QUIET, (100,) * HOUR, QUIET, QUIET, QUIET, (Mark(1_800.0, "leader", {"node": "n2"}),))
-RARELY = attrs.evolve(HISTORY, completed=(*QUIET[:-2], 1, 0))
+SPARSE_HISTORY = attrs.evolve(HISTORY, completed=(*QUIET[:-2], 1, 0))
 OVERVIEW = Overview(HEALTHY_STATUS, [], (WORKER,), HISTORY, [])
 
 
@@ -31,7 +31,7 @@ FAILING = attrs.evolve(HISTORY, lately={"pay": (5.0, 4.1, 0.9)})
         ({}, "well", "^Healthy", "10 tasks/s.*No tasks are pending"),
         ({"history": None}, "well", "^Healthy", "no tasks yet"),
         ({"queues": [MAIL]}, "well", "^Healthy", "10 tasks/s.*oldest.*1\xa0s"),
-        ({"history": RARELY}, "well", "^Healthy", "1 task/min"),
+        ({"history": SPARSE_HISTORY}, "well", "^Healthy", "1 task/min"),
         (
             {"queues": [attrs.evolve(MAIL, settings=QueueSettings(paused=QueuePause("ann", 5.0)))]},
             "later",

@@ -24,17 +24,17 @@ class FakeChannel:
     def __init__(self) -> None:
         self.saves: list[tuple[int, bytes | None, CheckpointCallback]] = []
         self.words: list[Any] = []
-        self.came = threading.Semaphore(0)
+        self.arrived = threading.Semaphore(0)
 
     def report_progress(self, context: Context) -> None:
         self.words.append(context.latest_progress)
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
         self.saves.append((number, data, done))
-        self.came.release()
+        self.arrived.release()
 
     def answer(self, error: TqError | None = None) -> None:
-        assert self.came.acquire(timeout=20)
+        assert self.arrived.acquire(timeout=20)
         self.saves[-1][2](error)
 
 
@@ -71,7 +71,7 @@ def test_thread_blocks_until_the_checkpoint_is_stored() -> None:
     channel = FakeChannel()
     context = a_context(channel, b"old")
     handler = Handler(context)
-    assert channel.came.acquire(timeout=20)
+    assert channel.arrived.acquire(timeout=20)
     assert handler.is_alive()
     assert context.checkpoint_data == b"old"
     channel.saves[0][2](None)
@@ -106,7 +106,7 @@ def test_waiting_thread_can_be_stopped() -> None:
     channel = FakeChannel()
     context = a_context(channel)
     handler = Handler(context)
-    assert channel.came.acquire(timeout=20)
+    assert channel.arrived.acquire(timeout=20)
     context.cancel()
     assert handler.ident is not None
     interrupt(handler.ident)
@@ -119,7 +119,7 @@ def test_woken_thread_keeps_waiting_unless_stopped() -> None:
     channel = FakeChannel()
     context = a_context(channel)
     handler = Handler(context)
-    assert channel.came.acquire(timeout=20)
+    assert channel.arrived.acquire(timeout=20)
     (wait,) = context.side_state.blocked_waits
     context.cancel()
     while wait._event.is_set() and handler.is_alive():
@@ -133,7 +133,7 @@ def test_stopped_handler_can_save_a_last_checkpoint() -> None:
     channel = FakeChannel()
     context = a_context(channel)
     handler = Handler(context, saves_again=True)
-    assert channel.came.acquire(timeout=20)
+    assert channel.arrived.acquire(timeout=20)
     context.cancel()
     assert handler.ident is not None
     interrupt(handler.ident)

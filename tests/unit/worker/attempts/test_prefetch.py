@@ -31,7 +31,7 @@ class BusyRig(CoreRig):
         super().__init__(concurrency, features=list(features), **more)
         self.number = 0
         self.claims = [self.open()]
-        self.said: list[list[Any]] = []  # outcomes
+        self.reported: list[list[Any]] = []  # outcomes
 
     def feed(self, *grants: list[Any]) -> None:
         """Reply to the last claim with these grants, or by default with as many as it asks for."""
@@ -47,7 +47,7 @@ class BusyRig(CoreRig):
             if isinstance(message, m.ClaimTask):
                 self.claims.append(message)
             elif isinstance(message, m.TaskResult):
-                self.said += message.items
+                self.reported += message.items
                 self.hear(self.acknowledge(message))
 
     def end(self, ms: int = 1, attempt: RunningAttempt | None = None) -> None:
@@ -111,11 +111,11 @@ def test_no_prefetch_if_disabled_or_unsupported() -> None:
 def test_tasks_behind_a_long_task_are_released() -> None:
     rig = busy()
     waiting = rig.at_hand
-    rig.said.clear()
+    rig.reported.clear()
     rig.hear(rig.advance(HOLD_MS_MAX - 20))
-    assert rig.said == []
+    assert rig.reported == []
     rig.hear(rig.advance(20))
-    assert [item[1:] for item in rig.said] == [[fence, UNSTARTED, None] for fence in waiting]
+    assert [item[1:] for item in rig.reported] == [[fence, UNSTARTED, None] for fence in waiting]
     assert list(rig.core.attempts.leased) == list(rig.core.attempts.running)
     claims = len(rig.claims)
     rig.end(1_000)
@@ -146,10 +146,10 @@ def test_highest_priority_starts_first() -> None:
 def test_drain_releases_prefetched_tasks() -> None:
     rig = busy()
     waiting = rig.at_hand
-    rig.said.clear()
+    rig.reported.clear()
     rig.core.drain()
     rig.hear(rig.step())
-    assert [item[1:] for item in rig.said] == [[fence, UNSTARTED, None] for fence in waiting]
+    assert [item[1:] for item in rig.reported] == [[fence, UNSTARTED, None] for fence in waiting]
     rig.core.on_finished(rig.started[-1], DONE)
     rig.hear(rig.step())
     assert rig.core.state is WorkerState.CLOSING
@@ -165,11 +165,11 @@ def test_final_messages_release_prefetched_tasks() -> None:
 def test_prefetched_task_is_cancelled_immediately() -> None:
     rig = busy()
     fence = rig.at_hand[0]
-    rig.said.clear()
+    rig.reported.clear()
     assert rig.core.session is not None
     rig.core.on_message(m.CancelRunning(rig.core.session, [[task_id(fence), fence, 10_000]]))
     rig.hear(rig.step() + rig.advance(REPORT_LINGER_MS))
-    assert rig.said == [[task_id(fence), fence, CANCELLED, None]]
+    assert rig.reported == [[task_id(fence), fence, CANCELLED, None]]
     assert rig.stopped == []
     rig.work(50)
     assert fence not in [attempt.fence for attempt in rig.started]
@@ -220,18 +220,18 @@ def test_successor_started_by_an_executor_is_not_started_again() -> None:
 def test_outcomes_linger_only_while_tasks_are_prefetched() -> None:
     rig = busy()
     rig.hear(rig.advance(REPORT_LINGER_MS))
-    rig.said.clear()
+    rig.reported.clear()
     rig.end(0)
     rig.end(1)
-    assert rig.said == []
+    assert rig.reported == []
     assert rig.core.wake_ms() == rig.clock.monotonic_ms() + REPORT_LINGER_MS - 1
     rig.hear(rig.advance(REPORT_LINGER_MS))
-    assert len(rig.said) == 2
+    assert len(rig.reported) == 2
     while rig.at_hand:
         rig.end(0)
-    rig.said.clear()
+    rig.reported.clear()
     rig.end(0)
-    assert len(rig.said) == 1
+    assert len(rig.reported) == 1
 
 
 # ---- over time ---------------------------------------------------------------------------------------

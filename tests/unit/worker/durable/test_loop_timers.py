@@ -113,7 +113,7 @@ async def own_callback(wait, seconds):
     await task
 
 
-async def trio_beside_the_wait(wait, seconds):
+async def trio_concurrent_with_wait(wait, seconds):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(wait)
         with trio.move_on_after(seconds):
@@ -169,7 +169,7 @@ def test_timeout_fires_and_a_replay_does_not_wait_for_it(runtime, form):
         ("asyncio", own_callback),
         ("asyncio", anyio_late_deadline),
         ("trio", anyio_late_deadline),
-        ("trio", trio_beside_the_wait),
+        ("trio", trio_concurrent_with_wait),
     ],
 )
 def test_handmade_timeout_fires_and_a_replay_waits_for_it(runtime, form):

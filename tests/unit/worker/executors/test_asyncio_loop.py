@@ -45,7 +45,7 @@ class Rig:
     def until_ended(self, count: int) -> None:
         self.loop.until(lambda: len(self.ends.outcomes) >= count)
 
-    async def for_ever(self, payload: bytes, ctx: Context) -> None:
+    async def forever(self, payload: bytes, ctx: Context) -> None:
         self.entered.release()
         await asyncio.Event().wait()
 
@@ -120,7 +120,7 @@ def test_stop_cancels_the_handler_at_its_await(rig: Rig) -> None:
 
     async def cleans(payload: bytes, ctx: Context) -> None:
         try:
-            await rig.for_ever(payload, ctx)
+            await rig.forever(payload, ctx)
         finally:
             await asyncio.sleep(0)  # asyncio cancels only once, so cleanup code can await.
             cleaned.append(ctx.cancelled)
@@ -141,7 +141,7 @@ def test_kill_cancels_a_handler_again(rig: Rig) -> None:
     async def stubborn(payload: bytes, ctx: Context) -> None:
         for _ in range(2):
             try:
-                await rig.for_ever(payload, ctx)
+                await rig.forever(payload, ctx)
             except asyncio.CancelledError:
                 if ctx.fence == 0:
                     raise
@@ -296,7 +296,7 @@ def test_close_cancels_running_handlers() -> None:
 
     async def handler(payload: bytes, ctx: Context) -> None:
         try:
-            await rig.for_ever(payload, ctx)
+            await rig.forever(payload, ctx)
         finally:
             ended.append("handler")
 
@@ -325,7 +325,7 @@ def test_resources_close_on_the_loop_after_the_handlers() -> None:
     async def handler(payload: bytes, ctx: Context) -> None:
         assert asyncio.get_running_loop() is log[0]
         try:
-            await rig.for_ever(payload, ctx)
+            await rig.forever(payload, ctx)
         finally:
             log.append("handler ended")
 

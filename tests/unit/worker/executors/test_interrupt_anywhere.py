@@ -49,10 +49,10 @@ class Rig:
     that thread's reentrant locks, so the bystanders run in a thread that is never replaced.
     """
 
-    def __init__(self, address: str, told: SimpleQueue[m.Message]) -> None:
+    def __init__(self, address: str, received: SimpleQueue[m.Message]) -> None:
         self.app = App(address)
         self.task = self.app.task(name="other")(lambda: None)
-        self.told = told
+        self.received = received
         self.output = io.BytesIO()
         self.log = logging.Logger("shop")  # It must not reach pytest's handlers.
         self.log.addHandler(logging.StreamHandler(log_setup.LineWriter(self.output, "text")))
@@ -97,12 +97,12 @@ class Rig:
 
 @pytest.fixture
 def rig() -> Iterator[Rig]:
-    told: SimpleQueue[m.Message] = SimpleQueue()
+    received: SimpleQueue[m.Message] = SimpleQueue()
 
     def answer(request: Any) -> Any:
         if isinstance(request, m.SubmitTask):
             return reply_created(request)
-        told.put(request)
+        received.put(request)
         return m.TellReply(request.rid, 0)
 
     async def serve() -> None:
@@ -113,7 +113,7 @@ def rig() -> Iterator[Rig]:
 
     started: SimpleQueue[trio.Event] = SimpleQueue()
     with FakeBroker(answer) as broker:
-        rig = Rig(broker.address, told)
+        rig = Rig(broker.address, received)
         threading.Thread(target=trio.run, args=(serve,), daemon=True).start()
         stopped = started.get(timeout=WAIT_S)
         yield rig
@@ -161,7 +161,7 @@ def submits(rig: Rig, ctx: Context) -> None:
 
 def streams(rig: Rig, ctx: Context) -> None:
     ctx.stream("part")
-    while not ctx.cancelled and ctx.id not in repr(rig.told.get(timeout=WAIT_S)):
+    while not ctx.cancelled and ctx.id not in repr(rig.received.get(timeout=WAIT_S)):
         pass
 
 

@@ -127,14 +127,14 @@ def test_traceback_files_include_causes_and_syntax_errors(tmp_path: Path) -> Non
     assert not {path for path in traceback_files(outer) if "site-packages" in path}
 
 
-MENDS = {
+FIXES = {
     "the file itself": "a.py",
     "another one beside it": "b.py",
     "one that is written now": "new.py",
 }
 
 
-@pytest.mark.parametrize("name", MENDS.values(), ids=MENDS)
+@pytest.mark.parametrize("name", FIXES.values(), ids=FIXES)
 def test_load_error_is_logged_and_a_change_awaited(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     write(tmp_path / "b.py", "", 1)

@@ -87,14 +87,14 @@ class Peer:
             self.protocol.receive_data(self.socket.recv(1 << 20))
         return event
 
-    def say(self, *messages: m.Message) -> None:
+    def deliver(self, *messages: m.Message) -> None:
         self.socket.sendall(b"".join(self.protocol.send(message) for message in messages))
 
     async def open(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.connection.handshake, "w")
             hello = await self.receive()
-            self.say(m.HelloReply(hello.rid, 1, [], {}, 1_000, b"C" * 16, "n1", None, "tq/test", 0))
+            self.deliver(m.HelloReply(hello.rid, 1, [], {}, 1_000, b"C" * 16, "n1", None, "tq/test", 0))
 
     def close(self) -> None:
         self.socket.close()
@@ -107,7 +107,7 @@ async def test_handshake_raises_the_brokers_error() -> None:
 
     async def refuse() -> None:
         hello = await peer.receive()
-        peer.say(m.ErrorReply(hello.rid, to_wire(Unsupported("too old"))))
+        peer.deliver(m.ErrorReply(hello.rid, to_wire(Unsupported("too old"))))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(refuse)
@@ -118,7 +118,7 @@ async def test_handshake_raises_the_brokers_error() -> None:
 
 async def test_goaway_before_hello_fails_the_handshake() -> None:
     peer = Peer()
-    peer.say(m.GoAway("stopping"))
+    peer.deliver(m.GoAway("stopping"))
     with pytest.raises(ConnectionLost):
         await peer.connection.handshake("w")
     peer.close()
@@ -154,7 +154,7 @@ async def test_buffered_output_is_sent_in_order() -> None:
 async def test_nothing_is_sent_after_goaway() -> None:
     peer = Peer()
     await peer.open()
-    peer.say(m.GoAway("stopping"))
+    peer.deliver(m.GoAway("stopping"))
     (goaway,) = await peer.connection.read()
     assert isinstance(goaway, m.GoAway)
     peer.connection.send([m.Ping(1)])
@@ -168,7 +168,7 @@ async def test_messages_before_eof_are_returned_first() -> None:
     await peer.open()
     peer.connection.send([m.Ping(1)])
     await peer.receive()
-    peer.say(m.PingReply(1, 5))
+    peer.deliver(m.PingReply(1, 5))
     peer.socket.close()
     assert await peer.connection.read() == [m.PingReply(1, 5)]
     with pytest.raises(ConnectionLost, match="closed the connection"):

@@ -22,13 +22,13 @@ class Server:
 
     def __init__(self, *addresses: str) -> None:
         self.places = addresses
-        self.is_there = threading.Event()
-        self.is_there.set()
-        self.asked = 0
+        self.is_available = threading.Event()
+        self.is_available.set()
+        self.lookups_made = 0
 
     def __call__(self, host: str, port: int, **_more: Any) -> list[Any]:
-        self.asked += 1
-        self.is_there.wait(60)
+        self.lookups_made += 1
+        self.is_available.wait(60)
         if not self.places:
             raise socket.gaierror(socket.EAI_NONAME, "not known")
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, port)) for address in self.places]
@@ -42,14 +42,14 @@ def test_cached_result_is_used_while_dns_is_unavailable() -> None:
     server = Server("127.0.0.1")
     resolver = CachingResolver(server)
     assert resolve_hosts(resolver, "broker.test", 60) == ["127.0.0.1"]
-    server.is_there.clear()
+    server.is_available.clear()
     for _ in range(3):
         assert resolve_hosts(resolver, "broker.test", 60) == ["127.0.0.1"]
-    assert server.asked == 2, "one look-up at a time"
+    assert server.lookups_made == 2, "one look-up at a time"
     with pytest.raises(TimeoutError, match=r"other\.test .*0\.01 s"):
         resolver.resolve(("other.test", 7), 0.01)
     server.places = ("127.0.0.2",)
-    server.is_there.set()
+    server.is_available.set()
     assert resolve_hosts(resolver, "other.test", 60) == ["127.0.0.2"]
 
 
@@ -58,7 +58,7 @@ def test_ip_addresses_skip_the_lookup_and_errors_propagate() -> None:
     resolver = CachingResolver(server)
     assert resolve_hosts(resolver, "127.0.0.1", 60) == ["127.0.0.1"]
     assert resolve_hosts(resolver, "::1", 60) == ["::1"]
-    assert server.asked == 0
+    assert server.lookups_made == 0
     with pytest.raises(OSError, match="not known"):
         resolver.resolve(("broker.test", 7), 60)
 

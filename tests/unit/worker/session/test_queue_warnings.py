@@ -11,7 +11,7 @@ from tq.errors import Backpressure
 from tq.protocol import messages as m
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, QueueNameChecker
 
-NEAR = "Did you mean 'mail'?"
+SUGGESTION = "Did you mean 'mail'?"
 
 
 def warnings_for(typed: list[str], app_queues: list[str], broker_queues: list[str]) -> list[tuple[str, bool]]:
@@ -20,7 +20,7 @@ def warnings_for(typed: list[str], app_queues: list[str], broker_queues: list[st
     if not checker:
         return []
     reply = m.QueuesReply(checker.create_request(7).rid, 1, [{"name": name} for name in broker_queues])
-    return [(values["queue"], NEAR in values["hint"]) for values in checker.on_reply(reply)]
+    return [(values["queue"], SUGGESTION in values["hint"]) for values in checker.on_reply(reply)]
 
 
 @pytest.mark.parametrize(
