@@ -26,8 +26,7 @@ from tq.raft.log.inspection import InspectedLog, inspect_log
 from tq.raft.membership import bootstrap, rollback_detection
 from tq.raft.membership.other_clusters import OtherClusters
 from tq.raft.snapshots import find_pending_id, read_verified
-from tq.store.lmdb_file import find_structure_problem
-from tq.store.lmdb_reader import read_committed_index
+from tq.store.lmdb_file import find_structure_problem, read_committed_index
 from tq.store.lmdb_store import LmdbStore
 from tq.system import LOCK_NAME, Clock, RealDisk
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import attrs
 
+from tq import limits
 from tq.client import celery_tasks
-from tq.client.args_preview import preview_arguments
 from tq.client.filters import decode_filters
 from tq.client.ids import to_text
 from tq.client.models import (
@@ -37,6 +38,7 @@ from tq.model.enums import PROMISE_KEY_HEADER
 from tq.model.explain_facts import WireFacts
 from tq.model.task_spec import parse
 from tq.model.views import AttemptView, ProgressView, QueueSettingsView, QueueView, TaskView, WorkerView
+from tq.util.redact import mask_secrets
 
 _TASK_FIELDS = {field.name for field in attrs.fields(TaskInfo)}
 _ATTEMPT_FIELDS = {field.name for field in attrs.fields(Attempt)}
@@ -45,6 +47,8 @@ _QUEUE_FIELDS = {field.name for field in attrs.fields(QueueInfo)}
 _JOB_FIELDS = {field.name for field in attrs.fields(Job)}
 _WORKER_FIELDS = {field.name for field in attrs.fields(WorkerInfo)}
 _TIMESTAMP_STEMS = {"created", "due", "started", "ended", "expires", "deadline", "opened", "heard", "oldest_ready"}
+
+PREVIEW_CHARS_MAX: Final = 200
 
 
 def _convert_times(row: Mapping[str, Any]) -> dict[str, Any]:
@@ -269,3 +273,35 @@ def grant(row: list[Any]) -> Grant:
         to_seconds(deadline_ms),
         checkpoint,
     )
+
+
+def preview_arguments(payload: bytes, key: str | None = None) -> str:
+    """Format a payload like the arguments of a call, such as ``to='ana', n=3``.
+
+    Other payloads are shown as text, and binary ones as an empty string. ``key`` is a promise's key, which is shown
+    first. API key secrets are masked.
+    """
+    prefix = payload[: limits.LIST_PAYLOAD_BYTES_MAX]
+    # The payload of a Celery task has headers that describe its arguments. For other payloads, this is None.
+    headers = celery_tasks.parse_headers(prefix)
+    text = _format_call(prefix) if headers is None else celery_tasks.format_arguments(headers)
+    if key is not None:
+        text = f"key={key!r}" + (f", {text}" if text else "")
+    line = mask_secrets(" ".join(text.encode(errors="replace").decode().split()))
+    return line if len(line) <= PREVIEW_CHARS_MAX else line[: PREVIEW_CHARS_MAX - 1] + "…"
+
+
+def _format_call(prefix: bytes) -> str:
+    """Format a JSON object as keyword arguments.
+
+    Return any other text as it is, and an empty string for binary data.
+    """
+    try:
+        value = json.loads(prefix)
+    except (RecursionError, ValueError):  # The payload is truncated or is not JSON.
+        value = None
+    if isinstance(value, dict):
+        return ", ".join([f"{name}={item!r}" for name, item in value.items()])
+    text = prefix.decode(errors="ignore")
+    # The data is text if it has no NUL, and if decoding dropped bytes only at its end, where a character may be cut.
+    return text if text.encode() == prefix[: len(text.encode())] and "\0" not in text else ""

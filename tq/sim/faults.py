@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from typing import TypeVar
 
 from tq.errors import Backpressure, DataDamaged, InvalidRequest, NotLeader
+from tq.raft.log import term_store, voter_lists
 from tq.raft.log.recovery import has_journal
+from tq.raft.log.segments import DIRECTORY, list_segments
+from tq.raft.membership import bootstrap, rollback_detection
 from tq.raft.snapshots import find_pending_id
-from tq.sim.bit_rot import choose_bit
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster
 from tq.sim.disk import PowerLoss
 from tq.sim.host import Host
 from tq.sim.random import SeededRandom
+from tq.system import Disk, Random
 
 T = TypeVar("T")
 
@@ -42,6 +46,14 @@ FAULT_LABELS = {
     "disk has room": "disk repair",
 }
 """Human-readable labels for fault kinds. The kinds themselves are keys in the JSON output of ``tq verify``."""
+
+CHECKSUMMED_FILES = (
+    *(f"{DIRECTORY}/{name}" for name in term_store.FILE_NAMES),
+    voter_lists.PATH,
+    bootstrap.FILE_NAME,
+    rollback_detection.FILE_NAME,
+)
+NEWEST_RECORD_BYTES = 300
 
 
 class FaultInjector:
@@ -228,7 +240,7 @@ class FaultInjector:
         host.disk.clear_faults()
         if not has_journal(host.disk):  # A disk that skips syncs has lost the whole log.
             return True
-        path, offset, bit = choose_bit(host.disk, self.random)
+        path, offset, bit = choose_bit_to_flip(host.disk, self.random)
         host.disk.flip_bit(path, offset, bit)
         try:
             self.cluster.start(host.name)
@@ -244,3 +256,20 @@ class FaultInjector:
 
     def _repair_disk(self, host: Host) -> None:
         host.disk.clear_faults()
+
+
+def choose_bit_to_flip(disk: Disk, random: Random) -> tuple[str, int, int]:
+    """Return the path, byte offset and number of a random bit. The disk must have a journal segment.
+
+    Half of the bits are in the newest records, where corruption is hardest to tell from an interrupted write. The flip
+    never turns a byte into zero, which can be exactly what an interrupted write leaves.
+    """
+    segments = list_segments(disk)
+    is_newest = random.below(2) == 0
+    paths = segments[-1:] if is_newest else [*segments, *filter(disk.exists, CHECKSUMMED_FILES)]
+    path = paths[random.below(len(paths))]
+    with closing(disk.open(path)) as file:
+        data = file.read(0, file.size()).rstrip(b"\0")
+    offset = len(data) - 1 - random.below(min(len(data), NEWEST_RECORD_BYTES) if is_newest else len(data))
+    bits = [bit for bit in range(8) if data[offset] != 1 << bit]
+    return path, offset, bits[random.below(len(bits))]

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import errno
+import mmap
+import os
 import sys
 from typing import Final
 
@@ -10,8 +13,7 @@ import lmdb
 import lmdb.verify
 
 from tq.errors import DataDamaged, StorageFailed, Unsupported
-from tq.store.lmdb_lock import check_lock_file
-from tq.store.store import READERS_MAX, STORE_FORMAT, STORE_FORMAT_KEY
+from tq.store.store import APPLIED_INDEX, READERS_MAX, STORE_FORMAT, STORE_FORMAT_KEY, unpack_index
 from tq.store.tables import Table
 from tq.system import File, RealDisk, RealFile
 
@@ -40,6 +42,8 @@ CORRUPTION_ERRORS: Final = (
     lmdb.NotFoundError,  # a table is missing, although all are created with the file
     lmdb.BadTxnError,  # follows an earlier error; LmdbStore.fail handles a full map separately
 )
+
+_SPACE_ERRORS = (errno.EFAULT, errno.ENOSPC, errno.EDQUOT)
 
 
 @attrs.frozen
@@ -190,3 +194,44 @@ def translate_error(error: lmdb.Error, path: str) -> DataDamaged | StorageFailed
     if isinstance(error, CORRUPTION_ERRORS):
         return build_corruption_error(path, str(error))
     return StorageFailed(f"cannot access the store {path}: {error}")
+
+
+def check_lock_file(path: str) -> None:
+    """Create the lock file if necessary, and allocate its first page, which holds the whole reader table.
+
+    LMDB writes to that file through a memory map. If the write needs disk space and there is none, the kernel kills the
+    process with SIGBUS. That happens if the file is new, or if the file system is copy-on-write, like btrfs. A system
+    call that writes to the same map fails with an error instead.
+
+    Raises StorageFailed if there is no space for it, and OSError for other failures.
+    """
+    try:
+        with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b", buffering=0) as file:
+            if not file.read(1):
+                file.write(b"\0")
+            # The first write uses up space, so only a second one shows that LMDB's own write will succeed.
+            for _ in range(2):
+                with mmap.mmap(file.fileno(), 1) as first_byte:
+                    file.seek(0)
+                    file.readinto(first_byte)
+    except OSError as error:
+        if error.errno not in _SPACE_ERRORS:
+            raise
+        raise StorageFailed(
+            f"cannot write to {path}: the disk is full or has failed. Free some space, and try again. On a "
+            "copy-on-write file system such as btrfs or ZFS, you may have to delete a snapshot of the volume"
+        ) from error
+
+
+def read_committed_index(disk: RealDisk, directory: str) -> int:
+    """Return the last log entry in the store's newest commit, even while a broker in another process uses the store.
+
+    Raises DataDamaged or StorageFailed.
+    """
+    try:
+        with lmdb.open(disk.real_path(directory), readonly=True, create=False, max_dbs=1, lib_version=0) as environment:
+            meta = environment.open_db(table_name(Table.META), create=False)
+            with environment.begin(meta) as txn:
+                return unpack_index(txn.get(APPLIED_INDEX))
+    except lmdb.Error as error:
+        raise translate_error(error, disk.real_path(f"{directory}/{FILE_NAME}")) from error

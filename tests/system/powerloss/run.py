@@ -19,7 +19,7 @@ from tests.system.powerloss.calls import Call, Mark, RecordingFailed
 from tests.system.powerloss.disk_model import LOSSES, DiskModel
 from tests.system.powerloss.restart import restart
 from tq.errors import DataDamaged
-from tq.sim.bit_rot import choose_bit
+from tq.sim.faults import choose_bit_to_flip
 from tq.sim.random import SeededRandom
 from tq.system import RealDisk
 
@@ -145,7 +145,7 @@ def _start(disk_model: DiskModel, ack_log: list[str], seed: int, *, has_bit_rot:
         root = folder / "data"
         disk_model.write_to(root)
         if has_bit_rot and any((root / "raft").glob("*.seg")):
-            flip = choose_bit(RealDisk(str(root)), SeededRandom(seed))
+            flip = choose_bit_to_flip(RealDisk(str(root)), SeededRandom(seed))
             _flip_bit(root, *flip)
             try:
                 restart(root, ack_log, seed)

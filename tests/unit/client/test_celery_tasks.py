@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tests.unit.client.fake_broker import FakeBroker
 from tq import Client, limits
 from tq.client import celery_tasks
-from tq.client.args_preview import CHARS_MAX, preview_arguments
+from tq.client.decode import PREVIEW_CHARS_MAX, preview_arguments
 from tq.contrib.celery_transport.messages import decode_message
 from tq.errors import PermissionDenied, Unsupported, to_wire
 from tq.protocol import messages as m
@@ -110,7 +110,7 @@ def test_preview_of_other_payloads() -> None:
     assert preview_arguments(b"as it\nis") == "as it is"
     assert preview_arguments(b"\xff\0") == preview_arguments(b"") == preview_arguments(b"{}") == ""
     long = preview_arguments(json.dumps({"to": "ä" * 5_000}).encode())
-    assert (len(long), long[-1]) == (CHARS_MAX, "…")
+    assert (len(long), long[-1]) == (PREVIEW_CHARS_MAX, "…")
     key = "tq_0123456789ab_" + "x" * 43
     assert "xxx" not in preview_arguments(json.dumps({"key": key}).encode())
 

@@ -12,13 +12,13 @@ Every node measures the same tasks. For each time step, a query uses the node th
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, Literal
 
 import attrs
 
-from tq.broker.stats.duration_histogram import DurationHistogram, add_up, bucket_of, from_pairs, percentile_ms, to_pairs
 from tq.broker.stats.task_sample import TaskSample
 from tq.broker.stats.timeseries import DAY, HOUR, TOTAL
 from tq.model.chart_data import ClusterHistory, NodeHistory, RunTimesRow, TimingsRow
@@ -38,6 +38,12 @@ QueueAndType = tuple[int, int]
 """The numbers of a queue and a type."""
 _OTHER_TYPES: Final[QueueAndType] = (-1, -1)
 """The key of the sample that all types beyond ``TYPES_MAX`` share. Their tasks count only towards their queues."""
+
+BUCKETS_PER_DOUBLING: Final = 4
+"""Makes percentiles accurate to about 10%. It must not change, because nodes of all versions exchange histograms."""
+
+DurationHistogram = Counter[int]
+"""The number of tasks in each bucket."""
 
 
 @attrs.frozen
@@ -294,3 +300,38 @@ def _select_fullest(
                     if step not in histograms or sum(count for _bucket, count in pairs) > histograms[step].total():
                         histograms[step] = from_pairs(pairs)
     return fullest
+
+
+def bucket_of(duration_ms: int) -> int:
+    """Return a duration's bucket. Bucket 0 is for durations below one millisecond."""
+    return 0 if duration_ms < 1 else 1 + round(math.log2(duration_ms) * BUCKETS_PER_DOUBLING)
+
+
+def percentile_ms(histogram: DurationHistogram, percent: int) -> int:
+    """Return the duration that ``percent`` percent of the tasks did not exceed, or 0 if the histogram is empty.
+
+    The result is approximate, because it is the duration in the middle of the bucket that contains the percentile.
+    """
+    # The number of tasks below the percentile, multiplied by 100 to keep it an integer.
+    remaining = percent * histogram.total()
+    for bucket in sorted(histogram):
+        remaining -= 100 * histogram[bucket]
+        if remaining <= 0:
+            return round(2 ** ((bucket - 1) / BUCKETS_PER_DOUBLING)) if bucket else 0
+    return 0
+
+
+def add_up(histograms: Iterable[DurationHistogram]) -> DurationHistogram:
+    total: DurationHistogram = Counter()
+    for histogram in histograms:
+        total.update(histogram)
+    return total
+
+
+def to_pairs(histogram: DurationHistogram) -> list[list[int]]:
+    """Return ``[bucket, count]`` pairs, because messages between nodes cannot contain maps with integer keys."""
+    return [[bucket, count] for bucket, count in histogram.items()]
+
+
+def from_pairs(pairs: Iterable[tuple[int, int]]) -> DurationHistogram:
+    return Counter(dict(pairs))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any, Protocol
 
 import attrs
@@ -16,7 +17,6 @@ from tq.sim.client import SimClient
 from tq.sim.cluster import SimCluster
 from tq.sim.random import SeededRandom
 from tq.sim.workload.event_log import EventLog
-from tq.sim.workload.recorder import Recorder
 
 TYPES = ("work", "toil", "forge")
 QUEUES = ("left", "right")
@@ -30,6 +30,47 @@ WAIT_MS_MAX = 4_000  # The longest wait that a claim or wait request specifies
 UNFINISHED_STATES = frozenset(
     state.name.lower() for state in (State.WAITING, State.SCHEDULED, State.PENDING, State.RUNNING)
 )
+
+
+class Recorder:
+    """A history writer that produces the JSON lines described in ``tq.sim.checkers.history_records``."""
+
+    def __init__(self) -> None:
+        self.lines: list[str] = []
+        self._request_count = 0
+        # A counter that orders the records. It measures no real time.
+        self._logical_time = 0
+
+    def call(self, by: str, operation: str, **fields: Any) -> tuple[str, int]:
+        """Record a request, and return the key to pass to ``answered``."""
+        self._request_count += 1
+        self._write({"op": self._request_count, "by": by, "t": self._tick(), "call": operation, **fields})
+        return by, self._request_count
+
+    def answered(self, key: tuple[str, int], **fields: Any) -> None:
+        """Record the response to a request."""
+        by, request_number = key
+        self._write({"op": request_number, "by": by, "t": self._tick(), **fields})
+
+    def final(self, id: bytes, task: dict[str, Any]) -> None:
+        """Record a task's state at the end of the run."""
+        body = None if task["result"] is None else bytes(task["result"]).decode()
+        # Keep only the rows that describe an attempt. A "stale" row records an outcome that was rejected.
+        attempts = [row for row in task["history"] if row["fence"] and row["outcome"] != "stale"]
+        fields = {name: task[name] for name in ("state", "fence", "attempt", "crashes", "reason")}
+        fields["fences"] = [attempt["fence"] for attempt in attempts]
+        fields["outcomes"] = [attempt["outcome"] for attempt in attempts]
+        # The number of old attempts that the task's history no longer has.
+        fields["dropped"] = task["history_dropped"]
+        self._write({"final": id.hex(), "body": body, **fields})
+
+    def _tick(self) -> int:
+        """Return the next logical timestamp. It only orders the records and measures no real time."""
+        self._logical_time += 1
+        return self._logical_time
+
+    def _write(self, record: dict[str, Any]) -> None:
+        self.lines.append(json.dumps(record))
 
 
 def submission_row(spec: Spec, content: str, *, is_order_exempt: bool, **details: Any) -> list[Any]:
