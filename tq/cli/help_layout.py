@@ -23,7 +23,7 @@ TOPICS: Final = {
     "Security": ("keys", "certs", "audit"),
     "Testing": ("replay", "verify", "bench"),
 }  # fmt: skip
-"""The sections of ``tq --help``. Every top-level command belongs to exactly one."""
+"""All top-level commands, by their section in ``tq --help``. ``main.py`` loads the commands that are listed here."""
 CONNECTION_FLAGS: Final = frozenset(
     {"--brokers", "--api-key-file", "--api-key", "--ca-file", "--insecure", "--timeout"}
 )

@@ -11,46 +11,12 @@ import typer
 
 from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv
 from tq.cli.console import close_output, echo, is_output_error, prepare_streams, print_message
-from tq.cli.help_layout import Root, apply_layout
+from tq.cli.help_layout import TOPICS, Root, apply_layout
 
-COMMANDS = {
-    "dev": ("dev",),
-    "submit": ("submit",),
-    "tasks": ("status", "list"),
-    "complete": ("complete",),
-    "signal": ("signal",),
-    "cancel": ("cancel",),
-    "retry_purge": ("retry", "purge"),
-    "run_again": ("run-again",),
-    "resolve": ("resolve",),
-    "replay": ("replay",),
-    "jobs": ("jobs",),
-    "explain": ("explain",),
-    "failures": ("failures",),
-    "events": ("events",),
-    "stream": ("stream",),
-    "queues": ("queues",),
-    "cron": ("cron",),
-    "queue_depth": ("queue-depth",),
-    "workers": ("workers",),
-    "stats": ("stats",),
-    "history": ("history",),
-    "cluster": ("cluster-status", "cluster"),
-    "doctor": ("doctor",),
-    "keys": ("keys", "audit"),
-    "backup": ("backup",),
-    "restore": ("restore",),
-    "compact": ("compact",),
-    "broker": ("broker",),
-    "web": ("web",),
-    "worker": ("worker",),
-    "outbox": ("outbox",),
-    "config": ("config",),
-    "certs": ("certs",),
-    "verify": ("verify",),
-    "bench": ("bench",),
-}
-"""The commands that each module defines, in the order of the CLI reference."""
+SHARED_MODULES = {"status": "tasks", "list": "tasks", "retry": "retry_purge", "purge": "retry_purge", "cluster-status": "cluster", "audit": "keys"}  # fmt: skip
+"""The modules of the commands that do not have one with their own name."""
+COMMANDS = {name: SHARED_MODULES.get(name, name.replace("-", "_")) for names in TOPICS.values() for name in names}
+"""The module in ``tq.cli.commands`` that defines each command."""
 EPILOG = (
     "Run tq COMMAND --help for a command's options and examples.\n\n"
     "Exit codes: 0 success, 1 failure, 2 invalid usage or configuration, 3 cluster unreachable, 4 access denied."
@@ -93,8 +59,8 @@ def new_app(command_name: str = "") -> typer.Typer:
         if context.obj is None:
             context.obj = CliEnv()
 
-    needed_modules = [module for module, commands in COMMANDS.items() if command_name in commands]
-    for module in needed_modules or COMMANDS:
+    modules = [COMMANDS[command_name]] if command_name in COMMANDS else dict.fromkeys(COMMANDS.values())
+    for module in modules:
         import_module(f"tq.cli.commands.{module}").register(app)
     apply_layout(app)
     return app

@@ -19,7 +19,7 @@ def help_of(*arguments: str) -> str:
 
 def test_every_command_is_listed_exactly_once() -> None:
     listed = re.findall(r"^  ([a-z][a-z-]*)  ", help_of(), re.MULTILINE)
-    assert sorted(listed) == sorted(name for names in COMMANDS.values() for name in names)
+    assert sorted(listed) == sorted(COMMANDS)
 
 
 @pytest.mark.parametrize("name", ["retry", "queues", "queues pause"])

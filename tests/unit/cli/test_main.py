@@ -40,7 +40,8 @@ def test_all_commands_are_registered() -> None:
 @pytest.mark.parametrize("typed", COMMANDS.split())
 def test_only_the_requested_commands_module_is_loaded(typed: str) -> None:
     commands = get_command(new_app(typed)).commands  # type: ignore[attr-defined]
-    assert {typed} <= {*commands} == {*next(of for of in main_module.COMMANDS.values() if typed in of)}
+    modules = main_module.COMMANDS
+    assert set(commands) == {name for name in modules if modules[name] == modules[typed]}
 
 
 @pytest.mark.parametrize("name", [name for name in COMMANDS.split() if name != "bench"])
