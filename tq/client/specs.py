@@ -35,7 +35,7 @@ from tq.client.validation import (
 from tq.errors import InvalidRequest
 from tq.model import rates
 from tq.model.cbor import INT_MAX, INT_MIN, dumps, dumps_bytes
-from tq.model.task_options import FIELDS, Duration, Text, option_of
+from tq.model.task_options import FIELDS, Duration, Integer, Text, option_of
 from tq.model.task_spec import JSON, ON_NAMES, ON_SUCCESS, UNIQUE_PENDING, UNIQUE_RUNNING, Option
 
 _NON_OPTION_FIELDS = {"id", "type", "payload", "queue", "priority"}
@@ -187,6 +187,10 @@ def _encode_options(spec: TaskSpec) -> dict[int, Any]:
         ]
         if inputs:
             options[Option.INPUTS] = inputs
+    for option, name, form in _INTEGER_OPTIONS:
+        number = getattr(spec, name)
+        if number is not None:
+            options[option] = check_integer(name, number, form.minimum, form.maximum)
     for option, name in _STRING_OPTIONS:
         key = getattr(spec, name)
         if key is not None:
@@ -218,6 +222,7 @@ def _add_limit_key(
 _DURATION_OPTIONS = [
     (option_of(field), field.name, field.form.minimum_ms) for field in FIELDS if isinstance(field.form, Duration)
 ]
+_INTEGER_OPTIONS = [(option_of(field), field.name, field.form) for field in FIELDS if isinstance(field.form, Integer)]
 _STRING_OPTIONS = [(option_of(field), field.name) for field in FIELDS if isinstance(field.form, Text)]
 
 

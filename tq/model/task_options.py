@@ -1,8 +1,8 @@
 """Definitions of a task's options: everything except its type, payload, queue and priority.
 
-All entry points use these definitions. An option that is a single string or duration needs a number in ``Option``, a
-field in ``Spec`` and a row in ``FIELDS``. Its validation, its encoding, its ``tq submit`` option and its HTTP argument
-are derived from those. An option of any other form is handled by name in each entry point.
+All entry points use these definitions. An option that is a single string, duration or integer needs a number in
+``Option``, a field in ``Spec`` and a row in ``FIELDS``. Its validation, its encoding, its ``tq submit`` option and its
+HTTP argument are derived from those. An option of any other form is handled by name in each entry point.
 
 Every ``tq --help`` loads this module, so it imports only ``limits``.
 """
@@ -265,8 +265,10 @@ def option_of(field: Field) -> Option:
     return Option[field.wire_name.upper()]
 
 
-SCALAR_OPTIONS: Final = {option_of(field): field.form for field in FIELDS if isinstance(field.form, (Text, Duration))}
-"""The options that are a single string or duration, with their forms."""
+SCALAR_OPTIONS: Final = {
+    option_of(field): field.form for field in FIELDS if isinstance(field.form, (Text, Duration, Integer))
+}
+"""The options that are a single string, duration or integer, with their forms."""
 OPAQUE_OPTIONS: Final = sorted([option_of(field) for field in FIELDS if field.is_opaque])
 """The options that the broker only stores and displays."""
 DISPLAYED_FIELDS: Final = tuple([field.name for field in FIELDS if field.is_opaque and field.form is not None])

@@ -39,7 +39,7 @@ from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, TqError, Unsupported
 from tq.model import rates
 from tq.model.cbor import dumps, loads_joined, loads_shaped
-from tq.model.task_options import FIRST_FORMAT, OPAQUE_OPTIONS, SCALAR_OPTIONS, Text
+from tq.model.task_options import FIRST_FORMAT, OPAQUE_OPTIONS, SCALAR_OPTIONS, Integer, Text
 from tq.model.task_options import PREFERRED_FORMAT as PREFERRED_FORMAT
 from tq.model.task_options import Inputs as Inputs
 from tq.model.task_options import Option as Option
@@ -570,12 +570,14 @@ _PACKS: Final[dict[Option, Callable[[Any], Any]]] = {
 
 
 def _checker_for(option: Option) -> Callable[[Any], Any]:
-    """Return the function that validates an option's value. For a string or duration, it is built from the limits."""
+    """Return the function that validates an option's value. For a scalar option, it is built from the limits."""
     if option not in SCALAR_OPTIONS:  # Other options have handwritten validators. A KeyError means that one is missing.
         return _CHECKS[option]
     name, form = option.name.lower(), SCALAR_OPTIONS[option]
     if isinstance(form, Text):
         return _text_checker(name, form.chars_max)
+    if isinstance(form, Integer):
+        return _integer_checker(name, form.minimum, form.maximum)
     return _integer_checker(name, form.minimum_ms, limits.DURATION_MS_MAX)
 
 

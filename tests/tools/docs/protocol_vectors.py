@@ -2,7 +2,7 @@
 tests.tools.docs.protocol_vectors``.
 
 The file lists every message with its number, its fields, and example frames with their values. Bytes appear as
-``{"hex": "00ff"}``. String and duration task options that are missing from docs/protocol.md also get a row there.
+``{"hex": "00ff"}``. Scalar task options that are missing from docs/protocol.md also get a row there.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import attrs
 
 from tests.unit.protocol.cases import CASES
 from tq.model.cbor import loads
-from tq.model.task_options import OPAQUE_OPTIONS, SCALAR_OPTIONS, Text
+from tq.model.task_options import OPAQUE_OPTIONS, SCALAR_OPTIONS, Integer, Text
 from tq.protocol.codec import MESSAGES, message_name
 from tq.protocol.messages import PROTOCOL_VERSION
 
@@ -72,9 +72,12 @@ def completed(page: str) -> str:
     for option, form in SCALAR_OPTIONS.items():
         row = f"| {option.value} | {option.name.lower()} |"
         if row not in table:
-            value_text = (
-                f"text of 1 … {form.chars_max:,} characters" if isinstance(form, Text) else f"ms ≥ {form.minimum_ms}"
-            )
+            if isinstance(form, Text):
+                value_text = f"text of 1 … {form.chars_max:,} characters"
+            elif isinstance(form, Integer):
+                value_text = f"{form.minimum:,} … {form.maximum:,}"
+            else:
+                value_text = f"ms ≥ {form.minimum_ms}"
             note = "; `task` of GET_TASK has it, too" if option in OPAQUE_OPTIONS else ""
             table += f"\n{row} {value_text}{note} | none |"
     return "".join([before, head, table, end, rest])

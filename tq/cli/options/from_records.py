@@ -11,7 +11,7 @@ import typer
 
 from tq.cli import times
 from tq.cli.numbers import make_integer_parser
-from tq.model.task_options import Choice, Duration, Field, Flag, Timestamp
+from tq.model.task_options import Choice, Duration, Field, Flag, Integer, Timestamp
 
 
 def format_flag(field: Field) -> str:
@@ -29,8 +29,12 @@ def _build_parameter(field: Field) -> inspect.Parameter:
     if isinstance(field.form, Choice):
         metavar, default = "|".join(field.form.choices), field.form.choices[0]
     value_type = int if is_integer else list[str] if field.is_repeatable else str
+    minimum = field.form.minimum if isinstance(field.form, Integer) else 1
     option = typer.Option(
-        format_flag(field), metavar=metavar, help=field.help, parser=make_integer_parser(1) if is_integer else None
+        format_flag(field),
+        metavar=metavar,
+        help=field.help,
+        parser=make_integer_parser(minimum) if is_integer else None,
     )
     return inspect.Parameter(
         name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[value_type | None, option]
