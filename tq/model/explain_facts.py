@@ -43,6 +43,7 @@ class AttemptFacts(TypedDict):
 class _CommonFacts(TypedDict, Generic[IdT], total=False):
     """The fields that an explanation adds to the view, and that have the same name before and after decoding."""
 
+    summary: str  # The explanation up to the last error. It is present only if the explanation quotes that error.
     repeated_steps: list[str]  # The steps that a plain task seems to have run again.
     is_error_replayed: bool  # Retries replay the latest error, because the task has handled it.
     unread_signals: int

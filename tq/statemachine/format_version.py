@@ -12,7 +12,7 @@ Invariants:
   writes that first entry when all voters support the format and a command benefits from it (``preferred_format``).
 - A command never changes its meaning, and commands from later formats do not exist in an older entry. An old log
   therefore always produces the same state.
-- Stored text cannot change either, because different words would be a different state (``stored_text.py``).
+- Stored messages cannot change either, so they are codes and fields rather than sentences (``stored_text.py``).
 - The highest applied format is part of the state and of its snapshots, so an older version refuses to open it.
 """
 

@@ -1,194 +1,267 @@
-"""Error messages that the state machine stores, and the wording that users see instead.
+"""Error messages that the state machine stores, as a code and fields. Their sentences are rendered when they are read.
 
 These messages become part of the replicated state in three places: a task's attempt history, the saved response to a
-retry or purge, and the record of a rejected compensation. Nodes of all versions must store identical bytes, so **the
-first string of each pair below must never change**. The second string is used only for display and can be improved
-freely.
-
-Both strings are ``str.format`` templates with the same fields. Code that produces a message formats the stored
-template, and code that returns stored text to a user calls ``reword`` or ``reword_error``.
+retry or purge, and the record of a rejected compensation. Codes and field names must never change, but sentences can.
+Before RETENTION_FORMAT, the state holds a fixed sentence instead (``tq/model/legacy_text.py``).
 """
 
 from __future__ import annotations
 
-import re
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, TypeVar
 
+import attrs
+
+from tq.errors import TqError
+from tq.model import legacy_text
+from tq.statemachine.commands import RETENTION_FORMAT
 from tq.statemachine.duration_format import format_duration
 
-_FIELD_PATTERNS: Final = {"id": "[0-9a-f]{32}", "holder": "[0-9a-f]{32}", "on": "[a-z]+", "state": "[a-z]+"}
-"""Other fields match anything. A template has at most one of those, so matching takes linear time."""
+ErrorT = TypeVar("ErrorT", bound=TqError)
+VisibilityCheck = Callable[[bytes], bool] | None
+"""Tells whether the reader may see a task or group. None allows all."""
+Stored = str | list[Any]
+"""A message in the store: ``[code, fields]`` with an optional cause, or a sentence."""
 
-_REWORDINGS: Final[list[tuple[re.Pattern[str], str]]] = []
-
-
-def _define(stored: str, displayed: str) -> str:
-    """Register the displayed wording of a stored template, and return the stored template."""
-    # Build a regular expression that matches the stored text: each escaped `{field}` becomes a named group.
-    pattern = re.sub(
-        r"\\\{(\w+)\\\}", lambda field: f"(?P<{field[1]}>{_FIELD_PATTERNS.get(field[1], '.+')})", re.escape(stored)
-    )
-    _REWORDINGS.append((re.compile(pattern), displayed))
-    return stored
+HIDDEN_TASK: Final = "a task that this API key cannot access"
+REFERENCE_FIELDS: Final = ("id", "holder")
+"""The fields that hold the ID of another task or group. The field ``target`` holds an ID that the caller supplied."""
+_DETAIL_KEY: Final = "reason"
+_TEMPLATES: Final[dict[str, Template]] = {}
 
 
-# ---- Errors in a task's attempt history ------------------------------------------------------------------
+@attrs.frozen
+class Template:
+    """A kind of message. Call it with the values of its fields to create a ``Message``.
 
-TIMED_OUT: Final = "the attempt ran longer than its timeout_ms"
-"""``reword_error`` handles this message separately, because it adds the task's timeout."""
-TOO_MANY_SNOOZES: Final = _define(
-    "snoozed {count} times already",
-    "the task has reached the limit of {count} snoozes, so this snooze counts as a failed attempt",
+    Attributes:
+        sentence: A ``str.format`` template.
+        redacted: The sentence for a reader who may not see a referenced task. It receives no fields, so it cannot
+            reveal any.
+    """
+
+    code: str
+    sentence: str
+    redacted: str = f"the operation failed because of {HIDDEN_TASK}"
+
+    def __attrs_post_init__(self) -> None:
+        _TEMPLATES[self.code] = self
+
+    def __call__(self, cause: Message | None = None, **fields: str) -> Message:
+        return Message(self.code, dict(sorted(fields.items())), cause)
+
+
+class Message(NamedTuple):
+    """An error message as data. ``cause`` is a second message that fills the field of that name."""
+
+    code: str
+    fields: dict[str, str]
+    cause: Message | None = None
+
+    def is_redacted(self, is_visible: VisibilityCheck) -> bool:
+        """Return whether the message refers to a task or group that the reader may not see."""
+        if is_visible is None:
+            return False
+        ids = [bytes.fromhex(self.fields[name]) for name in REFERENCE_FIELDS if name in self.fields]
+        return not all(map(is_visible, ids)) or (self.cause is not None and self.cause.is_redacted(is_visible))
+
+    def render(self, is_visible: VisibilityCheck = None) -> str:
+        template = _TEMPLATES[self.code]
+        if self.is_redacted(is_visible):
+            return template.redacted
+        return template.sentence.format(**self.fields, cause=self.cause and self.cause.render())
+
+    def to_error(self, error_class: type[ErrorT], retry_after: float | None = None, **detail: Any) -> ErrorT:
+        """Return an exception with this message, from whose ``detail`` ``split_detail`` recovers the message."""
+        return error_class(self.render(), retry_after=retry_after, detail={**detail, _DETAIL_KEY: self._to_list()})
+
+    def to_stored(self, state_format: int) -> Stored:
+        if state_format >= RETENTION_FORMAT:
+            return self._to_list()
+        cause = self.cause and self.cause.to_stored(state_format)
+        return legacy_text.STORED_SENTENCES[self.code].format(**self.fields, cause=cause)
+
+    def _to_list(self) -> list[Any]:
+        return [self.code, self.fields] if self.cause is None else [self.code, self.fields, self.cause._to_list()]
+
+
+class BrokerError(NamedTuple):
+    """The error of an attempt that the broker fails, as opposed to an error that a worker reports."""
+
+    type: str
+    message: Message
+
+    def to_stored(self, state_format: int) -> list[Any]:
+        return [self.type, self.message.to_stored(state_format), ""]
+
+
+def hide_all(_id: bytes) -> bool:
+    """The visibility check for text whose reader is not known, such as an event."""
+    return False
+
+
+def decode(stored: Stored) -> Message | None:
+    """Decode a stored message. Return None for a sentence that has no template, which is shown as it is."""
+    parts = legacy_text.parse_stored_sentence(stored) if isinstance(stored, str) else stored
+    if parts is None:
+        return None
+    code, fields, *cause = parts
+    return Message(code, fields, decode(cause[0]) if cause else None)
+
+
+def render(stored: Stored, is_visible: VisibilityCheck) -> str:
+    message = decode(stored)
+    return str(stored) if message is None else message.render(is_visible)
+
+
+def render_attempt_error(error: list[Any], timeout_ms: int, is_visible: VisibilityCheck) -> list[str]:
+    """Return an attempt's stored ``[type, message, traceback]`` for display. A worker's error is unchanged."""
+    error_type, stored, traceback = error
+    is_from_broker = not isinstance(stored, str) or legacy_text.may_be_broker_error(error_type, traceback)
+    message = decode(stored) if is_from_broker else None
+    if message is None:
+        return error
+    if message.code == TIMED_OUT.code:  # The timeout is stored with the task, not with the message.
+        message = TIMED_OUT(timeout=format_duration(timeout_ms))
+    return [error_type, message.render(is_visible), traceback]
+
+
+def split_detail(detail: dict[str, Any]) -> tuple[Message | None, dict[str, Any]]:
+    """Return the message that ``Message.to_error`` put into an error's detail, if any, and the rest of the detail."""
+    rest = dict(detail)
+    return decode(rest.pop(_DETAIL_KEY)) if _DETAIL_KEY in rest else None, rest
+
+
+def store_error(error: list[Any], state_format: int) -> list[Any]:
+    """Return the stored form of a serialized error (``errors.to_wire``)."""
+    code, _sentence, *middle, detail = error
+    message, rest = split_detail(detail)
+    return error if message is None else [code, message.to_stored(state_format), *middle, rest]
+
+
+def load_error(error: list[Any]) -> list[Any]:
+    """Return the serialized error for the result of ``store_error``."""
+    code, stored, *middle, detail = error
+    message = decode(stored)
+    return error if message is None else [code, message.render(), *middle, {**detail, _DETAIL_KEY: message._to_list()}]
+
+
+# Many commands and queries return these two sentences, and saved responses contain them. They must never change.
+TASK_UNKNOWN: Final = "there is no task {id}"
+TASK_PURGED: Final = "task {id} has ended and was purged"
+
+# ---- Errors in a task's attempt history ----
+
+TIMED_OUT: Final = Template(
+    "timed_out", "the attempt exceeded its timeout of {timeout}. Raise `timeout` if it needs more time"
 )
-NO_PROGRESS: Final = _define(
-    "the function waits again, but not one of its runs asked for what the one before had waited for: its steps "
-    "have other arguments each time. Say what they are known by: step(key=...)",
-    "the task makes no progress because its steps have different arguments on every replay. Give each step a stable "
-    "key with `step(key=...)`",
+TOO_MANY_SNOOZES: Final = Template(
+    "too_many_snoozes", "the task has reached the limit of {count} snoozes, so this snooze counts as a failed attempt"
 )
-CONTINUE_TOO_LARGE: Final = (
-    "cannot continue as new: the arguments or headers exceed their size limits. Store large data elsewhere and pass a "
-    "reference to it"
+NO_PROGRESS: Final = Template(
+    "no_progress",
+    "the task makes no progress because its steps have different arguments on every replay. Give each step a "
+    "stable key with `step(key=...)`",
 )
-WAIT_DEADLOCK: Final = _define(
-    "the function would wait for ever: {deadlock}",
-    "the task cannot wait because that would cause a deadlock: {deadlock}",
+CONTINUE_TOO_LARGE: Final = Template(
+    "continue_too_large",
+    "cannot continue as new: the arguments or headers exceed their size limits. Store large data elsewhere "
+    "and pass a reference to it",
 )
-DELEGATED_TO_ITSELF: Final = _define(
-    "the handler has left the task to itself: the unique or idempotency key of what it returned is its own",
+WAIT_DEADLOCK: Final = Template(
+    "wait_deadlock",
+    "the task cannot wait because that would cause a deadlock: {cause}",
+    redacted="the task cannot wait because that would cause a deadlock",
+)
+DELEGATED_TO_ITSELF: Final = Template(
+    "delegated_to_itself",
     "the task cannot delegate to itself: the call that its handler returned has the task's own unique key or "
     "idempotency key. Use a different key",
 )
-DELEGATION_DEADLOCK: Final = _define(
-    "the handler has left the task to {id}, and it would wait for ever: {deadlock}",
-    "the task cannot delegate to {id} because that would cause a deadlock: {deadlock}",
+DELEGATION_DEADLOCK: Final = Template(
+    "delegation_deadlock",
+    "the task cannot delegate to {id} because that would cause a deadlock: {cause}",
+    redacted="the task cannot delegate because that would cause a deadlock",
 )
-DELEGATE_MISSING: Final = _define(
-    "the handler has left the task to {id}, which is not there",
-    "the task cannot delegate to {id}, which does not exist",
+DELEGATE_MISSING: Final = Template("delegate_missing", "the task cannot delegate to {target}, which does not exist")
+
+# ---- The causes of a deadlock ----
+
+ALREADY_WAITING: Final = Template("already_waiting", "{id} is already waiting for this task")
+ORDER_KEY_HELD: Final = Template(
+    "order_key_held",
+    "{id} needs the order key {key} of task {holder}, which holds the key while it waits. Remove the "
+    "`order_key` from {id}",
 )
 
-# The values of the field ``deadlock`` above.
-ALREADY_WAITING: Final = _define("{id} waits for it already", "{id} is already waiting for this task")
-ORDER_KEY_HELD: Final = _define(
-    "{id} has the order key {key} of task {holder}, which keeps it until all that it waits for has ended: "
-    "leave that key out there",
-    "{id} needs the order key {key} of task {holder}, which holds the key while it waits. Remove the `order_key` "
-    "from {id}",
-)
+# ---- Rejections in the saved response to a retry or purge ----
 
-# ---- Rejections in the saved response to a retry or purge ------------------------------------------------
-# The broker hides tasks from restricted API keys by replacing "task ID" and "task ID, which ..." in these messages.
-# A displayed message must therefore not mention another task in any other form, such as in a suggested command.
-
-# Many commands and queries return the next two messages directly, so they have no separate displayed wording.
-TASK_UNKNOWN: Final = "there is no task {id}"
-TASK_PURGED: Final = "task {id} has ended and was purged"
-READ_LIMIT_REACHED: Final = _define(
-    "the tasks before this one were as much as one request may read: send the rest again as another operation",
-    "this task was not processed because the request reached its limit on data read. Send the remaining tasks in a "
-    "new request",
+READ_LIMIT_REACHED: Final = Template(
+    "read_limit_reached",
+    "this task was not processed because the request reached its limit on data read. Send the remaining tasks"
+    " in a new request",
 )
-NOT_RETRYABLE: Final = "a {state} task cannot be retried"
-NOT_PURGEABLE: Final = _define(
-    "a {state} task cannot be purged: cancel it first", "a {state} task cannot be purged. Cancel it first"
+NOT_RETRYABLE: Final = Template("not_retryable", "a {state} task cannot be retried")
+NOT_PURGEABLE: Final = Template("not_purgeable", "a {state} task cannot be purged. Cancel it first")
+PARENT_UNMET: Final = Template(
+    "parent_unmet",
+    "cannot retry the task because it would be skipped again: it needs the outcome '{on}' from task {id}, "
+    "which is {state}",
+    redacted=f"cannot retry the task because it would be skipped again: it depends on {HIDDEN_TASK}",
 )
-PARENT_UNMET: Final = _define(
-    "it would be skipped again: it depends on the {on} of task {id}, which is {state}",
-    "cannot retry the task because it would be skipped again: it needs the outcome '{on}' from task {id}, which is "
-    "{state}",
+PARENT_UNKNOWN: Final = Template(
+    "parent_unknown",
+    "cannot retry the task because it would be skipped again: it needs the outcome '{on}' from task {id}, "
+    "which no longer exists",
+    redacted=f"cannot retry the task because it would be skipped again: it depends on {HIDDEN_TASK}",
 )
-PARENT_UNKNOWN: Final = _define(
-    "it would be skipped again: it depends on the {on} of task {id}, which is not known any more",
-    "cannot retry the task because it would be skipped again: it needs the outcome '{on}' from task {id}, which no "
-    "longer exists",
-)
-RESULT_NEEDED: Final = _define(
-    "its result is for task {id}: it is kept until that one has completed, or was purged itself",
+RESULT_NEEDED: Final = Template(
+    "result_needed",
     "cannot purge a result that is still needed by task {id}. Wait until that task completes, or purge it first",
+    redacted=f"cannot purge a result that is still needed by {HIDDEN_TASK}",
 )
-GROUP_HAS_NO_FAILURES: Final = _define(
-    "group {id} has no failed members", "cannot retry group {id}: it has no failed members"
+GROUP_HAS_NO_FAILURES: Final = Template(
+    "group_has_no_failures", "cannot retry group {target}: it has no failed members"
 )
-GROUP_UNFINISHED: Final = _define(
-    "group {id} has not ended and cannot be purged: cancel it first",
-    "cannot purge group {id}: it has not finished. Cancel it first",
+GROUP_UNFINISHED: Final = Template(
+    "group_unfinished", "cannot purge group {target}: it has not finished. Cancel it first"
 )
-RETRY_AFTER_RERUN: Final = _define(
-    "task {id} ran it again, and has taken over what it did: run that one again",
+RETRY_AFTER_RERUN: Final = Template(
+    "retry_after_rerun",
     "cannot retry the task because its steps were taken over by task {id}. Retry that task instead",
+    redacted=f"cannot retry the task because its steps were taken over by {HIDDEN_TASK}",
 )
-RETRY_AFTER_UNDO: Final = _define(
-    "what it did is being undone, or was: run it again as a new task",
+RETRY_AFTER_UNDO: Final = Template(
+    "retry_after_undo",
     "cannot retry the task because compensation of its steps has started. Use `tq run-again` to run it as a new task",
 )
-PURGE_DURING_UNDO: Final = _define(
-    "what it did is being undone: purge it after that",
-    "cannot purge the task while its steps are being compensated. Try again afterwards",
+PURGE_DURING_UNDO: Final = Template(
+    "purge_during_undo", "cannot purge the task while its steps are being compensated. Try again afterwards"
 )
-PURGE_BEFORE_UNDO: Final = _define(
-    "what it did has not been undone yet: cancel it, and that begins at once",
+PURGE_BEFORE_UNDO: Final = Template(
+    "purge_before_undo",
     "cannot purge the task before its steps are compensated. Cancel it to start the compensation immediately",
 )
 
-# ---- Rejected submissions, which are stored if the submitted task is a compensation ----------------------
+# ---- Rejected submissions, which are stored if the submitted task is a compensation ----
 
-ID_AND_KEY_DIFFER: Final = _define(
-    "the id and the idempotency key name different tasks",
-    "the task ID and the idempotency key belong to two different tasks",
+ID_AND_KEY_DIFFER: Final = Template(
+    "id_and_key_differ", "the task ID and the idempotency key belong to two different tasks"
 )
-ID_TAKEN: Final = _define(
-    "this id is taken by a task with other content",
-    "this ID already belongs to a task with a different type, arguments or options. Use a new ID",
+ID_TAKEN: Final = Template(
+    "id_taken", "this ID already belongs to a task with a different type, arguments or options. Use a new ID"
 )
-IDEMPOTENCY_KEY_TAKEN: Final = _define(
-    "this idempotency key is taken by a task with other content",
+IDEMPOTENCY_KEY_TAKEN: Final = Template(
+    "idempotency_key_taken",
     "this idempotency key already belongs to a task with a different type, arguments or options. Use a new key",
 )
-DEPENDENCY_CYCLE: Final = _define(
-    "these tasks depend on each other: {cycle}", "the tasks' dependencies form a cycle: {cycle}"
-)
-TOO_MANY_DEPENDENCIES: Final = _define(
-    "the tasks of this request have more than {count} dependencies: submit them in parts",
+DEPENDENCY_CYCLE: Final = Template("dependency_cycle", "the tasks' dependencies form a cycle: {cycle}")
+TOO_MANY_DEPENDENCIES: Final = Template(
+    "too_many_dependencies",
     "the tasks in this request have more than {count} dependencies in total. Submit them in several requests",
 )
-DEPENDENCY_UNKNOWN: Final = _define(
-    "it depends on task {id}, which does not exist: submit that one first, or in the same request",
+DEPENDENCY_UNKNOWN: Final = Template(
+    "dependency_unknown",
     "the task depends on task {id}, which does not exist. Submit that task first, or in the same request",
 )
-INPUT_GONE: Final = _define(
-    "it takes the result of task {id}, which is kept no longer",
-    "the task needs the result of task {id}, which has expired or was purged",
-)
-
-_BROKER_ERROR_TYPES: Final = frozenset({"InvalidState", "NoProgress", "NotFound", "TimedOut", "TooManySnoozes"})
-
-
-def reword(message: str) -> str:
-    """Return the displayed wording of a stored message, or the message itself if it needs no rewording."""
-    for pattern, displayed in _REWORDINGS:
-        if match := pattern.fullmatch(message):
-            return displayed.format_map(match.groupdict())
-    return message
-
-
-def reword_error(error: list[str], timeout_ms: int) -> list[str]:
-    """Return an attempt's ``[type, message, traceback]`` for display. Errors raised by handlers are unchanged.
-
-    Args:
-        timeout_ms: The task's timeout, or 0 if it has none.
-    """
-    error_type, message, traceback = error
-    # The errors that the broker creates never have a traceback.
-    if traceback or error_type not in _BROKER_ERROR_TYPES:
-        return error
-    if message == TIMED_OUT and timeout_ms:
-        limit = format_duration(timeout_ms)
-        return [
-            error_type,
-            f"the attempt exceeded its timeout of {limit}. Raise `timeout` if it needs more time",
-            "",
-        ]
-    # A deadlock message ends with a second stored template, which describes the deadlock and is reworded separately.
-    context, separator, deadlock = reword(message).partition("deadlock: ")
-    return [error_type, context + separator + reword(deadlock), ""]
+INPUT_GONE: Final = Template("input_gone", "the task needs the result of task {id}, which has expired or was purged")

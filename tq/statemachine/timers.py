@@ -23,7 +23,7 @@ from tq.statemachine.workflows import group_transitions, inputs, retention_refs
 from tq.store import keys
 from tq.store.tables import Table
 
-_TIMED_OUT_ERROR: Final = ["TimedOut", stored_text.TIMED_OUT, ""]
+_TIMED_OUT_ERROR: Final = stored_text.BrokerError("TimedOut", stored_text.TIMED_OUT())
 
 
 def advance(ctx: ApplyContext, command: Advance) -> int | TqError:

@@ -244,7 +244,9 @@ class Printer:
         lines = []
         for what, fence, attempt, _started, _ended, worker, outcome, error, times in indexes.read_history(txn, id):
             outcome_text = "" if outcome is None else f" said={Outcome(outcome).name.lower()}"
-            error_text = "" if error is None else f" {error[0]}: {error[1]}"
+            error_text = (
+                "" if error is None else f" {error[0]}: {error[1] if isinstance(error[1], str) else error[1][0]}"
+            )
             often = "" if times == 1 else f" ×{times}"
             lines.append(
                 f"{fence_text(fence)} {what} attempt={attempt} by={worker or '-'}{outcome_text}{error_text}{often}"

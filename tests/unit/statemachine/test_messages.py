@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 import hashlib
+from string import Formatter
 from typing import Any
 
 import pytest
 
 from tests.unit.statemachine.driver import Driver, id_of
 from tq.errors import TqError
+from tq.model import cbor, legacy_text
 from tq.model.enums import Feature, Outcome
 from tq.model.task_spec import ON_FAILURE, ON_SUCCESS, Retry, Spec, encode
 from tq.statemachine import commands as c
-from tq.statemachine import stored_text
+from tq.statemachine import format_version, stored_text
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import failures, queries
 from tq.store.tables import Table
 
 YES = [int(Outcome.COMPLETE), ["application/json", b"true"]]
-TEMPLATES = {name: text for name, text in vars(stored_text).items() if name.isupper() and isinstance(text, str)}
+TEMPLATES = {name: text for name, text in vars(stored_text).items() if isinstance(text, stored_text.Template)}
 FIELDS = {
     "id": "a" * 32,
     "holder": "b" * 32,
@@ -28,7 +30,8 @@ FIELDS = {
     "state": "pending",
     "count": "1000",
     "cycle": "A → B → A",
-    "deadlock": "CAUSE",
+    "target": "a" * 32,
+    "timeout": "1 s",
 }
 
 
@@ -36,23 +39,52 @@ def stored_bytes(driver: Driver, table: Table) -> bytes:
     return b"".join(value for _key, value in driver.txn.scan(table, b"", None, 100))
 
 
-def test_stored_templates_never_change() -> None:
-    """Changing one would make old log entries produce a different state. Update the digest only to add one."""
-    digest = hashlib.sha256("\n".join(sorted(TEMPLATES.values())).encode()).hexdigest()
-    assert digest[:16] == "e70e6d19564f10a3"
+def example(template):
+    names = {name for _text, name, _spec, _conversion in Formatter().parse(template.sentence) if name}
+    cause = example(stored_text.ORDER_KEY_HELD) if "cause" in names else None
+    return template(cause, **{name: FIELDS[name] for name in names - {"cause"}})
+
+
+@pytest.fixture(params=[c.DURABLE_FORMAT, c.RETENTION_FORMAT])
+def driver(request):
+    return Driver(format_=request.param)
+
+
+def assert_stored(driver, table, message):
+    """Older formats store the fixed sentence, and newer ones only the code and fields."""
+    is_legacy = format_version.load(driver.txn) < c.RETENTION_FORMAT
+    sentence = legacy_text.STORED_SENTENCES[message.code].format(**message.fields)
+    assert (sentence.encode() in stored_bytes(driver, table)) == is_legacy
+    assert (cbor.dumps([message.code, message.fields]) in stored_bytes(driver, table)) != is_legacy
+
+
+def test_stored_sentences_never_change() -> None:
+    """Changing one would make old log entries produce a different state."""
+    sentences = [sorted(legacy_text.STORED_SENTENCES.items()), stored_text.TASK_UNKNOWN, stored_text.TASK_PURGED]
+    assert hashlib.sha256(repr(sentences).encode()).hexdigest()[:16] == "746cbd08a867dff3"
 
 
 def test_displayed_wording_of_stored_messages(snapshot: Any) -> None:
-    assert {name: stored_text.reword(text.format_map(FIELDS)) for name, text in TEMPLATES.items()} == snapshot
+    assert {name: example(template).render() for name, template in TEMPLATES.items()} == snapshot
 
 
-@pytest.mark.parametrize("error", [["ValueError", stored_text.TIMED_OUT, ""], ["TimedOut", stored_text.TIMED_OUT, "t"]])
-def test_handler_errors_are_not_reworded(error: list[str]) -> None:
-    assert stored_text.reword_error(error, 1_000) == error
+@pytest.mark.parametrize("state_format", [c.DURABLE_FORMAT, c.RETENTION_FORMAT])
+def test_stored_messages_decode_to_their_fields_and_hide_references(state_format) -> None:
+    for template in set(TEMPLATES.values()) - {stored_text.TIMED_OUT}:
+        message = example(template)
+        stored = cbor.loads(cbor.dumps(message.to_stored(state_format)))
+        assert stored_text.decode(stored) == message
+        redacted = stored_text.render(stored, stored_text.hide_all)
+        assert "target" in message.fields or (FIELDS["id"] not in redacted and FIELDS["holder"] not in redacted)
 
 
-def test_timeout_error_shows_the_timeout_in_every_view_but_is_stored_unchanged() -> None:
-    driver = Driver()
+@pytest.mark.parametrize(("error_type", "traceback"), [("ValueError", ""), ("TimedOut", "t")])
+def test_handler_errors_are_not_reworded(error_type, traceback) -> None:
+    error = [error_type, legacy_text.STORED_SENTENCES["timed_out"], traceback]
+    assert stored_text.render_attempt_error(error, 1_000, None) == error
+
+
+def test_timeout_error_shows_the_timeout_in_every_view(driver) -> None:
     driver.open_session()
     driver.submit(1, timeout_ms=1_500, retry=Retry(1))
     driver.claim()
@@ -67,29 +99,27 @@ def test_timeout_error_shows_the_timeout_in_every_view_but_is_stored_unchanged()
     search = failures.FailureSearch()
     list(search.run(driver.txn))
     assert [group.message for group in search.groups.values()] == [message]
-    assert stored_text.TIMED_OUT.encode() in stored_bytes(driver, Table.HISTORY)
+    assert_stored(driver, Table.HISTORY, stored_text.TIMED_OUT())
 
 
-def test_purge_rejection_is_reworded_each_time_but_stored_unchanged() -> None:
-    driver = Driver()
+def test_purge_rejection_is_rendered_for_each_repetition(driver) -> None:
     driver.submit(1)
     purge = c.Purge(driver.new_operation_id(), [id_of(1)])
-    stored = stored_text.NOT_PURGEABLE.format(state="pending")
+    message = stored_text.NOT_PURGEABLE(state="pending")
     for _ in range(2):
-        assert driver.execute(purge)[0][1][1] == stored_text.reword(stored) != stored
-    assert stored.encode() in stored_bytes(driver, Table.OPERATIONS)
+        assert driver.execute(purge)[0][1][1] == message.render()
+    assert_stored(driver, Table.OPERATIONS, message)
 
 
-def test_rejected_compensation_is_reworded_but_stored_unchanged() -> None:
-    driver = Driver()
+def test_rejected_compensation_is_rendered(driver) -> None:
     driver.open_session(types=("echo", *Feature))
     driver.submit(1, 2)
     ((id, fence),) = driver.claim()
     driver.execute(c.Remember([[id, fence, 0, b"row", encode(Spec(id_of(2), "refund", b"")), False]]))
     driver.fail(id, fence, permanent=True)
     _sentence, facts = queries.explain(driver.txn, id, driver.now_ms, None)
-    assert facts["refused_undos"] == [[id_of(2), "refund", stored_text.reword(stored_text.ID_TAKEN)]]
-    assert stored_text.ID_TAKEN.encode() in stored_bytes(driver, Table.HISTORY)
+    assert facts["refused_undos"] == [[id_of(2), "refund", stored_text.ID_TAKEN().render()]]
+    assert_stored(driver, Table.HISTORY, stored_text.ID_TAKEN())
 
 
 def test_explanations(snapshot: Any) -> None:

@@ -7,10 +7,10 @@ where they are built: in ``handlers/reads.py``, ``handlers/admin.py`` and ``repl
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any
 
 from tq.broker.core.principal import Principal
 from tq.broker.core.requester import Requester
@@ -20,21 +20,15 @@ from tq.model import task_spec
 from tq.model.enums import FAIL, FOLLOW, PROMISE_KEY_HEADER, WAIT, ReportOutcome
 from tq.model.positions import ITEM_ID
 from tq.model.views import ViewT
+from tq.statemachine import stored_text
 from tq.statemachine.schedules.schedule_spec import NO_ID
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.views import queries
-from tq.statemachine.views.explain import HIDDEN_TASK
 from tq.statemachine.workflows import delegation
 from tq.store.txn import ReadTxn
 
 Items = list[Any]
-ERROR_CODE: Final = 0
-ERROR_MESSAGE: Final = 1
-ERROR_DETAIL: Final = 6
-"""Positions in a serialized error (``errors.to_wire``)."""
-_TASK_REFERENCE: Final = re.compile(r"((?:task|group) ([0-9a-f]{32})(?:, which [^:;,]*)?)")
-"""Matches a reference to another task or group in an error message, including any clause that describes its state."""
 
 
 def queue_denied_error(principal: Principal, queues: Sequence[str]) -> PermissionDenied:
@@ -118,19 +112,24 @@ def redact_task(txn: ReadTxn, requester: Requester, task: ViewT) -> ViewT:
     return task
 
 
+def visibility_check(txn: ReadTxn, requester: Requester) -> stored_text.VisibilityCheck:
+    return None if requester.principal.queues.is_unrestricted else partial(is_task_visible, txn, requester)
+
+
 def redact_errors(txn: ReadTxn, requester: Requester, items: Items) -> Items:
     """Remove references to hidden tasks from the errors in a list of ``[state, error]`` items."""
-    if requester.principal.queues.is_unrestricted:
+    is_visible = visibility_check(txn, requester)
+    if is_visible is None:
         return items
-    for _state, error in items:
-        if error is None or error[ERROR_CODE] == NotFound.code:  # NotFound refers only to the item's own task.
-            continue
-        for reference, id in _TASK_REFERENCE.findall(error[ERROR_MESSAGE]):
-            if not is_task_visible(txn, requester, bytes.fromhex(id)):
-                error[ERROR_MESSAGE] = error[ERROR_MESSAGE].replace(reference, HIDDEN_TASK)
-                # The error's details may also contain the hidden task's ID.
-                error[ERROR_DETAIL] = {}
-    return items
+    return [[state, error and _redact_error(error, is_visible)] for state, error in items]
+
+
+def _redact_error(error: list[Any], is_visible: stored_text.VisibilityCheck) -> list[Any]:
+    code, _sentence, *middle, detail = error
+    message, _rest = stored_text.split_detail(detail)
+    if message is None or not message.is_redacted(is_visible):
+        return error
+    return [code, message.render(is_visible), *middle, {}]
 
 
 def merge_hidden(items: Items, hidden: Mapping[int, Any]) -> Items:
@@ -233,7 +232,8 @@ def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> 
     if outcome == FOLLOW:
         target_id, *_ = body
         if not is_task_visible(txn, requester, target_id):
-            error = [*delegation.missing_target_error(target_id), ""]  # The traceback is empty.
+            error_type, message = delegation.missing_target_error(target_id)
+            error = [error_type, message.render(), ""]  # The traceback is empty.
             is_permanent, retry_after_ms = True, None
             return [id, fence, FAIL, [error, is_permanent, retry_after_ms]]
     if outcome == WAIT:

@@ -15,21 +15,23 @@ from functools import cache
 from typing import Any
 
 from tq.broker.authz.queue_filter import (
-    ERROR_CODE,
-    ERROR_MESSAGE,
     Items,
     find_hidden_tasks,
     is_task_visible,
     is_tombstone_visible,
 )
 from tq.broker.core.requester import Requester
-from tq.errors import Conflict, NotFound, TqError, to_wire
+from tq.errors import Conflict, NotFound, TqError, from_wire, to_wire
 from tq.model import task_spec
 from tq.model.enums import SubmitOutcome
 from tq.statemachine.tasks import tombstones
 from tq.statemachine.tasks.retention import content_hash
 from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
+
+
+def _is_conflict_with_purged(error: TqError) -> bool:
+    return isinstance(error, Conflict) and bool(error.detail.get("purged"))
 
 
 def name_conflict() -> Conflict:
@@ -110,9 +112,7 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
         if id is None:
             # The item was rejected. An error that mentions a purge would reveal that the ID was in use, perhaps in a
             # hidden queue.
-            is_hidden = (
-                error is not None and error[ERROR_CODE] == Conflict.code and error[ERROR_MESSAGE].endswith("was purged")
-            )
+            is_hidden = error is not None and _is_conflict_with_purged(from_wire(error))
         elif outcome == SubmitOutcome.CREATED or is_task_visible(txn, requester, id):
             is_hidden = False
         elif (tombstone := tombstones.find(txn, id)) is not None and tombstone.queues is not None:

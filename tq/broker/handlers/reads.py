@@ -12,7 +12,14 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.broker.authz.queue_filter import check_task, find_hidden_leases, find_hidden_tasks, is_task_visible, redact_task
+from tq.broker.authz.queue_filter import (
+    check_task,
+    find_hidden_leases,
+    find_hidden_tasks,
+    is_task_visible,
+    redact_task,
+    visibility_check,
+)
 from tq.broker.cluster.relay import Relay
 from tq.broker.core.handler_table import handles
 from tq.broker.core.request_limits import check_range
@@ -193,9 +200,7 @@ class ReadHandlers:
             check_task(txn, requester, message.id)
             if queries.state_of(txn, message.id) == "pending" and self._try_forward(requester, message):
                 return
-            is_visible = (
-                None if requester.principal.queues.is_unrestricted else lambda id: is_task_visible(txn, requester, id)
-            )
+            is_visible = visibility_check(txn, requester)
             workers = Workers(txn, self._reports_draining)
             explanation, facts = queries.explain(txn, message.id, self._replica.log_time.now_ms(), workers, is_visible)
             requester.send(
@@ -325,7 +330,8 @@ class ReadHandlers:
         visible.
         """
         check_task(self._replica.txn, requester, id)
-        return self.prepare_task(requester, queries.get_task(self._replica.txn, id, parts))
+        txn = self._replica.txn
+        return self.prepare_task(requester, queries.get_task(txn, id, parts, visibility_check(txn, requester)))
 
     def _add_inputs(self, requester: Requester, task: TaskView) -> int:
         """Add the results that a task receives from other tasks to its view, and return their size in bytes."""

@@ -17,7 +17,8 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from tq import limits
-from tq.model import cbor
+from tq.model import cbor, legacy_text
+from tq.model.failure_facts import FailureFacts
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks.task import STALE_MAX, Task
@@ -109,6 +110,14 @@ def read_rows_lazily(txn: ReadTxn, task: Task, *, is_reversed: bool = False) -> 
     start, stop = keys.history(task.id, 0), keys.history(task.id, task.history_count)
     for _, raw in scan_range(txn, Table.HISTORY, start, stop, _PAGE_ROWS, is_reversed=is_reversed):
         yield cbor.loads(raw), len(raw)
+
+
+def failure_facts(row: list[Any] | None) -> FailureFacts:
+    """Return what the worker reported about the row's error. Without an error, the facts are empty."""
+    if row is None or row[ROW_ERROR] is None:
+        return FailureFacts()
+    _type, _message, traceback = row[ROW_ERROR]
+    return legacy_text.read_failure_facts(traceback)
 
 
 def count_dropped(task: Task) -> int:

@@ -318,9 +318,7 @@ def _apply_outcome(
         if error is None:
             delegation.delegate(ctx, task, delegate_id, parameter)
         else:
-            fail(
-                ctx, task, history.FAILED, outcome, [*error, ""], random_bits, item_index, final_reason=Reason.PERMANENT
-            )
+            fail(ctx, task, history.FAILED, outcome, error, random_bits, item_index, final_reason=Reason.PERMANENT)
     elif outcome is Outcome.CONTINUE and not task.is_cancelling:
         spec_error = continue_as_new.restart(ctx, task, body)
         if spec_error is not None:
@@ -395,7 +393,7 @@ def _snooze(ctx: ApplyContext, task: Task, delay_ms: int, random_bits: int, item
     ``random_bits`` and ``item_index`` determine the jitter of the backoff after such a failure.
     """
     if task.snoozes >= limits.SNOOZES_MAX and not task.is_cancelling:
-        error = ["TooManySnoozes", stored_text.TOO_MANY_SNOOZES.format(count=limits.SNOOZES_MAX), ""]
+        error = stored_text.BrokerError("TooManySnoozes", stored_text.TOO_MANY_SNOOZES(count=str(limits.SNOOZES_MAX)))
         fail(ctx, task, history.FAILED, Outcome.SNOOZE, error, random_bits, item_index)
         return
     history.record(ctx, task, history.SNOOZED, Outcome.SNOOZE, None)

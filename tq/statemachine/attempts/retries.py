@@ -30,7 +30,7 @@ def fail(
     task: Task,
     history_kind: str,
     outcome: int | None,
-    error: list[str],
+    error: list[str] | stored_text.BrokerError,
     random_bits: int,
     item_index: int,
     *,
@@ -42,16 +42,16 @@ def fail(
     Args:
         history_kind: ``history.FAILED`` or ``history.TIMED_OUT``.
         outcome: The outcome that the worker reported, or None if the broker ended the attempt.
-        error: The error's type, message and traceback.
+        error: The broker's own error, or the type, message and traceback that the worker reported.
         random_bits: Randomness for the jitter. It is part of the command, so every node computes the same delay.
         item_index: The attempt's index in its command, which gives each attempt in a batch a different jitter.
         final_reason: If set, the task becomes dead with this reason even if it has attempts left.
         retry_after_ms: An exact delay to use instead of the backoff, without jitter.
     """
-    history.record(ctx, task, history_kind, outcome, error)
+    stored = error.to_stored(ctx.state_format) if isinstance(error, stored_text.BrokerError) else error
+    history.record(ctx, task, history_kind, outcome, stored)
     event_kind = EventKind.TIMED_OUT if history_kind == history.TIMED_OUT else EventKind.FAILED
-    # Errors that the broker generates, such as timeouts, are stored in a fixed old wording. Reword them for display.
-    error_type, message, _traceback = stored_text.reword_error(error, task.timeout_ms)
+    error_type, message, _traceback = stored_text.render_attempt_error(stored, task.timeout_ms, stored_text.hide_all)
     emit(ctx, event_kind, task, [error_type[:EVENT_TEXT_CHARS_MAX], message[:EVENT_TEXT_CHARS_MAX]])
     is_timed_out = history_kind == history.TIMED_OUT
     if is_timed_out:

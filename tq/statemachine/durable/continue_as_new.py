@@ -40,11 +40,11 @@ _RUN_DIGITS_MAX = 18
 _BASE_OPERATIONS = 4
 
 
-def restart(ctx: ApplyContext, task: Task, body: list[Any]) -> list[str] | None:
+def restart(ctx: ApplyContext, task: Task, body: list[Any]) -> stored_text.BrokerError | None:
     """Restart a running task with new arguments and an empty step history (continue-as-new).
 
     ``body`` is ``[content type, payload]``. Returns None on success. If the new spec is invalid, nothing changes, and
-    the result is the ``[type, message, traceback]`` with which the task must fail.
+    the result is the error with which the task must fail.
     """
     txn, spec = ctx.txn, read_spec(ctx, task.id)
     content_type, payload = body
@@ -54,7 +54,7 @@ def restart(ctx: ApplyContext, task: Task, body: list[Any]) -> list[str] | None:
     try:
         parse(raw)
     except TqError:
-        return ["InvalidRequest", stored_text.CONTINUE_TOO_LARGE, ""]
+        return stored_text.BrokerError("InvalidRequest", stored_text.CONTINUE_TOO_LARGE())
     # Keep the hash of the original submission, so that repeating that submission is still recognized as a duplicate.
     if original_content_hash(txn, task.id) is None:
         # Dependencies and inputs are stored separately from the spec. Put them back, to hash what was submitted.

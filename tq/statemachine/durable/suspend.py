@@ -33,6 +33,7 @@ from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.durable import mailbox, suspension_record
 from tq.statemachine.durable.suspension_record import Suspension
+from tq.statemachine.stored_text import BrokerError
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.tasks.transitions import PARENT_ENDED, emit, save, to_suspended
@@ -44,13 +45,13 @@ from tq.store import keys
 from tq.store.tables import Table
 
 _AWAITABLE_FLAGS: Final = t.HAS_CHILDREN | t.IN_GROUP | t.LIMITED
-NO_PROGRESS_ERROR: Final = ["NoProgress", stored_text.NO_PROGRESS, ""]
+NO_PROGRESS_ERROR: Final = BrokerError("NoProgress", stored_text.NO_PROGRESS())
 
 
-def validate(ctx: ApplyContext, task: Task, items: list[Any]) -> list[str] | None:
+def validate(ctx: ApplyContext, task: Task, items: list[Any]) -> BrokerError | None:
     """Check whether a task would deadlock by waiting for ``items``, which are ``[task or group ID, is child]`` pairs.
 
-    Returns the error with which the task then fails, as ``[type, message, traceback]``, or None if the wait is safe.
+    Returns the error with which the task then fails, or None if the wait is safe.
     """
     ids = [id for id, _is_child in items]
     # A deadlock requires something that waits for this task. That can be the task itself, a dependent task, its group,
@@ -58,7 +59,7 @@ def validate(ctx: ApplyContext, task: Task, items: list[Any]) -> list[str] | Non
     if not task.flags & _AWAITABLE_FLAGS and task.id not in ids:
         return None  # Nothing can be waiting for this task.
     deadlock = deadlocks.DeadlockDetector(ctx.txn, task.id).find_deadlock(*ids) if ids else None
-    return None if deadlock is None else ["InvalidState", stored_text.WAIT_DEADLOCK.format(deadlock=deadlock), ""]
+    return None if deadlock is None else BrokerError("InvalidState", stored_text.WAIT_DEADLOCK(cause=deadlock))
 
 
 def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:

@@ -161,8 +161,8 @@ def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
     if not header.is_undone:
         return None
     if header.has_successor:
-        return InvalidState(stored_text.RETRY_AFTER_RERUN.format(id=header.successor.hex()))
-    return InvalidState(stored_text.RETRY_AFTER_UNDO)
+        return stored_text.RETRY_AFTER_RERUN(id=header.successor.hex()).to_error(InvalidState)
+    return stored_text.RETRY_AFTER_UNDO().to_error(InvalidState)
 
 
 def validate_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
@@ -174,8 +174,8 @@ def validate_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
     if not is_pending(txn, task):
         return None
     if _is_failure_final(task) or step_log.read_header(txn, task).is_undone:
-        return InvalidState(stored_text.PURGE_DURING_UNDO)
-    return InvalidState(stored_text.PURGE_BEFORE_UNDO)
+        return stored_text.PURGE_DURING_UNDO().to_error(InvalidState)
+    return stored_text.PURGE_BEFORE_UNDO().to_error(InvalidState)
 
 
 def validate_reuse(txn: ReadTxn, task: Task, record_numbers: Collection[int]) -> InvalidState | None:

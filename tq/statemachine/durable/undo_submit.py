@@ -11,6 +11,7 @@ from tq.model.enums import SubmitOutcome
 from tq.model.task_spec import Spec, encode, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.durable import step_log, undo
+from tq.statemachine.stored_text import store_error
 from tq.statemachine.tasks.submit import has_name_capacity, submit_undo
 from tq.statemachine.tasks.transitions import load
 from tq.statemachine.workflows import group
@@ -59,7 +60,8 @@ def submit_slice(ctx: ApplyContext, id: bytes, max_count: int) -> int:
             is_blocked = _lacks_capacity(ctx, outcome, spec)
             if is_blocked:
                 break
-            step_log.reject_undo(ctx.txn, id, number, [spec.id, spec.type, error[1]])
+            _code, message, *_rest = store_error(error, ctx.state_format)
+            step_log.reject_undo(ctx.txn, id, number, [spec.id, spec.type, message])
         header = header._replace(undos_pending_below=number)
     else:
         header = header._replace(undos_pending_below=0)

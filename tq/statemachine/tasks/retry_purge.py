@@ -1,7 +1,7 @@
 """RETRY and PURGE of tasks and groups by ID, and the stored responses that make operations idempotent.
 
 A response is stored with its command type for the deduplication window. Reusing the operation ID for another type of
-command is a Conflict. Messages in stored responses are part of the state and must not change (see ``stored_text``).
+command is a Conflict.
 """
 
 from __future__ import annotations
@@ -129,23 +129,15 @@ def _run_once(ctx: ApplyContext, operation: bytes, op: Op, execute: Callable[[],
 
     ``operation`` is the ID that the client gave the request, and ``op`` is the request's command type. The first
     request with this ID runs ``execute``, and a repeated one gets the stored items.
-
-    Stored error messages are part of the replicated state, so their wording can never change. They are converted to the
-    current wording before they are returned.
     """
     items: Any = find_response(ctx, operation, op)
     # The ID was already used for another type of command.
     if isinstance(items, TqError):
         return items
     if items is None:
-        items = execute()
+        items = [[state, error and stored_text.store_error(error, ctx.state_format)] for state, error in execute()]
         save_response(ctx, operation, op, items)
-    return [[state, error and _reword_wire_error(error)] for state, error in items]
-
-
-def _reword_wire_error(error: list[Any]) -> list[Any]:
-    code, message, *other_fields = error
-    return [code, stored_text.reword(message), *other_fields]
+    return [[state, error and stored_text.load_error(error)] for state, error in items]
 
 
 # ---- Single tasks ----
@@ -153,7 +145,7 @@ def _reword_wire_error(error: list[Any]) -> list[Any]:
 
 def _read_limit_item(task: Task) -> list[Any]:
     """Return the response for a task that was not processed because the log entry has already read too much data."""
-    error = Backpressure(stored_text.READ_LIMIT_REACHED, retry_after=0)
+    error = stored_text.READ_LIMIT_REACHED().to_error(Backpressure, retry_after=0)
     return [int(task.state), to_wire(error)]
 
 
@@ -170,7 +162,10 @@ def _retry_one(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = 
         rejection = group.retry(ctx, found_group, delay_ms, is_alone=is_alone)
         return [int(found_group.state), to_wire(rejection)] if rejection else [int(State.RUNNING), None]
     if task.state not in RETRYABLE:
-        return [int(task.state), to_wire(InvalidState(stored_text.NOT_RETRYABLE.format(state=task.state.name.lower())))]
+        return [
+            int(task.state),
+            to_wire(stored_text.NOT_RETRYABLE(state=task.state.name.lower()).to_error(InvalidState)),
+        ]
     error = dependency_edges.validate_retry(ctx.txn, task)
     if error is not None:
         return [int(task.state), to_wire(error)]
@@ -200,7 +195,7 @@ def _purge_one(ctx: ApplyContext, id: bytes) -> list[Any]:
     if task.state not in FINAL_STATES:
         return [
             int(task.state),
-            to_wire(InvalidState(stored_text.NOT_PURGEABLE.format(state=task.state.name.lower()))),
+            to_wire(stored_text.NOT_PURGEABLE(state=task.state.name.lower()).to_error(InvalidState)),
         ]
     error = undo.validate_purge(ctx.txn, task) or inputs.purge_error(inputs.find_purge_blocker(ctx.txn, task))
     if error is not None:

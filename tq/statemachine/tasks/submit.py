@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import operator
 import struct
-from collections.abc import Callable
 from itertools import groupby
 from typing import Any, Final
 
@@ -282,10 +281,7 @@ def _new_task(ctx: ApplyContext, spec: Spec, spec_bytes: int) -> Task:
 class _AcceptedBatch:
     """The tasks and keys that a submitted batch has accepted so far but not yet written to the store."""
 
-    def __init__(self, txn: ReadTxn, reword: Callable[[str], str] = stored_text.reword) -> None:
-        # The messages in ``stored_text`` keep their old wording. This function converts them to the wording for
-        # clients.
-        self.reword = reword
+    def __init__(self, txn: ReadTxn) -> None:
         self.created: dict[bytes, tuple[Spec, bytes, State]] = {}  # (spec, encoded spec, initial state) by task ID.
         self.ids_by_idempotency_key: dict[str, bytes] = {}
         self.ids_by_unique_key: dict[str, bytes] = {}
@@ -329,12 +325,8 @@ def submit_groups(ctx: ApplyContext, command: SubmitGroups) -> list[list[SubmitI
 
 
 def submit_undo(ctx: ApplyContext, raw: bytes) -> SubmitItem:
-    """Submit one encoded compensation task, and return its response item.
-
-    Error messages are normally converted to a newer wording for clients. ``reword=str`` leaves them unchanged, because
-    the caller may store the message, and stored data must be the same in every version.
-    """
-    return _submit_general(ctx, _AcceptedBatch(ctx.txn, reword=str), Submit([raw]), [_parse_or_reject(ctx, raw)])[0]
+    """Submit one encoded compensation task, and return its response item."""
+    return _submit_general(ctx, _AcceptedBatch(ctx.txn), Submit([raw]), [_parse_or_reject(ctx, raw)])[0]
 
 
 def _submit_general(
@@ -437,12 +429,12 @@ def _validate_graph(
     for id in order:
         if batch.grouping is not None and id in group_requests:
             if id in cycles:
-                batch.grouping.reject(id, _cycle_error(batch, cycles[id]))
+                batch.grouping.reject(id, _cycle_error(cycles[id]))
             else:
                 batch.grouping.validate(id)
             continue
         if id in cycles:
-            error = _cycle_error(batch, cycles[id])
+            error = _cycle_error(cycles[id])
             resolver.reject_because_of(id, (id, error.message))
             for position in positions[id]:
                 items[position] = [int(SubmitOutcome.INVALID), None, None, to_wire(error)]
@@ -461,16 +453,9 @@ def _format_cycle(cycle: list[bytes]) -> str:
     return " → ".join(ids if len(ids) <= CYCLE_IDS_SHOWN else [*ids[: CYCLE_IDS_SHOWN - 1], "…", ids[-1]])
 
 
-def _cycle_error(batch: _AcceptedBatch, ids: list[bytes]) -> InvalidRequest:
+def _cycle_error(ids: list[bytes]) -> InvalidRequest:
     """Return the error for the tasks ``ids``, whose dependencies form a cycle."""
-    # `stored_text` has the message's original wording, and `reword` converts it to the wording for clients.
-    message = batch.reword(stored_text.DEPENDENCY_CYCLE.format(cycle=_format_cycle(ids)))
-    return InvalidRequest(message, detail={"field": "depends_on"})
-
-
-def _invalid_dependency_item(message: str) -> SubmitItem:
-    """Return the response item ``[outcome, no state, no task ID, error]`` for a task with invalid dependencies."""
-    return [int(SubmitOutcome.INVALID), None, None, to_wire(InvalidRequest(message, detail={"field": "depends_on"}))]
+    return stored_text.DEPENDENCY_CYCLE(cycle=_format_cycle(ids)).to_error(InvalidRequest, field="depends_on")
 
 
 def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem, raw: bytes) -> SubmitItem:
@@ -479,8 +464,7 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
     Duplicates are detected by ID, then idempotency key, then unique key. A valid new task is only added to ``batch``,
     and is created later. If parsing failed, ``spec`` is already the rejection and is returned unchanged.
 
-    A response item is ``[outcome, state, task ID, error]``, or 0 for a new pending task. ``batch.reword`` converts a
-    message from ``stored_text`` to the wording for clients.
+    A response item is ``[outcome, state, task ID, error]``, or 0 for a new pending task.
     """
     if not isinstance(spec, Spec):
         return spec
@@ -488,16 +472,16 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
     state = _find_state(ctx.txn, batch, spec.id)
     if state is not None:
         if idempotent_id is not None and idempotent_id != spec.id:
-            return _conflict_item(state, spec.id, batch.reword(stored_text.ID_AND_KEY_DIFFER))
+            return _conflict_item(state, spec.id, stored_text.ID_AND_KEY_DIFFER())
         if _has_same_content(ctx.txn, batch, spec.id, spec, raw):
             return [int(SubmitOutcome.DUPLICATE), int(state), spec.id, None]
-        return _conflict_item(state, spec.id, batch.reword(stored_text.ID_TAKEN))
+        return _conflict_item(state, spec.id, stored_text.ID_TAKEN())
     if idempotent_id is not None:
         state = _find_state(ctx.txn, batch, idempotent_id)
         assert state is not None, f"an idempotency key refers to task {idempotent_id.hex()}, which does not exist"
         if _has_same_content(ctx.txn, batch, idempotent_id, spec, raw=b""):
             return [int(SubmitOutcome.DUPLICATE), int(state), idempotent_id, None]
-        return _conflict_item(state, idempotent_id, batch.reword(stored_text.IDEMPOTENCY_KEY_TAKEN))
+        return _conflict_item(state, idempotent_id, stored_text.IDEMPOTENCY_KEY_TAKEN())
     if spec.unique is not None:
         unique_key, _scope = spec.unique
         # A key is held either for a fixed time, or while its task is unfinished.
@@ -512,7 +496,7 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
     if spec.depends_on:
         problem = _check_dependencies(ctx.txn, batch, spec)
         if problem is not None:
-            return _invalid_dependency_item(batch.reword(problem))
+            return [int(SubmitOutcome.INVALID), None, None, to_wire(problem)]
     queue_full_item = _check_queue_length(ctx, batch, spec.queue)
     if queue_full_item is not None:
         return queue_full_item
@@ -522,8 +506,8 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
     return _accept(ctx, batch, spec, raw)
 
 
-def _check_dependencies(txn: ReadTxn, batch: _AcceptedBatch, spec: Spec) -> str | None:
-    """Return an error message if a new task's dependencies (its parents) are invalid, or None.
+def _check_dependencies(txn: ReadTxn, batch: _AcceptedBatch, spec: Spec) -> InvalidRequest | None:
+    """Return an error if a new task's dependencies (its parents) are invalid, or None.
 
     They are invalid in these cases:
 
@@ -533,23 +517,28 @@ def _check_dependencies(txn: ReadTxn, batch: _AcceptedBatch, spec: Spec) -> str 
     - The task needs a parent's result, which has already been deleted.
     """
     if batch.edge_count + len(spec.depends_on) > limits.BATCH_EDGES_MAX:
-        return stored_text.TOO_MANY_DEPENDENCIES.format(count=f"{limits.BATCH_EDGES_MAX:,}")
+        return stored_text.TOO_MANY_DEPENDENCIES(count=f"{limits.BATCH_EDGES_MAX:,}").to_error(
+            InvalidRequest, field="depends_on"
+        )
     if batch.parent_rejection is not None:
         # The parent is at fault, not this task. Note that, so that an atomic batch reports only the parent's error.
         batch.indirect_rejections.add(batch.position)
         # Tasks that depend on this one are rejected in turn, and report the same original error.
         batch.resolver.reject_because_of(spec.id, batch.parent_rejection)
         id, message = batch.parent_rejection
-        return f"the task depends on {id.hex()}, which was rejected in the same request: {message}"
+        return InvalidRequest(
+            f"the task depends on {id.hex()}, which was rejected in the same request: {message}",
+            detail={"field": "depends_on"},
+        )
     stored_parents = txn.get_many(Table.TASKS, [parent for parent, _condition in spec.depends_on])
     for parent, _condition in spec.depends_on:
         if parent not in stored_parents and _find_state(txn, batch, parent) is None:
-            return stored_text.DEPENDENCY_UNKNOWN.format(id=parent.hex())
+            return stored_text.DEPENDENCY_UNKNOWN(id=parent.hex()).to_error(InvalidRequest, field="depends_on")
     for parent, _parameter in spec.inputs:
         # A task or group that this batch creates has no result yet, so its result cannot have been deleted.
         is_new = parent in batch.created or (batch.grouping is not None and batch.grouping.is_new(parent))
         if not is_new and is_result_gone(txn, parent):
-            return stored_text.INPUT_GONE.format(id=parent.hex())
+            return stored_text.INPUT_GONE(id=parent.hex()).to_error(InvalidRequest, field="depends_on")
     return None
 
 
@@ -580,9 +569,9 @@ def _due_ms(ctx: ApplyContext, spec: Spec) -> int:
     return ctx.time_ms + spec.delay_ms if spec.not_before_ms is None else spec.not_before_ms
 
 
-def _conflict_item(state: State, id: bytes, message: str) -> SubmitItem:
+def _conflict_item(state: State, id: bytes, message: stored_text.Message) -> SubmitItem:
     """Return the response item for a submission that conflicts with the existing task ``id``, which is in ``state``."""
-    return [int(SubmitOutcome.CONFLICT), int(state), id, to_wire(Conflict(message))]
+    return [int(SubmitOutcome.CONFLICT), int(state), id, to_wire(message.to_error(Conflict))]
 
 
 def _find_state(txn: ReadTxn, batch: _AcceptedBatch, id: bytes) -> State | None:

@@ -5,15 +5,13 @@ The sentence is for users, so it uses public option names such as ``expires_in``
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final, cast
 
 from tq import limits
-from tq.errors import NOT_AGAIN
 from tq.model import step_record
 from tq.model.enums import FINAL_STATES, PROMISE_HEADERS, Reason, State
 from tq.model.explain_facts import WireFacts
-from tq.model.positions import ERROR_MESSAGE, ERROR_TRACEBACK, ERROR_TYPE
+from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.model.task_spec import ON_NAMES
 from tq.statemachine.attempts import history
 from tq.statemachine.blockers.find import AHEAD_MAX
@@ -21,12 +19,14 @@ from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.durable import mailbox, step_log, suspension_record
 from tq.statemachine.duration_format import format_duration
 from tq.statemachine.queues import queue_settings
+from tq.statemachine.stored_text import HIDDEN_TASK, VisibilityCheck
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views import explain_undo
 from tq.statemachine.views.explain_pending import describe_pause, explain_pending
+from tq.statemachine.views.failures import find_last_error
 from tq.statemachine.views.group_view import explain_group
 from tq.statemachine.views.task_view import PART_HISTORY, queue_and_type, task_view
 from tq.statemachine.workflows import dependency_edges, group
@@ -40,8 +40,6 @@ STEP_RECORDS_WARNING: Final = limits.STEP_LOG_ROWS_MAX * 4 // 5
 REPEAT_RECORDS_CHECKED: Final = 3
 """A run reports repeated steps as it ends, and the run that completes the task reports all of them."""
 _CONDITION_VERBS: Final = ("succeed", "fail", "finish")
-VisibilityCheck = Callable[[bytes], bool] | None
-HIDDEN_TASK: Final = "a task that this API key cannot access"
 
 
 def explain(
@@ -68,7 +66,7 @@ def explain(
             raise task_not_found(txn, id)
         return explain_group(txn, found_group, now_ms, is_visible)
     task = t.unpack(id, raw)
-    facts = cast(WireFacts, task_view(txn, task, PART_HISTORY, limits.LIST_PAYLOAD_BYTES_MAX))
+    facts = cast(WireFacts, task_view(txn, task, PART_HISTORY, limits.LIST_PAYLOAD_BYTES_MAX, is_visible))
     state = task.state
     if state is State.WAITING:
         sentence = _explain_waiting(txn, task, now_ms, facts, is_visible)
@@ -84,7 +82,7 @@ def explain(
         )
     # Each of the following clauses is added only if it applies. This one tells that retries only replay a stored error.
     if state in (State.DEAD, State.SCHEDULED):
-        sentence += _explain_replayed_error(facts)
+        sentence += _explain_replayed_error(txn, task, facts)
     # Name any steps that may have run twice.
     sentence += _explain_repeats(txn, task, facts)
     # A divergence is a mismatch between the task's code and its step history, which had paused the task.
@@ -258,11 +256,19 @@ def _explain_running(task: Task, now_ms: int) -> str:
     return sentence
 
 
-def _no_retry_reason(error: list[str] | None) -> str:
-    """Return the reason for not retrying that the worker appended to the traceback, if any."""
-    # The worker gives the reason in the traceback's last line, after the prefix ``NOT_AGAIN`` ("Not tried again: ").
-    last = error[ERROR_TRACEBACK].rstrip().rpartition("\n")[2] if error else ""
-    return f": {last.removeprefix(NOT_AGAIN)}" if last.startswith(NOT_AGAIN) else ""
+def _no_retry_reason(txn: ReadTxn, task: Task) -> str:
+    """Return the worker's reason for not retrying the last error as a clause, or an empty string."""
+    reason = history.failure_facts(find_last_error(txn, task)).no_retry_reason
+    return f": {reason}" if reason else ""
+
+
+def _add_last_error(summary: str, facts: WireFacts) -> str:
+    """Append the task's last error, if it has one, and keep the sentence without it in ``facts``."""
+    error = next((row["error"] for row in reversed(facts["history"]) if row["error"]), None)
+    if error is None:
+        return summary
+    facts["summary"] = summary
+    return f"{summary}; last error: {': '.join(filter(None, (error[ERROR_TYPE], error[ERROR_MESSAGE][:200])))}"
 
 
 def _explain_finished(
@@ -272,12 +278,6 @@ def _explain_finished(
 
     A task with no fencing token was never run by a worker. If it completed or failed, it is a promise.
     """
-    error = next((row["error"] for row in reversed(facts["history"]) if row["error"]), None)
-    suffix = compensation + (
-        f"; last error: {': '.join(part for part in (error[ERROR_TYPE], error[ERROR_MESSAGE][:200]) if part)}"
-        if error
-        else ""
-    )
     if task.state is State.COMPLETED and not task.fence:
         return f"completed: {task.worker} completed this promise"
     if task.state is State.COMPLETED:
@@ -287,7 +287,7 @@ def _explain_finished(
             Reason.ATTEMPTS: "its only attempt failed"
             if task.attempts_max == 1
             else f"all {task.attempts_max} attempts failed",
-            Reason.PERMANENT: f"attempt {task.attempt} failed and will not be retried{_no_retry_reason(error)}"
+            Reason.PERMANENT: f"attempt {task.attempt} failed and will not be retried{_no_retry_reason(txn, task)}"
             if task.fence
             else "this promise was completed with an error",
             Reason.FUTILE: f"attempt {task.attempt} failed, and another attempt would fail in the same way",
@@ -295,19 +295,19 @@ def _explain_finished(
             Reason.UNMET: "it was waiting for a task that did not complete",
             Reason.DEADLINE: f"its deadline passed {_describe_progress(task, facts, history.DEADLINE)}",
         }
-        return f"dead: {causes[Reason(task.reason)]}{suffix}"
+        return _add_last_error(f"dead: {causes[Reason(task.reason)]}{compensation}", facts)
     # A promise that an app created is recognized by its headers.
     if task.state is State.EXPIRED and not PROMISE_HEADERS.isdisjoint(dict(facts["headers"])):
         return "expired: this promise was not completed within its `expires_in` time"
     if task.state is State.EXPIRED:
-        return f"expired: no worker started it within its `expires_in` time{suffix}"
+        return _add_last_error(f"expired: no worker started it within its `expires_in` time{compensation}", facts)
     if task.state is State.SKIPPED:
         return _explain_skipped(txn, task, facts, is_visible)
     if task.reason == Reason.REPLACED:
         return f"cancelled: replaced by task {debounce.find_replacement(txn, task.id).hex()}, which has the same debounce key"
     if task.state is State.CANCELLED:
-        return f"cancelled {_describe_progress(task, facts, history.CANCELLED)}{suffix}"
-    return f"{task.state.name.lower()}{suffix}"
+        return _add_last_error(f"cancelled {_describe_progress(task, facts, history.CANCELLED)}{compensation}", facts)
+    return _add_last_error(f"{task.state.name.lower()}{compensation}", facts)
 
 
 def _describe_progress(task: Task, facts: WireFacts, outcome: str) -> str:
@@ -345,14 +345,14 @@ def _explain_repeats(txn: ReadTxn, task: Task, facts: WireFacts) -> str:
     return ""
 
 
-def _explain_replayed_error(facts: WireFacts) -> str:
+def _explain_replayed_error(txn: ReadTxn, task: Task, facts: WireFacts) -> str:
     """Return a clause for a task whose latest error was replayed from its step history, or an empty string.
 
     If the task function caught a step's error and continued, every retry raises that error again without calling the
     step.
     """
-    error = facts["history"][-1]["error"] if facts["history"] else None
-    if error is None or step_record.REPLAYED_ERROR not in error[ERROR_TRACEBACK]:
+    row, _size = next(history.read_rows_lazily(txn, task, is_reversed=True), (None, 0))
+    if not history.failure_facts(row).is_replayed:
         return ""
     facts["is_error_replayed"] = True
     return (

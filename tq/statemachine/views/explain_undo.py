@@ -44,7 +44,7 @@ def explain_started(
         sentence += f", but {_explain_blocked(txn, blocked_undo, may_name_queues=is_visible is None)}"
     sentence += _explain_failed(txn, task, header, facts, is_visible)
     rejected = [
-        [id, type_, stored_text.reword(message)]
+        [id, type_, stored_text.render(message, is_visible)]
         for id, type_, message in step_log.read_rejected_undos(txn, task.id, REJECTED_SHOWN)
     ]
     if rejected:

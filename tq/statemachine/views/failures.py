@@ -184,7 +184,8 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
     task = t.unpack(id, raw)
     row = find_last_error(txn, task)
     if row is not None:
-        at_ms, error = row[history.ROW_ENDED_MS], stored_text.reword_error(row[history.ROW_ERROR], task.timeout_ms)
+        at_ms = row[history.ROW_ENDED_MS]
+        error = stored_text.render_attempt_error(row[history.ROW_ERROR], task.timeout_ms, stored_text.hide_all)
     # A task can be dead without a failed attempt, for example after its deadline. Report why it ended instead, provided
     # that the cluster's log format is new enough for error filters to match such a reason.
     elif task.state is State.DEAD and format_version.load(txn) >= END_ERRORS_FORMAT:
@@ -210,7 +211,7 @@ def _find_first_occurrence(txn: ReadTxn, task: t.Task, error_type: str, place: s
     for row, size in history.read_rows_lazily(txn, task):
         bytes_searched += size
         if row[history.ROW_ERROR] is not None:
-            other_type, _message, traceback = stored_text.reword_error(row[history.ROW_ERROR], task.timeout_ms)
+            other_type, _message, traceback = row[history.ROW_ERROR]
             if other_type == error_type and error_location(traceback) == place:
                 return row[history.ROW_ENDED_MS], bytes_searched
     return None, bytes_searched

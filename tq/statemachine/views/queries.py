@@ -21,6 +21,7 @@ from tq.statemachine.durable import step_log
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.settings import Settings
+from tq.statemachine.stored_text import VisibilityCheck
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import bulk_jobs, retention, tombstones, unique_ttl
 from tq.statemachine.tasks import task as t
@@ -58,7 +59,7 @@ QUEUE_COST: Final = 6  # The fixed cost of one queue, in such reads.
 # ---- Tasks ----
 
 
-def get_task(txn: ReadTxn, id: bytes, parts: int) -> TaskView:
+def get_task(txn: ReadTxn, id: bytes, parts: int, is_visible: VisibilityCheck = None) -> TaskView:
     """Return the view of a task or group. ``parts`` is a combination of the ``task_view.PART_*`` flags.
 
     Raises:
@@ -70,7 +71,7 @@ def get_task(txn: ReadTxn, id: bytes, parts: int) -> TaskView:
         if found_group is None:
             raise task_not_found(txn, id)
         return group_view(found_group)
-    return task_view(txn, t.unpack(id, raw), parts)
+    return task_view(txn, t.unpack(id, raw), parts, is_visible=is_visible)
 
 
 def state_of(txn: ReadTxn, id: bytes) -> str | None:

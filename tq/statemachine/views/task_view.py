@@ -9,10 +9,10 @@ from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, Reason, State
 from tq.model.task_options import OPAQUE_OPTIONS
 from tq.model.task_spec import ON_NAMES, opaque_options, parse
 from tq.model.views import AttemptView, BasicTaskFields, RequestedTaskFields, TaskView
-from tq.statemachine import stored_text
 from tq.statemachine.attempts import checkpoint, history
 from tq.statemachine.attempts.error_text import unpack_error
 from tq.statemachine.queues.interning import find_name
+from tq.statemachine.stored_text import VisibilityCheck, hide_all, render_attempt_error
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -39,11 +39,14 @@ TASK_FIELDS: Final = (
 """The fields that the view of any task has if all parts are requested."""
 
 
-def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> TaskView:
+def task_view(
+    txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0, is_visible: VisibilityCheck = hide_all
+) -> TaskView:
     """Return the description (view) of a task that clients receive.
 
     ``parts`` is a bit mask that selects the optional data: the payload, the result and the attempt history. If
-    ``payload_bytes`` is not 0, that many bytes of the payload are included as ``payload_start``.
+    ``payload_bytes`` is not 0, that many bytes of the payload are included as ``payload_start``. An error
+    names another task only if ``is_visible`` allows it.
     """
     raw = txn.get(Table.SPECS, task.id)
     assert raw is not None, f"task {task.id.hex()} has no spec"
@@ -92,9 +95,9 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> T
         view["result_content_type"], view["result"] = (None, None) if result is None else cbor.loads(result)
     if parts & (PART_RESULT | PART_HISTORY):
         # The error includes the last lines that its attempt logged.
-        view["error"] = last_log_lines.add_to_error(txn, task, task_error(txn, task))
+        view["error"] = last_log_lines.add_to_error(txn, task, task_error(txn, task, is_visible))
     if parts & PART_HISTORY:
-        view["history"] = _history_view(task, history.read_rows(txn, task))
+        view["history"] = _history_view(task, history.read_rows(txn, task), is_visible)
         last_log_lines.add_to_history(txn, task.id, view["history"])
         view["history_dropped"] = history.count_dropped(task)
     return view
@@ -112,7 +115,7 @@ def view_bytes(view: TaskView) -> int:
     )
 
 
-def task_error(txn: ReadTxn, task: Task) -> list[str] | None:
+def task_error(txn: ReadTxn, task: Task, is_visible: VisibilityCheck = hide_all) -> list[str] | None:
     """Return the task's most recent error as ``[type, message, traceback]``, or None if it has none.
 
     A task can end unsuccessfully although no attempt failed, for example because it expired. The result then describes
@@ -120,7 +123,7 @@ def task_error(txn: ReadTxn, task: Task) -> list[str] | None:
     """
     last = next(
         (
-            _display_error(task, row[history.ROW_ERROR])
+            _display_error(task, row[history.ROW_ERROR], is_visible)
             for row, _size in history.read_rows_lazily(txn, task, is_reversed=True)
             if row[history.ROW_ERROR] is not None
         ),
@@ -131,7 +134,7 @@ def task_error(txn: ReadTxn, task: Task) -> list[str] | None:
     return t.final_state_error(task)
 
 
-def _history_view(task: Task, rows: list[list[Any]]) -> list[AttemptView]:
+def _history_view(task: Task, rows: list[list[Any]], is_visible: VisibilityCheck) -> list[AttemptView]:
     """Return the view of each attempt, including the one that completed, ordered by end time."""
     attempts: list[AttemptView] = [
         {
@@ -141,7 +144,7 @@ def _history_view(task: Task, rows: list[list[Any]]) -> list[AttemptView]:
             "started_ms": started or None,
             "ended_ms": ended,
             "worker": worker or None,
-            "error": error and _display_error(task, error),
+            "error": error and _display_error(task, error, is_visible),
             # This exceeds 1 only if a worker repeated a report that was rejected as too late.
             "times": times,
         }
@@ -165,13 +168,8 @@ def _history_view(task: Task, rows: list[list[Any]]) -> list[AttemptView]:
     return attempts
 
 
-def _display_error(task: Task, stored_error: list[str]) -> list[str]:
-    """Decode a stored error to ``[type, message, traceback]`` for display.
-
-    The state machine's own messages, such as that of a timeout, are stored in a fixed wording so that old logs replay
-    identically. They are reworded here.
-    """
-    return stored_text.reword_error(unpack_error(stored_error), task.timeout_ms)
+def _display_error(task: Task, stored_error: list[Any], is_visible: VisibilityCheck) -> list[str]:
+    return render_attempt_error(unpack_error(stored_error), task.timeout_ms, is_visible)
 
 
 def queue_and_type(txn: ReadTxn, task: Task) -> tuple[str, str]:

@@ -57,7 +57,7 @@ class DeadlockDetector:
                 remaining.append(item.member.group)
             remaining += [child.id for child in dependency_edges.iter_children(txn, current, VISITS_MAX)]
 
-    def find_deadlock(self, *ids: bytes) -> str | None:
+    def find_deadlock(self, *ids: bytes) -> stored_text.Message | None:
         """Describe the deadlock that would result if this detector's task waited for ``ids``, or return None.
 
         The search follows everything that ``ids`` wait for, up to a fixed number of items. There is a deadlock if it
@@ -74,7 +74,7 @@ class DeadlockDetector:
                 continue
             seen.add(current)
             if current in self.waiters:
-                return stored_text.ALREADY_WAITING.format(id=current.hex())
+                return stored_text.ALREADY_WAITING(id=current.hex())
             if isinstance(item, Group):
                 remaining += [row.id for row in group.read_members(self._txn, current, b"", VISITS_MAX)]
                 continue
@@ -91,7 +91,7 @@ class DeadlockDetector:
                 remaining += [] if other_holder is None else [other_holder]
         return self._find_order_key_deadlock(set(ids))
 
-    def _find_order_key_deadlock(self, ids: set[bytes]) -> str | None:
+    def _find_order_key_deadlock(self, ids: set[bytes]) -> stored_text.Message | None:
         """Describe a deadlock on an order key, or return None if none is found.
 
         Tasks with the same order key run one at a time. There is a deadlock if one of ``ids``, or a member of one of
@@ -132,9 +132,9 @@ class DeadlockDetector:
         )
 
 
-def _order_key_held(id: bytes, key: str | None, holder: bytes) -> str:
+def _order_key_held(id: bytes, key: str | None, holder: bytes) -> stored_text.Message:
     """Return the deadlock description for a task ``id`` that needs the order key of ``holder``."""
-    return stored_text.ORDER_KEY_HELD.format(id=id.hex(), key=repr(key), holder=holder.hex())
+    return stored_text.ORDER_KEY_HELD(id=id.hex(), key=repr(key), holder=holder.hex())
 
 
 def _read_unfinished(txn: ReadTxn, id: bytes) -> Task | Group | None:

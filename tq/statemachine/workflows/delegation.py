@@ -20,6 +20,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT
 from tq.statemachine.durable import undo
+from tq.statemachine.stored_text import BrokerError
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import (
@@ -40,20 +41,20 @@ from tq.store import keys
 from tq.store.tables import Table
 
 
-def validate(ctx: ApplyContext, task: Task, id: bytes) -> tuple[str, str] | None:
-    """Return the error type and message if the task cannot delegate to ``id``, otherwise None."""
+def validate(ctx: ApplyContext, task: Task, id: bytes) -> BrokerError | None:
+    """Return the error if the task cannot delegate to ``id``, otherwise None."""
     if load(ctx, id) is None and group.load(ctx, id) is None:
         return missing_target_error(id)
     if id == task.id:
-        return "InvalidState", stored_text.DELEGATED_TO_ITSELF
+        return BrokerError("InvalidState", stored_text.DELEGATED_TO_ITSELF())
     deadlock = deadlocks.DeadlockDetector(ctx.txn, task.id).find_deadlock(id)
     if deadlock is not None:
-        return "InvalidState", stored_text.DELEGATION_DEADLOCK.format(id=id.hex(), deadlock=deadlock)
+        return BrokerError("InvalidState", stored_text.DELEGATION_DEADLOCK(id=id.hex(), cause=deadlock))
     return None
 
 
-def missing_target_error(id: bytes) -> tuple[str, str]:
-    return "NotFound", stored_text.DELEGATE_MISSING.format(id=id.hex())
+def missing_target_error(id: bytes) -> BrokerError:
+    return BrokerError("NotFound", stored_text.DELEGATE_MISSING(target=id.hex()))
 
 
 def delegate(ctx: ApplyContext, task: Task, id: bytes, parameter: str) -> None:

@@ -251,10 +251,10 @@ def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
         return None
     (parent, condition, state), _reason = result
     if state is None:
-        message = stored_text.PARENT_UNKNOWN.format(on=ON_NAMES[condition], id=parent.hex())
+        message = stored_text.PARENT_UNKNOWN(on=ON_NAMES[condition], id=parent.hex())
     else:
-        message = stored_text.PARENT_UNMET.format(on=ON_NAMES[condition], id=parent.hex(), state=state.name.lower())
-    return InvalidState(message, detail={"parent": parent.hex()})
+        message = stored_text.PARENT_UNMET(on=ON_NAMES[condition], id=parent.hex(), state=state.name.lower())
+    return message.to_error(InvalidState, parent=parent.hex())
 
 
 def notification_range(key: bytes, notification: list[Any]) -> tuple[bytes, bytes]:

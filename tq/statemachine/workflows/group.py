@@ -411,7 +411,7 @@ def retry(ctx: ApplyContext, group: Group, delay_ms: int, *, is_alone: bool = Fa
     ``is_alone``, only the members are retried, and those dependent tasks stay skipped.
     """
     if group.state is State.COMPLETED or (group.state is State.RUNNING and not group.failure_count):
-        return InvalidState(stored_text.GROUP_HAS_NO_FAILURES.format(id=group.id.hex()))
+        return stored_text.GROUP_HAS_NO_FAILURES(target=group.id.hex()).to_error(InvalidState)
     # The group stays unfinished until the retry has processed every member.
     group.pending_retries += 1
     group.is_retried_alone |= is_alone
@@ -422,7 +422,7 @@ def retry(ctx: ApplyContext, group: Group, delay_ms: int, *, is_alone: bool = Fa
 def purge(ctx: ApplyContext, group: Group) -> TqError | None:
     """Queue the purge of a finished group's members, after which the group is deleted. Reject an unfinished group."""
     if group.state not in FINAL_STATES:
-        return InvalidState(stored_text.GROUP_UNFINISHED.format(id=group.id.hex()))
+        return stored_text.GROUP_UNFINISHED(target=group.id.hex()).to_error(InvalidState)
     group.is_purging = True
     _queue_member_work(ctx, group, PURGE, argument=0)
     return None

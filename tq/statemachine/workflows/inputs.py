@@ -224,7 +224,7 @@ def purge_error(blocker: bytes | None) -> InvalidState | None:
     """Return the error for a purge that the task ``blocker`` prevents, or None if there is no such task."""
     if blocker is None:
         return None
-    return InvalidState(stored_text.RESULT_NEEDED.format(id=blocker.hex()), detail={"task": blocker.hex()})
+    return stored_text.RESULT_NEEDED(id=blocker.hex()).to_error(InvalidState, task=blocker.hex())
 
 
 def retention_start_ms(txn: ReadTxn, task: Task) -> int:

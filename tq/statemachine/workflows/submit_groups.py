@@ -7,8 +7,6 @@ the same name resolves to that group. A call that resolves to the same task as a
 Nothing may wait for itself. ``batch_order`` finds cycles within a submission. A member added to an existing group may
 depend, transitively, only on earlier members, on their dependencies, and on tasks that can never wait for the group
 because they have completed or have no dependencies.
-
-The broker recognizes a conflict with a purged item by the ending "was purged", so those messages must keep it.
 """
 
 from __future__ import annotations
@@ -281,7 +279,10 @@ class GroupSubmission:
         if is_different_item or any(
             member_id in self._created or self.is_new(member_id) for member_id in resolved.values()
         ):
-            raise Conflict(f"cannot submit group {request.id.hex()}: its ID belongs to a task or group that was purged")
+            raise Conflict(
+                f"cannot submit group {request.id.hex()}: its ID belongs to a task or group that was purged",
+                detail={"purged": True},
+            )
         return SubmitOutcome.DUPLICATE, State(state), request.id
 
     def _check_membership(self, id: bytes, submitted_id: bytes, existing: Group | None) -> bytes | None:
@@ -321,7 +322,7 @@ class GroupSubmission:
         # The member was purged. Assume that it belonged to this group and that the request is a repeat.
         if existing is not None:
             return existing.id
-        raise Conflict(f"group member {submitted_id.hex()} duplicates a task that was purged")
+        raise Conflict(f"group member {submitted_id.hex()} duplicates a task that was purged", detail={"purged": True})
 
     def _match_existing_group(
         self, request: GroupRequest, resolved: dict[bytes, bytes], other_groups: set[bytes], new: dict[bytes, bool]

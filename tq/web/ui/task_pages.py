@@ -13,6 +13,7 @@ from starlette.responses import JSONResponse, RedirectResponse, Response
 from tq.client.filters import Filters
 from tq.client.models import TaskInfo
 from tq.errors import NotFound
+from tq.model import legacy_text
 from tq.model.explain_facts import ExplainFacts
 from tq.observability.diagnostics import build_group_filter
 from tq.web.api import jobs, steps, tasks
@@ -105,10 +106,11 @@ async def show_task(page: PageRequest) -> Response:
     facts = cast(ExplainFacts, explanation.facts)
     lacks_worker = facts.get("has_worker") is False  # A missing value does not mean that there is no worker.
     workers = await fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)) if lacks_worker else None
+    # The page shows the state and the last error separately, so the explanation omits them.
     return page.render(
         "task.html",
         task=task,
-        explanation=_shorten_explanation(task, explanation.why),
+        explanation=strip_state(task.state, facts.get("summary") or legacy_text.read_summary(explanation.why)),
         payload_text=get_editable_payload(task),
         suggestions=suggest_actions(facts, workers),
         steps=step_table,
@@ -206,8 +208,3 @@ async def _add_errors(context: RequestContext, listed: Sequence[TaskInfo]) -> li
     dead = [task for task in listed if task.state == "dead"]
     by_id = {task.id: task for task in await gather(*[partial(add_error, task) for task in dead])}
     return [by_id.get(task.id, task) for task in listed]
-
-
-def _shorten_explanation(task: TaskInfo, text: str) -> str:
-    """Remove the state and the last error from an explanation, because the page shows them separately."""
-    return strip_state(task.state, text).partition("; last error: ")[0]

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
+import attrs
 import pytest
 
 from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
 from tests.unit.broker.rig import Peer, task, task_id
 from tq.errors import InvalidRequest, NotFound, PermissionDenied, SessionLost, from_wire
 from tq.model.enums import Feature, Outcome, SubmitOutcome
-from tq.model.task_spec import ON_DONE, Spec, encode, promise_id
+from tq.model.task_spec import ON_DONE, ON_SUCCESS, Spec, encode, promise_id
 from tq.protocol import messages as m
+from tq.statemachine import stored_text
 
 VISIBLE, OTHER = task_id(1), task_id(2)
 
@@ -136,6 +139,38 @@ def test_task_cannot_depend_on_a_hidden_task(both: Both) -> None:
     reply = both.ana.submit(after(5, OTHER), after(6, task_id(99)), after(7, VISIBLE), after(8, task_id(7)))
     codes = [from_wire(item[3]).code if item[3] else item[1] for item in reply.items]
     assert codes == ["NOT_FOUND", "NOT_FOUND", 0, 0]
+
+
+@pytest.fixture
+def reworded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace every sentence with the bare values of its fields."""
+    for code, template in list(stored_text._TEMPLATES.items()):
+        monkeypatch.setitem(stored_text._TEMPLATES, code, template)  # Restores the template after the test.
+        attrs.evolve(template, sentence="/".join(re.findall(r"\{\w+\}", template.sentence)))
+
+
+@pytest.mark.usefixtures("reworded")
+def test_rejected_retry_does_not_reveal_a_hidden_dependency(both: Both) -> None:
+    both.admin.submit(task(5, queue="mail.a", depends_on=((OTHER, ON_SUCCESS),)))
+    both.admin.call(m.CancelTask, [OTHER], 0)
+    (unrestricted,) = both.admin.call(m.RetryTasks, b"o" * 16, [task_id(5)]).items
+    assert from_wire(unrestricted[1]).message == f"success/{OTHER.hex()}/cancelled"
+    for _ in range(2):  # The second response is the stored one.
+        ((_state, error),) = both.ana.call(m.RetryTasks, b"p" * 16, [task_id(5)]).items
+        assert from_wire(error).code == "INVALID_STATE"
+        assert OTHER.hex() not in str(error)
+        assert "cancelled" not in str(error)
+
+
+@pytest.mark.usefixtures("reworded")
+def test_deadlock_error_does_not_reveal_a_hidden_task(both: Both) -> None:
+    session = both.admin.register(queues=("mail.a",))
+    (grant,) = both.admin.claim(session, 1)
+    both.admin.submit(task(5, queue="secret", depends_on=((VISIBLE, ON_DONE),)))
+    both.admin.report(session, [VISIBLE, grant[3], int(Outcome.WAIT), [[[task_id(5), False]], None, True]])
+    for kind, *more in ((m.GetTask, 7), (m.WaitTask, 0, 7), (m.ExplainTask,)):
+        assert task_id(5).hex() in str(both.admin.call(kind, VISIBLE, *more))
+        assert task_id(5).hex() not in str(both.ana.call(kind, VISIBLE, *more))
 
 
 def test_group_with_a_hidden_member_is_not_found(both: Both) -> None:

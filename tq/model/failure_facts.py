@@ -1,0 +1,17 @@
+"""What a worker knows about a failed attempt besides its error."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class FailureFacts(NamedTuple):
+    """The facts from which ``tq explain`` tells why retries do not happen or do not help.
+
+    Attributes:
+        no_retry_reason: Why the failure is permanent, or an empty string.
+        is_replayed: Whether the error comes from the step history, so that every retry raises it again.
+    """
+
+    no_retry_reason: str = ""
+    is_replayed: bool = False
