@@ -38,6 +38,7 @@ from tq.model.enums import PROMISE_KEY_HEADER
 from tq.model.explain_facts import WireFacts
 from tq.model.task_spec import parse
 from tq.model.views import AttemptView, ProgressView, QueueSettingsView, QueueView, TaskView, WorkerView
+from tq.protocol.grants import GrantRow
 from tq.util.redact import mask_secrets
 
 _TASK_FIELDS = {field.name for field in attrs.fields(TaskInfo)}
@@ -259,19 +260,17 @@ def worker_info(row: WorkerView) -> WorkerInfo:
     return WorkerInfo(**values)
 
 
-def grant(row: list[Any]) -> Grant:
+def grant(row: GrantRow) -> Grant:
     """Decode one leased task from a claim reply."""
-    spec_bytes, attempt_, crashes, fence, lease_ms, timeout_ms, deadline_ms, *optional_fields = row
-    checkpoint = optional_fields[0] if optional_fields else None
     return Grant(
-        parse(spec_bytes),
-        attempt_,
-        crashes,
-        fence,
-        lease_ms / 1000,
-        to_seconds(timeout_ms),
-        to_seconds(deadline_ms),
-        checkpoint,
+        parse(row.spec),
+        row.attempt,
+        row.crashes,
+        row.fence,
+        row.lease_ms / 1000,
+        to_seconds(row.timeout_ms),
+        to_seconds(row.deadline_ms),
+        row.checkpoint,
     )
 
 

@@ -8,7 +8,20 @@ the client's records.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NotRequired, Required, TypedDict, TypeVar, cast
+from typing import Any, NamedTuple, NotRequired, Required, TypedDict, TypeVar, cast
+
+
+class AttemptError(NamedTuple):
+    """The error with which an attempt failed. On the wire, it is an array of these fields."""
+
+    type: str = ""
+    message: str = ""
+    traceback: str = ""
+
+    @classmethod
+    def decode(cls, row: Sequence[str]) -> AttemptError:
+        """Decode an error from any version. Missing fields are empty, and unknown fields are ignored."""
+        return cls(*row[: len(cls._fields)])
 
 
 class AttemptView(TypedDict):
@@ -22,7 +35,7 @@ class AttemptView(TypedDict):
     started_ms: int | None
     ended_ms: int
     worker: str | None
-    error: list[str] | None  # [type, message, traceback]
+    error: list[str] | None  # An `AttemptError`.
     times: int  # How often a worker repeated an outcome that was rejected as stale. It is 1 for a real attempt.
 
 

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, Final
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.errors import PayloadTooLarge
 from tq.model import cbor
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, WAIT
-from tq.model.positions import COMPLETE_RESULT, FAIL_ERROR, WAIT_AWAITED, WAIT_OTHER_CHILDREN
-
-AttemptOutcome = tuple[int, Any]
-"""An attempt's ``(outcome, body)``."""
-OutcomeItem = list[Any]
-"""An outcome with the attempt that it belongs to: ``[id, fence, outcome, body]``."""
+from tq.model.positions import COMPLETE_RESULT, WAIT_AWAITED, WAIT_OTHER_CHILDREN
+from tq.model.views import AttemptError
 
 ITEM_BYTES: Final = 64  # the size of an item without its body
 AWAITED_BYTES: Final = limits.KIB
@@ -31,11 +27,47 @@ LOG_HEADER: Final = "Last lines of its log:\n"
 """The header of the log lines that precede a traceback. A blank line ends them. It is stored, so it must not change."""
 
 
+class AttemptOutcome(NamedTuple):
+    """How an attempt ended. ``kind`` is an ``enums.Outcome``, which describes the wire form of each ``body``."""
+
+    kind: int
+    body: Any = None
+
+
+class OutcomeItem(NamedTuple):
+    """An outcome with the attempt that it belongs to. A ``TaskResult`` has an array of these fields for each one."""
+
+    id: bytes
+    fence: int
+    kind: int
+    body: Any = None
+
+
+class FailureBody(NamedTuple):
+    """The body of a FAIL outcome. ``enums.Outcome.FAIL`` describes ``is_unmet``, which is sent only if it is set."""
+
+    error: AttemptError
+    is_permanent: bool
+    retry_after_ms: int | None = None
+    is_unmet: bool | None = None
+
+    @classmethod
+    def decode(cls, body: Sequence[Any]) -> FailureBody:
+        """Decode the wire form, ignoring any fields that a newer version has appended."""
+        error, *others = body[: len(cls._fields)]
+        return cls(AttemptError.decode(error), *others)
+
+    def encode(self) -> list[Any]:
+        """Return the wire form."""
+        body = [list(self.error), self.is_permanent, self.retry_after_ms]
+        return body if self.is_unmet is None else [*body, self.is_unmet]
+
+
 def build_completion(content_type: str, result: bytes) -> AttemptOutcome:
     """Return a successful outcome. Raises PayloadTooLarge if the result is too large."""
     if len(result) > limits.RESULT_BYTES_MAX:
         raise PayloadTooLarge.of("result", len(result), limits.RESULT_BYTES_MAX)
-    return (COMPLETE, [content_type, result])
+    return AttemptOutcome(COMPLETE, [content_type, result])
 
 
 def build_failure(
@@ -45,7 +77,7 @@ def build_failure(
 
     ``permanent`` prevents retries, and ``retry_after_ms`` replaces the usual backoff before the next attempt.
     """
-    return (FAIL, [build_error(type_, message, trace), permanent, retry_after_ms])
+    return AttemptOutcome(FAIL, FailureBody(build_error(type_, message, trace), permanent, retry_after_ms).encode())
 
 
 def check_checkpoint(data: bytes) -> None:
@@ -63,9 +95,8 @@ def estimate_size(item: OutcomeItem) -> int:
     """Estimate the encoded size in bytes of one attempt's report, so that a batch of reports stays within the request
     size limit.
 
-    The report is ``[task id, fencing token, outcome, body]``. ``ITEM_BYTES`` covers its fixed fields, and the rest
-    depends on the outcome. Any outcome that has a list as its body and no branch of its own is a failure. A failure's
-    error text can take up to four bytes per character.
+    Any outcome that has a list as its body and no branch of its own is a failure. A failure's error text can take up to
+    four bytes per character.
     """
     _id, _fence, outcome, body = item
     if body.__class__ is not list:
@@ -82,7 +113,7 @@ def estimate_size(item: OutcomeItem) -> int:
         other_children, signals, *_ = *body[WAIT_OTHER_CHILDREN:], (), ()
         awaited_count = len(body[WAIT_AWAITED]) + len(signals)
         return ITEM_BYTES + AWAITED_BYTES * awaited_count + limits.ID_BYTES * len(other_children)
-    return ITEM_BYTES + min(4 * sum(map(len, body[FAIL_ERROR])), limits.ERROR_TEXT_BYTES_MAX)
+    return ITEM_BYTES + min(4 * sum(map(len, FailureBody.decode(body).error)), limits.ERROR_TEXT_BYTES_MAX)
 
 
 def count_fitting(sizes: Iterable[int]) -> int:
@@ -96,8 +127,8 @@ def count_fitting(sizes: Iterable[int]) -> int:
     return count
 
 
-def build_error(type_: str, message: str, trace: str) -> list[str]:
-    """Return ``[type, message, traceback]``, truncated to the size limit.
+def build_error(type_: str, message: str, trace: str) -> AttemptError:
+    """Return an attempt's error, truncated to the size limit.
 
     A long message loses its end. A long traceback loses its beginning, because its end shows where the error was
     raised.
@@ -122,16 +153,15 @@ def build_error(type_: str, message: str, trace: str) -> list[str]:
         first_line = _TRUNCATION_BYTES.removeprefix(b"\n") + b"\n"  # The truncation mark, on a line of its own.
         kept_bytes = budget - len(first_line)
         trace_bytes = first_line + trace_bytes[max(0, len(trace_bytes) - kept_bytes) :]
-    return [error_type, message_bytes.decode(), trace_bytes.decode(errors="ignore")]
+    return AttemptError(error_type, message_bytes.decode(), trace_bytes.decode(errors="ignore"))
 
 
-def attach_log(error: list[str], lines: Iterable[str]) -> list[str]:
-    """Return ``[type, message, traceback]`` with the attempt's last log lines inserted before the traceback.
+def attach_log(error: AttemptError, lines: Iterable[str]) -> AttemptError:
+    """Return ``error`` with the attempt's last log lines inserted before the traceback.
 
     Only the newest lines that fit within the size limits are included. Storing them in the traceback lets every version
     of tq display them. They go first so that the traceback still ends with the location of the error.
     """
-    error_type, message, trace = error
     budget = min(LOG_BYTES_MAX, limits.ERROR_TEXT_BYTES_MAX - sum(len(text.encode()) for text in error))
     budget -= len(LOG_HEADER) + 1
     recent_lines: list[str] = []
@@ -141,7 +171,9 @@ def attach_log(error: list[str], lines: Iterable[str]) -> list[str]:
         if budget < 0:
             break
         recent_lines.append(text)
-    return [error_type, message, f"{LOG_HEADER}{''.join(reversed(recent_lines))}\n{trace}"] if recent_lines else error
+    if not recent_lines:
+        return error
+    return error._replace(traceback=f"{LOG_HEADER}{''.join(reversed(recent_lines))}\n{error.traceback}")
 
 
 def split_log(trace: str) -> tuple[str, str]:

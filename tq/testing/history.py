@@ -30,9 +30,6 @@ from tq.model.enums import (
 )
 from tq.model.positions import (
     COMPLETE_RESULT,
-    ITEM_OUTCOME,
-    OUTCOME_BODY,
-    OUTCOME_KIND,
     SUBMIT_ITEM_ID,
     SUBMIT_ITEM_OUTCOME,
     WAIT_MADE_PROGRESS,
@@ -40,7 +37,7 @@ from tq.model.positions import (
 from tq.model.task_spec import Spec, encode, parse, parse_each
 from tq.model.views import TaskView
 from tq.protocol import messages as m
-from tq.protocol.outcomes import AttemptOutcome
+from tq.protocol.outcomes import AttemptOutcome, OutcomeItem
 from tq.sim.checkers import history_records
 from tq.sim.checkers.history import check
 from tq.statemachine.views import queries
@@ -136,7 +133,7 @@ class HistoryRecorder:
                 results = reply.items if isinstance(reply, m.ResultReply) else [None] * len(items)
                 for item, result in zip(items, results, strict=True):
                     status = None if result is None else "stale" if isinstance(result, list) else REPORT_RESULTS[result]
-                    self._record_report(request.start, end, item, status)
+                    self._record_report(request.start, end, OutcomeItem(*item), status)
 
     def _record_submit(self, request: PendingRequest, raw_specs: list[bytes], reply: Any, end: int | None) -> None:
         """Record each task of a submission with the broker's response, which is None if no reply arrived.
@@ -193,7 +190,7 @@ class HistoryRecorder:
         ids = dict.fromkeys(submit.id for submit in self.records.submits if submit.start < end)
         self.records.changes += [history_records.Change(operation, CLIENT, start, None, id) for id in ids]
 
-    def _record_report(self, start: int, end: int | None, item: list[Any], answer: str | None) -> None:
+    def _record_report(self, start: int, end: int | None, item: OutcomeItem, answer: str | None) -> None:
         """Record the outcome that a worker reported for an attempt. ``answer`` is the broker's response, if known."""
         id, fence, outcome, body = item
         # FOLLOW means that the task delegated to another task, and WAIT that it was suspended. Either can tie its fate
@@ -256,11 +253,11 @@ class HistoryRecorder:
     def record_outcome(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
         """Record how a task function ended, as an outcome that the broker may or may not have received."""
         # The task does not fit this worker's version of the app. It fails if no other worker takes it.
-        if outcome[OUTCOME_KIND] == MISMATCHED:
-            outcome = (FAIL, outcome[OUTCOME_BODY])
+        if outcome.kind == MISMATCHED:
+            outcome = outcome._replace(kind=FAIL)
         # `OUTCOME_NAMES` lists the kinds of outcomes that the checkers know. Others are not recorded.
-        if outcome[OUTCOME_KIND] in OUTCOME_NAMES:
-            item = [attempt.id, attempt.fence, outcome[OUTCOME_KIND], outcome[OUTCOME_BODY]]
+        if outcome.kind in OUTCOME_NAMES:
+            item = OutcomeItem(attempt.id, attempt.fence, outcome.kind, outcome.body)
             self._record_report(start=self.next_timestamp(), end=None, item=item, answer=None)
 
     def record_sent(self, messages: list[m.Message]) -> None:
@@ -271,7 +268,9 @@ class HistoryRecorder:
         """
         for message in messages:
             if isinstance(message, m.TaskResult):
-                self._has_task_awaited_another |= any(item[ITEM_OUTCOME] in (FOLLOW, WAIT) for item in message.items)
+                self._has_task_awaited_another |= any(
+                    OutcomeItem(*item).kind in (FOLLOW, WAIT) for item in message.items
+                )
             if isinstance(message, m.Remember):  # This message stores step records.
                 for id, fence, number, _row, _undo, has_progressed in message.items:
                     if has_progressed:

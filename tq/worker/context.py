@@ -17,8 +17,7 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.model.enums import CRON_TIME_HEADER, FAIL, RUN_HEADER, STEP_HEADER
-from tq.model.positions import FAIL_IS_PERMANENT
-from tq.protocol.outcomes import replace_surrogates
+from tq.protocol.outcomes import FailureBody, replace_surrogates
 from tq.util.interrupt_safe import Event
 from tq.worker.attempts import checkpoints, state
 from tq.worker.attempts.inputs import Inputs, Parent
@@ -185,13 +184,13 @@ class Context(AttemptState):
         Args:
             error: The exception that the task raised.
         """
-        outcome, body = outcome_of_error(error, self.gives_up)
+        kind, body = outcome_of_error(error, self.gives_up)
         # A task that is being suspended or paused runs again later, whatever it raises.
         if self.step_log is not None and self.step_log.is_stopping:
             return True
         # If the error comes from an awaited task that failed, a retry would only raise it again.
         is_inherited = self.step_log is not None and self.step_log.waits.is_from_waits(error)
-        return outcome != FAIL or not (body[FAIL_IS_PERMANENT] or is_inherited or is_last_attempt(self))
+        return kind != FAIL or not (FailureBody.decode(body).is_permanent or is_inherited or is_last_attempt(self))
 
     @property
     def parents(self) -> tuple[Parent, ...]:

@@ -63,9 +63,9 @@ from tq.errors import (
     from_wire,
 )
 from tq.model.enums import FAIL, Feature
-from tq.model.positions import ITEM_FENCE, OUTCOME_BODY
 from tq.protocol import messages as m
-from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, estimate_size
+from tq.protocol.grants import decode_grants
+from tq.protocol.outcomes import AttemptOutcome, FailureBody, OutcomeItem, estimate_size
 from tq.protocol.peer import PING_AFTER_MS, Keepalive, Liveness, build_claim_recall, to_request_id
 from tq.system import Clock, Random
 from tq.worker.attempts.attempt import RunningAttempt
@@ -485,7 +485,7 @@ class WorkerCore:
         # The broker accepts an outcome based on the lease's fencing token, so any session ID works.
         session = self.session or self._next_session_id
         batches = self._reports.take_batches(self._next_rid, now_ms, linger_ms)
-        messages += [m.TaskResult(rid, session, items) for rid, items in batches]
+        messages += [m.TaskResult(rid, session, list(map(list, items))) for rid, items in batches]
 
     def _add_deregister(self, messages: list[m.Message]) -> None:
         """Append the request that closes the worker's session to ``messages``, unless it has already been sent.
@@ -575,12 +575,11 @@ class WorkerCore:
         """
         # A successful reply resets the backoff between connections.
         self.success_count += 1
-        claim = self._claim
+        claim, grants = self._claim, decode_grants(reply.grants)
         if claim is None or reply.rid != claim.rid:
-            self.attempts.release_grants(reply.grants)
+            self.attempts.release_grants(grants)
             return
         self._claim = None
-        grants = reply.grants
         self._was_claim_full = len(grants) >= claim.max_n
         if not grants:
             # A claim that was made without a free slot only prefetches, so an empty reply is normal and needs no
@@ -848,11 +847,11 @@ class WorkerCore:
             self.attempts.forget_lease(fence)
         else:
             self._log_event("broker rejected an outcome", fields)
-            self._reports.add([id, fence, *replacement])
+            self._reports.add(OutcomeItem(id, fence, *replacement))
             attempt = self.attempts.leased.get(fence)
             # Notify the failure hooks, unless the attempt had failed anyway and they were already notified.
             if attempt is not None and kind != FAIL:
-                self.attempts.notify_failed(attempt, replacement[OUTCOME_BODY])
+                self.attempts.notify_failed(attempt, FailureBody.decode(replacement.body))
 
     def _drop_lost_outcomes(self, is_lost: Callable[[int], bool]) -> None:
         """Stop retrying the outcomes of tasks whose leases this worker has lost.
@@ -860,7 +859,7 @@ class WorkerCore:
         An outcome that the broker has rejected stays queued for a retry. Without the lease, the broker would ignore it.
         ``is_lost`` takes a lease's fencing token, and returns whether that lease was lost.
         """
-        for item in self._reports.drop_rejected(lambda item: is_lost(item[ITEM_FENCE])):
+        for item in self._reports.drop_rejected(lambda item: is_lost(item.fence)):
             self._discard_stale_outcome(item)
 
     def _discard_stale_outcome(self, item: OutcomeItem) -> None:

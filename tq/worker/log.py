@@ -13,9 +13,8 @@ from typing import Any
 import structlog
 
 from tq.model.enums import FAIL
-from tq.model.positions import OUTCOME_BODY, OUTCOME_KIND
 from tq.observability import log_bridge, log_setup
-from tq.protocol.outcomes import AttemptOutcome, attach_log
+from tq.protocol.outcomes import AttemptOutcome, FailureBody, attach_log
 from tq.runtime.capability import Capability
 from tq.system import RealClock
 from tq.worker.attempts.log_capture import LogCapture
@@ -121,9 +120,10 @@ def with_last_lines(context: Context, outcome: AttemptOutcome) -> AttemptOutcome
         return outcome
     report_dropped_lines(context)
     # MISMATCHED is a failure that a worker with another version of the app might not have.
-    if outcome[OUTCOME_KIND] in (FAIL, MISMATCHED):
-        error, *rest = outcome[OUTCOME_BODY]
-        return outcome[OUTCOME_KIND], [attach_log(error, capture.lines()), *rest]
+    if outcome.kind in (FAIL, MISMATCHED):
+        failure = FailureBody.decode(outcome.body)
+        failure = failure._replace(error=attach_log(failure.error, capture.lines()))
+        return AttemptOutcome(outcome.kind, failure.encode())
     return outcome
 
 

@@ -17,7 +17,7 @@ import attrs
 
 from tq.errors import ConfigError
 from tq.model.enums import FAIL
-from tq.model.positions import FAIL_ERROR
+from tq.protocol.outcomes import FailureBody
 from tq.verdicts import Fatal, Snooze, Stopped, Verdict, deciding
 from tq.worker.attempts.failure import Failure, FailureCallback
 from tq.worker.attempts.outcomes import error_type_name, outcome_of_result
@@ -258,9 +258,9 @@ def _wrap_for_observer(inner: Function, layers: Sequence[Any], index: int, *, is
             # Convert the result as the worker will, to see whether it fails. The content type does not matter for that.
             kind, body = outcome_of_result("", result)
             if kind == FAIL:
-                type_, message, _trace = body[FAIL_ERROR]
-                ctx.side_state.observed_errors.append((index, type_))
-                layers[index].failed_inside(Failure(ctx, payload, type_, message, will_retry=False))
+                error = FailureBody.decode(body).error
+                ctx.side_state.observed_errors.append((index, error.type))
+                layers[index].failed_inside(Failure(ctx, payload, error.type, error.message, will_retry=False))
         return result
 
     def run(payload: bytes, ctx: Context) -> Any:

@@ -272,8 +272,8 @@ class Worker:
             items = attempts.take_prefetched(self._clock.monotonic_ms() - PREFETCH_STUCK_MS)
             if items:
                 self._heartbeats.release(items)
-                for _id, fence, _kind, _body in items:
-                    attempts.forget_lease(fence)
+                for item in items:
+                    attempts.forget_lease(item.fence)
 
     def _restart_if_stuck(self) -> None:
         """Restart the worker if an interrupt has left threads blocked, or if no slot's handler will ever stop.

@@ -21,6 +21,7 @@ import asyncio, contextlib, datetime, io, json, logging, logging.config, logging
 import threading, traceback
 import structlog
 from tests.unit.worker.jobs import create_context
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker import log as worker_log
 from tq.worker.attempts import log_capture
 from tq.worker.context import CURRENT
@@ -411,7 +412,7 @@ def attempt():
     print('other')
     CURRENT.set(context)
     print('last', end='')
-    worker_log.with_last_lines(context, (-1, None))
+    worker_log.with_last_lines(context, STOPPED_OUTCOME)
 thread = threading.Thread(target=attempt)
 thread.start(), thread.join()
 """

@@ -37,9 +37,9 @@ from tq.client.validation import (
 )
 from tq.errors import InvalidRequest, StaleFence, TqError
 from tq.model.enums import CANCELLED, RELEASE, SNOOZE
-from tq.model.positions import ITEM_FENCE, ITEM_ID
 from tq.protocol import messages as m
 from tq.protocol import outcomes
+from tq.protocol.grants import decode_grants
 from tq.protocol.outcomes import (
     CONTENT_TYPE_RULE,
     OutcomeItem,
@@ -221,7 +221,7 @@ class SessionOperations:
 
             reply = expect_reply((yield SendRequest(make, operations.deadline_ms(timeout) + wait_ms)), m.ClaimReply)
             self.seq = max(self.seq, number)
-            grants = [decode.grant(row) for row in reply.grants]
+            grants = [decode.grant(row) for row in decode_grants(reply.grants)]
             left_ms = end_ms - operations.clock.monotonic_ms()
             # Another request would need a new sequence number, so an explicit ``seq`` allows only one.
             if grants or left_ms <= 0 or seq is not None:
@@ -316,7 +316,7 @@ class SessionOperations:
         # Checkpoints are numbered, so that the broker can recognize an outdated one. The number is based on the wall
         # clock, so that it also increases from one session of a worker to the next.
         self._last_checkpoint_number = max(self._last_checkpoint_number + 1, self._operations.clock.wall_ms())
-        items: list[OutcomeItem] = []
+        items: list[list[Any]] = []
         for task, data in check_pairs("checkpoints", checkpoints, "a list of (task, data)"):
             raw = None if data is None else as_bytes("data", data)
             check_checkpoint(raw or b"")
@@ -328,8 +328,8 @@ class SessionOperations:
         )
         return [
             # The broker responds with 0 for each checkpoint that it has stored.
-            "applied" if response == 0 else _decode_report_result(item, response)
-            for item, response in zip(items, reply.items, strict=True)
+            "applied" if response == 0 else _decode_report_result(id, fence, response)
+            for (id, fence, _number, _data), response in zip(items, reply.items, strict=True)
         ]
 
     # ---- Outcomes ------------------------------------------------------------------------------------
@@ -557,18 +557,24 @@ class SessionOperations:
         results: list[ReportResult] = []
         position = 0
         while position < len(items):
-            batch = list(items[position : position + limits.BATCH_TASKS_MAX])
+            # A caller may also pass plain lists.
+            batch = [
+                item if item.__class__ is OutcomeItem else OutcomeItem(*item)
+                for item in items[position : position + limits.BATCH_TASKS_MAX]
+            ]
             batch = batch[: count_fitting(map(estimate_size, batch))]
             position += len(batch)
             reply = yield from self._operations.request(
-                bind_request(batch, lambda rid, items: m.TaskResult(rid, self.id, items)), m.ResultReply, timeout
+                bind_request(list(map(list, batch)), lambda rid, items: m.TaskResult(rid, self.id, items)),
+                m.ResultReply,
+                timeout,
             )
             for item, response in zip(batch, reply.items, strict=True):
                 # The broker responds with 0 for each outcome that it has applied.
-                results.append("applied" if response == 0 else _decode_report_result(item, response))
+                results.append("applied" if response == 0 else _decode_report_result(item.id, item.fence, response))
             # Whatever the response, the session no longer holds these leases, so heartbeats must not renew them.
             for item in batch:
-                self.held.pop((item[ITEM_ID], item[ITEM_FENCE]), None)
+                self.held.pop((item.id, item.fence), None)
         return results
 
     def _report_one(self, item: OutcomeItem, timeout: float | None) -> Operation[Outcome]:
@@ -584,7 +590,7 @@ class SessionOperations:
 
 def completed(task: HeldTask, result: Any, content_type: str) -> OutcomeItem:
     """Build the ``report_many`` item for a task that succeeded."""
-    return [*id_and_fence(task), *encode_result(result, content_type)]
+    return OutcomeItem(*id_and_fence(task), *encode_result(result, content_type))
 
 
 def encode_result(result: Any, content_type: str) -> outcomes.AttemptOutcome:
@@ -598,12 +604,12 @@ def encode_result(result: Any, content_type: str) -> outcomes.AttemptOutcome:
 def failed(task: HeldTask, error: str | BaseException, permanent: bool, retry_after: float | None) -> OutcomeItem:
     """Build the ``report_many`` item for an attempt that failed."""
     after_ms = None if retry_after is None else duration_ms("retry_after", retry_after)
-    return [
+    return OutcomeItem(
         *id_and_fence(task),
         *outcomes.build_failure(
             *describe_error(error), permanent=check_bool("permanent", permanent), retry_after_ms=after_ms
         ),
-    ]
+    )
 
 
 def describe_error(error: str | BaseException) -> tuple[str, str, str]:
@@ -617,17 +623,17 @@ def describe_error(error: str | BaseException) -> tuple[str, str, str]:
 
 def released(task: HeldTask) -> OutcomeItem:
     """Build the ``report_many`` item that returns a task to its queue."""
-    return [*id_and_fence(task), RELEASE, None]
+    return OutcomeItem(*id_and_fence(task), RELEASE)
 
 
 def snoozed(task: HeldTask, seconds: float) -> OutcomeItem:
     """Build the ``report_many`` item that postpones a task."""
-    return [*id_and_fence(task), SNOOZE, duration_ms("seconds", seconds)]
+    return OutcomeItem(*id_and_fence(task), SNOOZE, duration_ms("seconds", seconds))
 
 
 def cancelled(task: HeldTask) -> OutcomeItem:
     """Build the ``report_many`` item that confirms a cancellation."""
-    return [*id_and_fence(task), CANCELLED, None]
+    return OutcomeItem(*id_and_fence(task), CANCELLED)
 
 
 def id_and_fence(task: HeldTask) -> tuple[bytes, int]:
@@ -639,7 +645,7 @@ def id_and_fence(task: HeldTask) -> tuple[bytes, int]:
     raise InvalidRequest.of("task", task, "must be a task returned by `claim()`, or an (id, fence) tuple")
 
 
-def _decode_report_result(item: OutcomeItem, response: Any) -> ReportResult:
+def _decode_report_result(id: bytes, fence: int, response: Any) -> ReportResult:
     """Decode the broker's response to a task outcome that it did not apply.
 
     The response 1 means that the same outcome was reported before. Any other response means that the worker's fencing
@@ -650,7 +656,7 @@ def _decode_report_result(item: OutcomeItem, response: Any) -> ReportResult:
     state = state_name(response[1])
     current_state = "no longer exists" if state is None else f"is now {state}"
     return StaleFence(
-        f"the report for task {to_text(item[ITEM_ID])} was discarded because fencing token {item[ITEM_FENCE]} is stale. The task "
+        f"the report for task {to_text(id)} was discarded because fencing token {fence} is stale. The task "
         f"{current_state}.",
-        detail={"id": to_text(item[ITEM_ID]), "fence": item[ITEM_FENCE], "state": state},
+        detail={"id": to_text(id), "fence": fence, "state": state},
     )

@@ -31,7 +31,6 @@ from tq.contrib import celery_gevent
 from tq.contrib.celery_transport.retry_log import RetryLog
 from tq.errors import SessionLost, StaleFence, TqError, Unauthenticated
 from tq.model.enums import COMPLETE
-from tq.model.positions import ITEM_OUTCOME
 from tq.protocol import outcomes
 from tq.protocol.outcomes import OutcomeItem
 
@@ -300,7 +299,7 @@ class TaskConsumer:
         Unless the failure is ``permanent``, the report asks for a retry without a delay.
         """
         failure = outcomes.build_failure(*error, permanent=permanent, retry_after_ms=None if permanent else 0)
-        self._enqueue_report(delivery, [*id_and_fence(delivery.grant), *failure])
+        self._enqueue_report(delivery, OutcomeItem(*id_and_fence(delivery.grant), *failure))
 
     def _release_slot(self) -> None:
         """Count one delivery as settled, so that the claim thread may prefetch another task."""
@@ -436,7 +435,7 @@ class TaskConsumer:
                     to_checkpoint[delivery.grant.raw_id] = delivery
                 if outcome is not None:
                     outcome_items.append(outcome)
-                    if outcome[ITEM_OUTCOME] == COMPLETE:  # A completed task needs no marker.
+                    if outcome.kind == COMPLETE:  # A completed task needs no marker.
                         to_checkpoint.pop(delivery.grant.raw_id, None)
             for session, (to_checkpoint, outcome_items) in by_session.items():
                 self._send_reports(

@@ -14,6 +14,7 @@ import attrs
 
 from tq.errors import RemoteError, StaleFence, TqError
 from tq.model.enums import GROUP, final_error
+from tq.protocol.grants import InputsPage
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
@@ -48,20 +49,13 @@ class Parent:
 
 
 class Inputs:
-    """The dependency results that have been fetched so far, built from the grant's ``[parameters, rows, cursor]``."""
+    """The dependency results that have been fetched so far."""
 
     __slots__ = ("cursor", "parameters", "rows")
 
     def __init__(self, fields: list[Any]) -> None:
-        """Store the dependency results that the broker sent along with the task.
-
-        ``fields`` has the name of the function parameter that receives each dependency's result, the first page of
-        result rows, and the cursor for the next page.
-        """
-        self.parameters: list[str]
-        self.rows: Rows
-        self.cursor: bytes | None  # The position of the next page, or None if there are no more.
-        self.parameters, self.rows, self.cursor = fields
+        """Store the dependency results that the broker sent along with the task, as an encoded ``InputsPage``."""
+        self.parameters, self.rows, self.cursor = InputsPage.decode(fields)
 
     @property
     def fields(self) -> list[Any]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from tq.model.views import AttemptError
 from tq.protocol import messages as m
 from tq.protocol.outcomes import attach_log
 from tq.worker.attempts.attempt import RunningAttempt
@@ -37,7 +38,7 @@ class LastLinesSender:
         if lines and lines != attempt.sent_lines:
             attempt.sent_lines = lines
             # Log lines are stored as the tail of an error's traceback. Format them that way, using an empty error.
-            _type, _message, formatted_lines = attach_log(["", "", ""], lines)
+            formatted_lines = attach_log(AttemptError(), lines).traceback
             self._pending[attempt.fence] = [attempt.id, attempt.fence, formatted_lines]
 
     def take_messages(self, next_rid: Callable[[], int], session: bytes) -> list[m.Message]:

@@ -1,4 +1,4 @@
-"""Converts what a handler returned or raised into the ``(kind, body)`` outcome that is sent to the broker.
+"""Converts what a handler returned or raised into the outcome that is sent to the broker.
 
 The conversion runs in the handler's own thread or process and enforces the protocol's limits, so the worker's event
 loop never receives an outcome that it cannot send. A value that cannot be sent becomes a failed attempt that explains
@@ -16,12 +16,12 @@ from typing import Any, Final, NamedTuple
 from tq import limits
 from tq.errors import NOT_AGAIN, PayloadTooLarge, TqError
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, SNOOZE, WAIT
-from tq.model.positions import ERROR_TYPE, FAIL_ERROR, FAIL_IS_PERMANENT, OUTCOME_BODY
 from tq.protocol import outcomes
 from tq.protocol.outcomes import (
     CONTENT_TYPE_RULE,
     TRUNCATION_MARK,
     AttemptOutcome,
+    FailureBody,
     build_error,
     build_failure,
     is_valid_content_type,
@@ -33,7 +33,7 @@ STOPPED: Final = -1  # The worker stopped the handler. The body may list child t
 CRASHED: Final = -2  # The child process died. The lease is left to expire, as if the worker had died.
 MISMATCHED: Final = -3  # Like FAIL, but a worker with another version of the app may be able to run the task.
 
-STOPPED_OUTCOME: Final[AttemptOutcome] = (STOPPED, None)
+STOPPED_OUTCOME: Final = AttemptOutcome(STOPPED)
 
 REPEATED_CHARS_MAX: Final = 1_000  # How much of an error's message is repeated in its traceback.
 INTERNAL_MODULES: Final = (
@@ -74,17 +74,17 @@ class Continuation(NamedTuple):
 
 
 def outcome_of_result(content_type: str, result: object) -> AttemptOutcome:
-    """Convert a handler's return value to the ``(kind, body)`` outcome that is sent to the broker.
+    """Convert a handler's return value to the outcome that is sent to the broker.
 
     None, bytes and ``Result`` complete the task. A ``Delegation`` makes it finish with another task's result, and a
     ``Continuation`` restarts it. Any other value, or one that is too large, fails it permanently.
     """
     if result is None:
-        return (COMPLETE, [content_type, b""])
+        return AttemptOutcome(COMPLETE, [content_type, b""])
     if isinstance(result, Delegation):
-        return (FOLLOW, list(result))
+        return AttemptOutcome(FOLLOW, list(result))
     if isinstance(result, Continuation):
-        return (CONTINUE, list(result))
+        return AttemptOutcome(CONTINUE, list(result))
     if result.__class__ is Result:
         content_type, result = result
         if not is_valid_content_type(content_type):
@@ -145,7 +145,7 @@ def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bo
         if after_ms is None:
             message = f"{message} ({INVALID_DELAY_MESSAGE})"
         elif isinstance(decisive, Snooze):
-            return (SNOOZE, after_ms)
+            return AttemptOutcome(SNOOZE, after_ms)
     # A `Verdict`, such as `Fatal`, already states whether to retry.
     elif gives_up is not None and not isinstance(decisive, Verdict):
         try:
@@ -169,9 +169,7 @@ def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bo
     outcome = build_failure(
         error_type_name(type(decisive)), message, trace, permanent=is_permanent, retry_after_ms=after_ms
     )
-    return (
-        (MISMATCHED, outcome[OUTCOME_BODY]) if isinstance(decisive, Fatal) and decisive.may_fit_elsewhere else outcome
-    )
+    return outcome._replace(kind=MISMATCHED) if isinstance(decisive, Fatal) and decisive.may_fit_elsewhere else outcome
 
 
 SECONDS_MAX: Final = limits.DURATION_MS_MAX // 1000
@@ -252,7 +250,7 @@ def _skip_internal_frames(trace: TracebackType | None) -> TracebackType | None:
 
 def outcome_of_crash(type_: str, message: str) -> AttemptOutcome:
     """Return the outcome for a child process that died. It counts as a crash, like the death of a worker."""
-    return (CRASHED, build_error(type_, message, ""))
+    return AttemptOutcome(CRASHED, build_error(type_, message, ""))
 
 
 def outcome_of_mismatch(type_: str, message: str, trace: str = "") -> AttemptOutcome:
@@ -260,7 +258,7 @@ def outcome_of_mismatch(type_: str, message: str, trace: str = "") -> AttemptOut
 
     The task is postponed without using an attempt. If the problem persists, the attempt fails with this error.
     """
-    return (MISMATCHED, build_failure(type_, message, trace)[OUTCOME_BODY])
+    return build_failure(type_, message, trace)._replace(kind=MISMATCHED)
 
 
 def replace_rejected_outcome(kind: int, body: Any, error: TqError) -> AttemptOutcome | None:
@@ -270,11 +268,14 @@ def replace_rejected_outcome(kind: int, body: Any, error: TqError) -> AttemptOut
     the rejected outcome was already such a replacement. It also happens for kinds of outcome that the handler did not
     produce, such as a release.
     """
-    if kind not in (COMPLETE, FAIL, SNOOZE, FOLLOW, CONTINUE, WAIT) or (
-        kind == FAIL and body[FAIL_ERROR][ERROR_TYPE] == OUTCOME_REFUSED
-    ):
+    if kind not in (COMPLETE, FAIL, SNOOZE, FOLLOW, CONTINUE, WAIT):
         return None
     # A retry would produce the same invalid result, whereas an error in the broker may be temporary.
-    is_permanent = (kind == COMPLETE and error.fault == "caller") or (kind == FAIL and bool(body[FAIL_IS_PERMANENT]))
+    is_permanent = kind == COMPLETE and error.fault == "caller"
+    if kind == FAIL:
+        failure = FailureBody.decode(body)
+        if failure.error.type == OUTCOME_REFUSED:
+            return None
+        is_permanent = bool(failure.is_permanent)
     message = f"the broker rejected the attempt's outcome: {error.message}"
     return build_failure(OUTCOME_REFUSED, message, "", permanent=is_permanent)

@@ -25,7 +25,7 @@ counts a crash for that attempt only. Reporting it immediately would need a new 
 existing ones are wrong for it. A release is not counted at all, so a task that kills its process would run forever. A
 failure uses up an attempt, and tq guarantees that a crash does not.
 
-This code runs for every task, so attempts are plain objects with slots, and grants are read by position.
+This code runs for every task, so attempts are plain objects with slots.
 """
 
 from __future__ import annotations
@@ -41,18 +41,10 @@ from tq.errors import TqError
 from tq.limits import SESSION_TASKS_MAX
 from tq.model.divergence import Divergence
 from tq.model.enums import CANCELLED, COMPLETE, FAIL, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT
-from tq.model.positions import (
-    FAIL_ERROR,
-    GRANT_CHECKPOINT,
-    GRANT_DEADLINE_MS,
-    GRANT_FENCE,
-    GRANT_INPUTS,
-    GRANT_SPEC,
-    GRANT_STEP_LOG,
-    GRANT_TIMEOUT_MS,
-)
 from tq.model.task_spec import Spec, parse_each
-from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, build_failure, split_log
+from tq.model.views import AttemptError
+from tq.protocol.grants import GrantRow
+from tq.protocol.outcomes import AttemptOutcome, FailureBody, OutcomeItem, build_failure, split_log
 from tq.system import Clock
 from tq.worker.attempts.attempt import AttemptObserver, RunningAttempt, StopReason
 from tq.worker.attempts.failure import PAST_DEADLINE, TIMED_OUT, Failure, FailureCallback
@@ -261,7 +253,7 @@ class AttemptTracker:
 
     # ---- grants ------------------------------------------------------------------------------------
 
-    def accept_grants(self, grants: list[Any]) -> None:
+    def accept_grants(self, grants: list[GrantRow]) -> None:
         """Create an attempt for each task that the broker has leased to this worker (``grants``).
 
         An attempt starts immediately if a slot is free, and otherwise waits in the prefetch queue. A grant that was
@@ -273,16 +265,15 @@ class AttemptTracker:
         if not running:
             # The number of tasks to prefetch depends on how fast tasks finish. Idle time must not lower that rate.
             self._prefetch.record_idle(self._idle_since_ms, now_ms)
-        for spec, grant in zip(parse_each([grant[GRANT_SPEC] for grant in grants]), grants, strict=True):
-            fence = grant[GRANT_FENCE]
+        for spec, grant in zip(parse_each([grant.spec for grant in grants]), grants, strict=True):
+            fence = grant.fence
             if fence in leased:
                 continue
             attempt = self._create_attempt(spec, grant)
             if attempt is None:
                 continue
             leased[fence] = attempt
-            timeout_ms, deadline_ms = grant[GRANT_TIMEOUT_MS], grant[GRANT_DEADLINE_MS]
-            attempt.timeout_ms = timeout_ms
+            attempt.timeout_ms = grant.timeout_ms
             if len(running) < self._slots:
                 attempt.started_ms = now_ms
                 running[fence] = attempt
@@ -290,28 +281,28 @@ class AttemptTracker:
             else:
                 assert spec.__class__ is Spec
                 self._prefetch.add(attempt, spec.priority, now_ms)
-            if timeout_ms is not None or deadline_ms is not None:
-                self._schedule_time_limit(attempt, timeout_ms, deadline_ms)
+            if grant.timeout_ms is not None or grant.deadline_ms is not None:
+                self._schedule_time_limit(attempt, grant.timeout_ms, grant.deadline_ms)
 
-    def observe_waits(self, grants: list[Any], waits_ms: list[int]) -> None:
+    def observe_waits(self, grants: list[GrantRow], waits_ms: list[int]) -> None:
         """Report to the metrics ``observer`` how long each newly leased task had been waiting in its queue.
 
         ``waits_ms`` comes from the broker, in the same order as ``grants``. Tasks that this worker did not accept are
         skipped.
         """
         for grant, wait_ms in zip(grants, waits_ms, strict=False):
-            attempt = self.leased.get(grant[GRANT_FENCE])
+            attempt = self.leased.get(grant.fence)
             if attempt is not None and self.observer is not None:
                 self.observer.on_granted(attempt, wait_ms)
 
-    def release_grants(self, grants: list[Any]) -> None:
+    def release_grants(self, grants: list[GrantRow]) -> None:
         """Return tasks that the broker has just leased to this worker (``grants``) to their queues, without running
         them.
         """
-        for spec, grant in zip(parse_each([grant[GRANT_SPEC] for grant in grants]), grants, strict=True):
+        for spec, grant in zip(parse_each([grant.spec for grant in grants]), grants, strict=True):
             attempt = self._create_attempt(spec, grant)
             if attempt is not None:
-                self._reports.add([attempt.id, attempt.fence, RELEASE, None])
+                self._reports.add(OutcomeItem(attempt.id, attempt.fence, RELEASE))
 
     def release_prefetched(self, before_ms: int) -> None:
         """Release the attempts that were prefetched at or before ``before_ms`` and have not started."""
@@ -329,19 +320,16 @@ class AttemptTracker:
         taken = self._prefetch.remove_older(before_ms)
         for attempt in taken:
             attempt.is_finished = True
-        return [[attempt.id, attempt.fence, UNSTARTED, None] for attempt in taken]
+        return [OutcomeItem(attempt.id, attempt.fence, UNSTARTED) for attempt in taken]
 
     def _report_unstarted(self, attempt: RunningAttempt, outcome: int) -> None:
         """Finish a prefetched attempt that never ran, and queue this outcome for the broker."""
         attempt.is_finished = True
-        self._reports.add([attempt.id, attempt.fence, outcome, None])
+        self._reports.add(OutcomeItem(attempt.id, attempt.fence, outcome))
 
-    def _create_attempt(self, spec: Spec | TqError, grant: list[Any]) -> RunningAttempt | None:
-        """Build the attempt for a grant, or return None if this worker cannot run the task.
-
-        A grant may end with up to three optional fields: the checkpoint, the dependency results and the step history.
-        """
-        _raw, attempt_number, crash_count, fence, _lease_ms, _timeout_ms, deadline_ms, *optional = grant
+    def _create_attempt(self, spec: Spec | TqError, grant: GrantRow) -> RunningAttempt | None:
+        """Build the attempt for a grant, or return None if this worker cannot run the task."""
+        fence = grant.fence
         if spec.__class__ is not Spec:
             # A newer version of tq wrote the spec. The task cannot be released without its ID, so its lease expires and
             # another worker may be able to read it.
@@ -352,32 +340,27 @@ class AttemptTracker:
         if handler is None:
             # The session lists its types, so this is the broker's mistake. Another worker may have the type.
             self._log_event("task of an unregistered type released", {"type": spec.type, "id": spec.id.hex()})
-            self._reports.add([spec.id, fence, RELEASE, None])
+            self._reports.add(OutcomeItem(spec.id, fence, RELEASE))
             return None
-        # A grant without the step history field belongs to a task that has no steps yet. Brokers of an older version
-        # cannot store steps. Postpone the task now, because its first step would run before the broker rejects that
-        # step's record.
-        if handler.is_durable and not self.supports_durable and len(grant) <= GRANT_STEP_LOG:
+        # Brokers of an older version cannot store steps. Postpone a task that has no steps yet, because its first step
+        # would run before the broker rejects that step's record.
+        if handler.is_durable and not self.supports_durable and grant.step_log is None:
             fields = {"id": spec.id.hex(), "type": spec.type, "hint": "`tq cluster-status` shows the outdated nodes"}
             self._log_event("durable task postponed until all brokers are upgraded", fields)
-            self._reports.add([spec.id, fence, SNOOZE, UPGRADE_SNOOZE_MS])
+            self._reports.add(OutcomeItem(spec.id, fence, SNOOZE, UPGRADE_SNOOZE_MS))
             self.is_waiting_for_upgrade = True
             return None
         deadline = None
-        if deadline_ms is not None:  # Convert it from the cluster's clock to Unix seconds on this machine's clock.
-            deadline = (deadline_ms - self._log_offset_ms + self._wall_offset_ms) / 1000
-        checkpoint = inputs = step_log = None
-        if optional:
-            checkpoint = grant[GRANT_CHECKPOINT]
-            if len(grant) > GRANT_INPUTS and grant[GRANT_INPUTS] is not None:
-                inputs = Inputs(grant[GRANT_INPUTS])
-            if len(grant) > GRANT_STEP_LOG:
-                step_log = grant[GRANT_STEP_LOG]
+        if (
+            grant.deadline_ms is not None
+        ):  # Convert it from the cluster's clock to Unix seconds on this machine's clock.
+            deadline = (grant.deadline_ms - self._log_offset_ms + self._wall_offset_ms) / 1000
+        inputs = None if grant.inputs is None else Inputs(grant.inputs)
         # `gives_up` is the handler's predicate for errors that must not be retried.
         context = Context(
-            spec.id, spec.type, spec.queue, attempt_number, crash_count, fence, deadline, dict(spec.headers),
-            checkpoint, self._channel, spec.content_type, inputs,
-            spec.order_key, spec.retry.attempts_max, handler.gives_up, step_log,
+            spec.id, spec.type, spec.queue, grant.attempt, grant.crashes, fence, deadline, dict(spec.headers),
+            grant.checkpoint, self._channel, spec.content_type, inputs,
+            spec.order_key, spec.retry.attempts_max, handler.gives_up, grant.step_log,
         )  # fmt: skip
         return RunningAttempt(spec.id, fence, spec.payload, handler, context)
 
@@ -439,21 +422,21 @@ class AttemptTracker:
                 return
             kind, body = reported
             if attempt.stop_reason is StopReason.CANCEL and fence in self._with_open_steps:
-                self._withheld[fence] = [attempt.id, fence, kind, body]
+                self._withheld[fence] = OutcomeItem(attempt.id, fence, kind, body)
                 return
         # A broker without prefetching does not know the UNSTARTED outcome.
         elif kind == UNSTARTED and not self.supports_prefetch:
             kind, body = RELEASE, None
         elif kind == CRASHED:
-            self._on_crashed(attempt, body)
+            self._on_crashed(attempt, AttemptError.decode(body))
             return
         # The durable task's code no longer matches its step history. The body describes the difference.
         elif kind == PAUSE:
             fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": Divergence(*body).describe()}
             self._log_event("task paused", fields)
         elif kind == FAIL:
-            self._on_failed(attempt, body)
-        self._reports.add([attempt.id, fence, kind, body])
+            self._on_failed(attempt, FailureBody.decode(body))
+        self._reports.add(OutcomeItem(attempt.id, fence, kind, body))
 
     def _outcome_after_stop(self, attempt: RunningAttempt, reported_children: Any) -> AttemptOutcome | None:
         """Return the outcome to report for a handler that ended with ``Stopped``, or None if nothing is reported.
@@ -464,22 +447,21 @@ class AttemptTracker:
         if attempt.stop_reason is StopReason.CANCEL:
             # If the task was waiting for child tasks, a WAIT outcome lists them so that they are cancelled too.
             children = reported_children or (None if step_log is None else step_log.waits.children_to_cancel())
-            return (WAIT, children) if children else (CANCELLED, None)
+            return AttemptOutcome(WAIT, children) if children else AttemptOutcome(CANCELLED)
         if attempt.stop_reason is StopReason.SUSPENDED and step_log is not None:
             # This is WAIT with what should wake the task, or PAUSE if its code does not match its step history.
             return stopping_outcome(step_log)
         if attempt.stop_reason is StopReason.QUIT:  # The worker is exiting, so another worker should run the task.
-            return RELEASE, None
+            return AttemptOutcome(RELEASE)
         if attempt.stop_reason is None:
-            failure = build_failure(
+            outcome = build_failure(
                 "tq.verdicts.Stopped", "the handler raised Stopped, but the worker had not asked it to stop", ""
             )
-            _kind, body = failure
-            self.notify_failed(attempt, body)
-            return failure
+            self.notify_failed(attempt, FailureBody.decode(outcome.body))
+            return outcome
         return None  # The broker records timeouts, deadlines and lost leases itself.
 
-    def _on_crashed(self, attempt: RunningAttempt, error: list[str]) -> None:
+    def _on_crashed(self, attempt: RunningAttempt, error: AttemptError) -> None:
         """Log that an attempt's child process has died, and stop renewing the attempt's lease.
 
         The protocol has no outcome for a crash, so nothing is reported. The lease expires instead, and the broker then
@@ -487,32 +469,28 @@ class AttemptTracker:
         """
         self._statistics.failed += 1
         self.leased.pop(attempt.fence, None)
-        error_type, message, _trace = error
-        fields = {"id": attempt.context.id, "type": attempt.context.type, "error": message}
+        fields = {"id": attempt.context.id, "type": attempt.context.type, "error": error.message}
         self._log_event("task process crashed", fields)
         # Call `on_failure`. Only the broker can tell whether the task will run again, so `will_retry` is unknown.
-        self._notify(attempt, error_type, message, will_retry=None)
+        self._notify(attempt, error.type, error.message, will_retry=None)
 
-    def _on_failed(self, attempt: RunningAttempt, body: Any) -> None:
+    def _on_failed(self, attempt: RunningAttempt, failure: FailureBody) -> None:
         """Count and log a FAIL outcome. Pass it to ``on_failure`` too, unless the worker had stopped the handler."""
         self._statistics.failed += 1
-        context, (error_type, message, trace) = attempt.context, body[FAIL_ERROR]
+        context, error = attempt.context, failure.error
         fields = {"id": context.id, "type": context.type, "attempt": context.attempt}
-        fields["error"] = f"{error_type}: {message[:200]}"
-        _lines, trace = split_log(trace)  # The captured lines are already in the worker's log.
+        fields["error"] = f"{error.type}: {error.message[:200]}"
+        _lines, trace = split_log(error.traceback)  # The captured lines are already in the worker's log.
         if trace:
             fields["exception"] = trace.rstrip()  # structlog's key for a traceback.
         self._log_event("attempt failed", fields)
         if attempt.stop_reason is None:
-            self.notify_failed(attempt, body)
+            self.notify_failed(attempt, failure)
 
-    def notify_failed(self, attempt: RunningAttempt, body: Any) -> None:
-        """Pass a failed attempt's error to the ``on_failure`` callback, together with whether the task will be retried.
-
-        ``body`` is the failure as it is reported to the broker. It starts with the error and whether that is permanent.
-        """
-        (error_type, message, _trace), is_permanent = body[:2]
-        self._notify(attempt, error_type, message, will_retry=not (is_permanent or is_last_attempt(attempt.context)))
+    def notify_failed(self, attempt: RunningAttempt, failure: FailureBody) -> None:
+        """Pass a failed attempt's error to the ``on_failure`` callback, with whether the task will be retried."""
+        will_retry = not (failure.is_permanent or is_last_attempt(attempt.context))
+        self._notify(attempt, failure.error.type, failure.error.message, will_retry=will_retry)
 
     def _notify_if_overdue(self, attempt: RunningAttempt) -> None:
         """Pass a timeout or missed deadline to ``on_failure``."""
@@ -532,7 +510,7 @@ class AttemptTracker:
             duration_ms = self._clock.monotonic_ms() - attempt.started_ms
             self.on_failure(Failure(attempt.context, attempt.payload, type_, message, will_retry, duration_ms))
 
-    def _postpone_mismatch(self, attempt: RunningAttempt, failure: Any) -> AttemptOutcome:
+    def _postpone_mismatch(self, attempt: RunningAttempt, body: Any) -> AttemptOutcome:
         """Return the outcome for a task whose arguments do not match this version of its function.
 
         During a rolling deployment, another worker may have the matching version. The task is therefore snoozed with
@@ -542,15 +520,15 @@ class AttemptTracker:
         waited_ms = now_ms - self._mismatched_since_ms.setdefault(attempt.id, now_ms)
         if waited_ms >= limits.MISMATCH_TIMEOUT_MS:
             del self._mismatched_since_ms[attempt.id]
-            return (FAIL, failure)
+            return AttemptOutcome(FAIL, body)
         # This is the task's first mismatch. Log it, and forget the oldest task if too many are tracked.
         if not waited_ms:
-            _error_type, message, _trace = failure[FAIL_ERROR]
+            message = FailureBody.decode(body).error.message
             fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": message[:200]}
             self._log_event("task released for a worker with another version of the app", fields)
             if len(self._mismatched_since_ms) > MISMATCHES_MAX:
                 del self._mismatched_since_ms[next(iter(self._mismatched_since_ms))]
-        return (SNOOZE, max(MISMATCH_SNOOZE_MS_MIN, waited_ms // 4))
+        return AttemptOutcome(SNOOZE, max(MISMATCH_SNOOZE_MS_MIN, waited_ms // 4))
 
     def forget_lease(self, fence: int) -> None:
         """Stop renewing a lease, because its outcome was acknowledged or can never be reported."""

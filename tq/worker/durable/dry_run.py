@@ -24,8 +24,7 @@ from tq.errors import InvalidState, ResourceFailed
 from tq.model.divergence import Divergence
 from tq.model.enums import FAIL
 from tq.model.exported_history import ExportedHistory
-from tq.model.positions import FAIL_ERROR
-from tq.protocol.outcomes import AttemptOutcome
+from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.system import RealClock
 from tq.verdicts import Stopped
 from tq.worker.attempts.inputs import Inputs, PageCallback
@@ -277,7 +276,7 @@ def _classify(history: ExportedHistory, step_log: StepLog, outcome: AttemptOutco
     was_called = step_log.context.codec is not None
     # MISMATCHED is a failure that a worker with another version of the app might not have.
     if kind in (FAIL, MISMATCHED):
-        error_type, message, _traceback = body[FAIL_ERROR]
+        error_type, message, _traceback = FailureBody.decode(body).error
         is_expected = error_type == error_type_name(Stopped) or (was_called and history.state == "dead")
         if not is_expected:
             return ReplayStatus.FAILS, f"{error_type.rpartition('.')[2]}: {message}"

@@ -5,12 +5,9 @@ The blocking variants use ``InterruptibleWait``, so the handler can still be sto
 
 from __future__ import annotations
 
-from typing import Final
-
 from tq.model import handover_record, step_record
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, WAIT
-from tq.model.positions import FAIL_IS_PERMANENT
-from tq.protocol.outcomes import AttemptOutcome
+from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.verdicts import Stopped
 from tq.worker.attempts.checkpoints import InterruptibleWait, afetch_page, create_loop_event, fetch_page
 from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, is_futile, outcome_of_error
@@ -18,8 +15,6 @@ from tq.worker.context import is_last_attempt, is_worker
 from tq.worker.durable.advice import recommend_durable_task
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Condition
-
-BASIC_FAILURE_FIELDS: Final = 3  # The length of a FAIL body without its optional "is final" flag.
 
 
 def wait_until(step_log: StepLog, condition: Condition) -> None:
@@ -127,8 +122,8 @@ def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
     the outcome is WAIT, together with what the task is waiting for.
     """
     if step_log.divergence is not None:
-        return (PAUSE, step_log.divergence.to_body())
-    return (WAIT, step_log.waits.suspension)
+        return AttemptOutcome(PAUSE, step_log.divergence.to_body())
+    return AttemptOutcome(WAIT, step_log.waits.suspension)
 
 
 def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
@@ -138,8 +133,7 @@ def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
     branch later tries to run a step or to wait, that work is lost, and a warning is logged. There is no warning if the
     function failed, or if the task is being suspended or paused (``is_stopping``).
     """
-    kind, _body = outcome
-    has_returned = kind in (COMPLETE, CONTINUE, FOLLOW)  # FOLLOW means that the function returned a workflow.
+    has_returned = outcome.kind in (COMPLETE, CONTINUE, FOLLOW)  # FOLLOW means that the function returned a workflow.
     step_log.waits.reports_dropped_branch = has_returned and not step_log.is_stopping
     step_log.close()
 
@@ -164,7 +158,8 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
         step_log.append_if_room(handover_record.encode(request.passed_ids))  # The broker reads only the last record.
     has_succeeded = kind in (COMPLETE, CONTINUE, FOLLOW)  # It returned a result or a workflow, or continues as new.
     if not has_succeeded and not step_log.is_stopping and not context.cancelled:
-        step_log.record_failed_attempt(is_last=kind == FAIL and (body[FAIL_IS_PERMANENT] or is_last_attempt(context)))
+        is_last = kind == FAIL and (FailureBody.decode(body).is_permanent or is_last_attempt(context))
+        step_log.record_failed_attempt(is_last=is_last)
         if not step_log.is_durable:
             # A plain task has no record that lists what to retry. A step whose latest record is a try runs again.
             for key, name in step_log.errors.rejected_results.items():
@@ -186,12 +181,10 @@ def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome
         )
     elif step_log.is_stopping:
         return stopping_outcome(step_log)
-    kind, body = outcome
-    if kind in (FAIL, MISMATCHED) and len(body) == BASIC_FAILURE_FIELDS:  # Both kinds have the body of a failure.
-        (error_type, _message, _traceback), is_permanent, _retry_after_ms = body
+    if outcome.kind in (FAIL, MISMATCHED):
+        failure = FailureBody.decode(outcome.body)
         # ``is_futile`` recognizes the permanent failures that tq itself causes, such as a result that is too large to
-        # store. The application did not choose to give up, so the task may continue once its code is fixed. A fourth
-        # item of False tells the broker so.
-        if is_permanent and is_futile(error_type):
-            return (kind, [*body, False])
+        # store. The application did not choose to give up, so the task may continue once its code is fixed.
+        if failure.is_unmet is None and failure.is_permanent and is_futile(failure.error.type):
+            return AttemptOutcome(outcome.kind, failure._replace(is_unmet=False).encode())
     return outcome

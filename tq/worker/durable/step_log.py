@@ -29,6 +29,7 @@ from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.model.divergence import Cause, Divergence
 from tq.model.step_record import Kind
+from tq.protocol.grants import StepLogPage
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import Stopped
 from tq.worker.durable.ambiguous_calls import AmbiguousCallDetector
@@ -67,20 +68,18 @@ class StepLog:
         The history is a list of records (rows), one for each step, sleep or wait of earlier runs. This run *replays*
         them: it calls the function again, and returns the recorded outcomes instead of repeating the work.
 
-        ``fields`` is ``[cluster time, first page of rows, cursor of the next page]``, or None if there is no history
-        yet. A task is paused if its code stops matching its history. A fourth item then counts its automatic tries
-        since the pause.
+        ``fields`` is an encoded ``StepLogPage``, or None if there is no history yet.
         """
         self.context = context
         self.grant_fields = fields  # The history that arrived with the task, until `load_granted` consumes it.
-        self.cursor: bytes | None  # The position of the next page of history, or None if all of it has been loaded.
-        log_ms, _rows, self.cursor, *tries = fields or (0, None, None)
+        page = StepLogPage.decode(fields) if fields else StepLogPage(log_ms=0, rows=[], cursor=None)
+        self.cursor = page.cursor  # The position of the next page of history, or None if all of it has been loaded.
         self.history = History()  # The records of earlier runs.
         self.patches: dict[str, bool] = {}  # What `patched(name)` has returned in this run, by name.
         self.size = HistorySize()  # This includes the records that are not stored yet.
         self.size_readings: dict[bytes, HistorySize] = {}  # What the calls of `history_size()` have returned, by key.
         # How long a blocked replay waits for the next recorded call before it gives up the stored order.
-        self.stall_timeout_ms = PATIENCE_MS << stall_timeout_doublings(tries[0] if tries else 0)
+        self.stall_timeout_ms = PATIENCE_MS << stall_timeout_doublings(page.pause_tries)
         # Whether the run only checks that the code matches the history. It starts and writes nothing.
         self.is_dry_run = False
         # Where the code stopped matching the history, which pauses the task, or None.
@@ -106,7 +105,7 @@ class StepLog:
         # Progress resets the task's attempt count at most once per run. A first attempt has no count to reset.
         self._is_attempt_count_settled = context.attempt == 1 and not context.crashes
         # The last known cluster time, and the local time at which it was received.
-        self._log_ms, self._synced_at_ms = log_ms, self.now_ms
+        self._log_ms, self._synced_at_ms = page.log_ms, self.now_ms
         self.begin_replay()
 
     # ---- loading --------------------------------------------------------------------------------------
@@ -117,8 +116,7 @@ class StepLog:
         This is separate from ``__init__``, so that it happens in the process that will run the function.
         """
         if self.grant_fields is not None:
-            _cluster_ms, first_page, *_rest = self.grant_fields
-            self._load_rows(first_page)
+            self._load_rows(StepLogPage.decode(self.grant_fields).rows)
             self.grant_fields = None
 
     def _load_rows(self, rows: list[list[Any]]) -> None:

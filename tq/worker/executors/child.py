@@ -27,8 +27,7 @@ from typing import Any
 
 from tq import limits, portability
 from tq.errors import BrokerUnavailable, TqError, from_wire
-from tq.model.positions import OUTCOME_BODY, OUTCOME_KIND
-from tq.protocol.outcomes import AttemptOutcome, build_error, replace_surrogates
+from tq.protocol.outcomes import AttemptOutcome, FailureBody, build_error, replace_surrogates
 from tq.runtime.startup import probe_capabilities
 from tq.runtime.trio_order import fifo_scheduling
 from tq.system import RealClock
@@ -98,8 +97,7 @@ def main(
             pipe.send([pipe_protocol.READY, build_error(type(error).__name__, error.message, "")])
             return
         except BaseException as error:  # noqa: BLE001  # User code failed on import. The worker logs the error.
-            _kind, (error_fields, *_retry_fields) = outcome_of_error(error)
-            pipe.send([pipe_protocol.READY, error_fields])
+            pipe.send([pipe_protocol.READY, FailureBody.decode(outcome_of_error(error).body).error])
             return
         handlers = prepare_handlers(loaded.handlers, loaded.middleware, resources, child=True)
         # None means that there was no error.
@@ -225,7 +223,7 @@ class ChildRunner:
                 release_leaked_locks()
             if outcome == STOPPED_OUTCOME and context.step_log is not None:
                 # The worker cannot see this process's step log, so tell it which child tasks to cancel.
-                outcome = (STOPPED, context.step_log.waits.children_to_cancel())
+                outcome = AttemptOutcome(STOPPED, context.step_log.waits.children_to_cancel())
             # Restore the resource limits before sending the outcome, which must report whether that was possible.
             initial_state.limits.restore()
             condition = ChildCondition.HEALTHY
@@ -236,8 +234,8 @@ class ChildRunner:
             frame = [
                 pipe_protocol.OUTCOME,
                 context.fence,
-                outcome[OUTCOME_KIND],
-                outcome[OUTCOME_BODY],
+                outcome.kind,
+                outcome.body,
                 int(condition),
                 *context.side_state.observed_errors,  # Middleware has seen these, so they are not reported twice.
             ]

@@ -15,9 +15,8 @@ from __future__ import annotations
 from contextvars import copy_context
 
 from tq.model.enums import COMPLETE, FAIL
-from tq.model.positions import FAIL_ERROR, FAIL_IS_PERMANENT, OUTCOME_KIND
 from tq.model.step_record import REPLAYED_ERROR
-from tq.protocol.outcomes import AttemptOutcome
+from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.util.interrupt_safe import release_own_locks
 from tq.verdicts import Stopped, parts_of
 from tq.worker.attempts.inputs import afetch_all_inputs, fetch_all_inputs
@@ -62,7 +61,7 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
             release_own_locks()  # The event loop needs the step log's lock to deliver the broker's responses.
         # Wait until the task's running steps have ended and their records are stored. That can change the outcome.
         outcome = finish_run(context.step_log, outcome)
-        if outcome[OUTCOME_KIND] == COMPLETE:
+        if outcome.kind == COMPLETE:
             warn_unused_steps(context)
     # If the attempt failed, attach its most recent log lines to the error.
     return with_last_lines(context, outcome)
@@ -114,7 +113,7 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
     if context.step_log is not None:
         # Wait until the task's running steps have ended and their records are stored. That can change the outcome.
         outcome = await afinish_run(context.step_log, outcome)
-        if outcome[OUTCOME_KIND] == COMPLETE:
+        if outcome.kind == COMPLETE:
             warn_unused_steps(context)
     # If the attempt failed, attach its most recent log lines to the error.
     return with_last_lines(context, outcome)
@@ -132,12 +131,11 @@ def _abandon(context: Context) -> None:
 
 
 def _failure_outcome(error: BaseException, context: Context, handler: Handler) -> AttemptOutcome:
-    """Convert an exception that a handler raised into the outcome to report to the broker, as ``(kind, body)``.
+    """Convert an exception that a handler raised into the outcome to report to the broker.
 
-    The body of a failure is ``[error, is permanent, retry delay]``. If a durable task fails only because tasks that it
-    awaited have failed, the failure is permanent, since an automatic retry would raise the same errors. A fourth item,
-    True, then tells the broker that retrying the awaited tasks could still help. That item is omitted if one of them
-    failed deliberately, as with ``Fatal``.
+    If a durable task fails only because tasks that it awaited have failed, the failure is permanent, since an automatic
+    retry would raise the same errors. ``is_unmet`` then tells the broker that retrying the awaited tasks could still
+    help, unless one of them failed deliberately, as with ``Fatal``.
     """
     # A handler that only unwinds because it was cancelled, suspended or paused has not failed. Skip formatting its
     # traceback, which would only delay the slot's release.
@@ -157,19 +155,18 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
     original = error if context.step_log is None else context.step_log.errors.original_of(error)
     kind, body = outcome_of_error(original, handler.gives_up)
     if kind == FAIL and context.step_log is not None:
+        decoded = FailureBody.decode(body)
         failures = context.step_log.waits.failures_causing(error)
         if context.step_log.waits.is_from_waits(error):
             is_final = any(failure.is_final for failure in failures)
-            # A retry would raise the same errors, so the failure is permanent and has no retry delay.
-            body = [body[FAIL_ERROR], True, None]
-            if not is_final:
-                body.append(True)  # The awaited tasks could still be retried.
+            decoded = FailureBody(decoded.error, is_permanent=True, is_unmet=None if is_final else True)
+            body = decoded.encode()
         # The task will not run again by itself. Record which awaited tasks failed, so that a manual retry retries them
         # first.
-        if body[FAIL_IS_PERMANENT] or is_last_attempt(context):
+        if decoded.is_permanent or is_last_attempt(context):
             # Include the awaited tasks that have failed, but whose errors the function never received.
             undelivered = context.step_log.waits.undelivered_failures() if failures else []
             for record in [*[failure.record for failure in failures], *undelivered]:
                 # `continues=False` keeps the record from counting as progress, which would reset the attempt count.
                 context.step_log.append(record, continues=False)
-    return kind, body
+    return AttemptOutcome(kind, body)

@@ -39,6 +39,7 @@ import trio
 from tq import portability
 from tq.errors import ResourceFailed, StaleFence, TqError, to_wire
 from tq.model.enums import UNSTARTED
+from tq.model.views import AttemptError
 from tq.observability import log_setup
 from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.system import Random
@@ -57,7 +58,7 @@ from tq.worker.process_state.restore import ProcessState
 from tq.worker.process_state.usage import rss_bytes
 
 LIVENESS_POLL_S: Final = 1.0  # A dead child's subprocesses can keep the pipe open, so its liveness is polled too.
-UNSTARTED_OUTCOME: Final[AttemptOutcome] = (UNSTARTED, None)
+UNSTARTED_OUTCOME: Final = AttemptOutcome(UNSTARTED)
 IMPORT_WAIT_SHARE: Final = 0.25  # The part of an attempt's timeout that may be spent waiting for the import.
 IMPORT_TIMEOUT_S: Final = 300.0  # A child whose import takes longer, across attempts, is considered hung.
 CLOSE_TIMEOUT_S: Final = 10.0  # For a child to close its resources.
@@ -223,7 +224,7 @@ class ProcessExecutor:
             return ResourceFailed(f"{_describe_exit(child.process.returncode)} during startup")
         if failure is not None:
             await self._reap(child, EXIT_TIMEOUT_S)
-            return ResourceFailed(f"a child process failed to start: {failure[1]}")
+            return ResourceFailed(f"a child process failed to start: {AttemptError.decode(failure).message}")
         child.is_ready = True
         self._idle.append(child)
         return None
@@ -600,7 +601,7 @@ def _unpack_outcome(attempt: RunningAttempt, child: ChildProcess, fields: list[A
     kind, body, child.condition, *observed_errors = fields
     if observed_errors:
         attempt.context.side_state.observed_errors.extend(map(tuple, observed_errors))
-    return kind, body
+    return AttemptOutcome(kind, body)
 
 
 def _outcome_after_exit(child: ChildProcess, attempt: RunningAttempt) -> AttemptOutcome:

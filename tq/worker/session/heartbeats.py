@@ -245,7 +245,8 @@ class HeartbeatThread(threading.Thread):
                 self._addresses.on_failure(address, self._clock.monotonic_ms())
                 raise
         while self._to_release:
-            connection.request(timeout_s, m.TaskResult(self._next_rid(), snapshot.session, self._to_release[0]))
+            items = [list(item) for item in self._to_release[0]]
+            connection.request(timeout_s, m.TaskResult(self._next_rid(), snapshot.session, items))
             self._to_release.popleft()
         steps = self._take_step_items(snapshot, connection)  # The steps that have been running for a long time.
         reply = connection.request(

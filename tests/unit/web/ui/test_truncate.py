@@ -11,7 +11,7 @@ import pytest
 from tq.client.models import Attempt, TaskInfo
 from tq.client.operations.steps import StepInfo
 from tq.model.task_spec import JSON
-from tq.protocol.outcomes import attach_log
+from tq.protocol.outcomes import attach_log, build_error
 from tq.system import RealClock
 from tq.web.api.steps import SHOWN_MAX, StepTable, build_rows
 from tq.web.ui.render import Renderer
@@ -123,7 +123,7 @@ def test_errors_headers_tags_and_dependencies_are_bounded() -> None:
 
 
 def test_attempt_log_is_separate_from_the_traceback() -> None:
-    error = attach_log(["ValueError", "x", "Traceback: …"], ["12:00:00.000 info shop: paid"])
+    error = attach_log(build_error("ValueError", "x", "Traceback: …"), ["12:00:00.000 info shop: paid"])
     shown = page(error=tuple(error))
     assert '<summary>Last log lines</summary><pre tabindex="0">12:00:00.000 info shop: paid</pre>' in shown
     assert '<summary>Traceback</summary><pre tabindex="0">Traceback: …</pre>' in shown

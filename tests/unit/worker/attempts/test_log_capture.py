@@ -51,7 +51,7 @@ def test_rate_limit_drops_and_counts_lines() -> None:
 
 def test_lines_are_prepended_to_the_traceback_and_can_be_split_off() -> None:
     trace = 'Traceback (most recent call last):\n  File "shop/mail.py", line 3, in send\nValueError: x\n'
-    error = ["ValueError", "x", trace]
+    error = build_error("ValueError", "x", trace)
     combined = attach_log(error, ["one", 'two\n\n  File "other.py", line 1, in quoted'])
     assert combined[2] == (f'Last lines of its log:\n  one\n  two\n      File "other.py", line 1, in quoted\n\n{trace}')
     assert error_location(combined[2]) == "shop/mail.py:send"

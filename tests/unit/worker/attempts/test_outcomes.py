@@ -141,7 +141,7 @@ def test_long_message_is_not_repeated_in_the_traceback() -> None:
 
 def test_lone_surrogates_are_replaced() -> None:
     error = build_error("T", "a\ud800b", "c\udfffd")
-    assert error[1:] == ["a?b", "c?d"]
+    assert error[1:] == ("a?b", "c?d")
 
 
 class Raises(Exception):
@@ -221,4 +221,4 @@ def test_every_outcome_can_be_encoded(outcome: AttemptOutcome) -> None:
 
 
 def test_crash_includes_its_cause() -> None:
-    assert outcome_of_crash("WorkerCrashed", "SIGSEGV")[1] == ["WorkerCrashed", "SIGSEGV", ""]
+    assert outcome_of_crash("WorkerCrashed", "SIGSEGV")[1] == ("WorkerCrashed", "SIGSEGV", "")
