@@ -13,20 +13,20 @@ from typing import Any
 import griffe
 
 INTERNAL_MEMBERS = {
-    "App": "access ask begin_anew cron_plans decode has_stand_in pins",
-    "AsyncClient": "pins tls_settings",
+    "App": "acall access ask begin_anew cron_plans decode has_stand_in pins",
+    "AsyncClient": "peek_signal pins tls_settings",
     "AttemptState": "cancel has_submitted side_state use_cancel_event",
     "BoundTask": "call check decode",
     "CancelRequest": "of",
     "Changed": "of",
-    "Client": "pins tls_settings",
+    "Client": "peek_signal pins tls_settings",
     "Connections": "after around before",
     "Context": """abandon aside cancel channel codec compensated_steps continue_request early_submissions
         ensure_step_log function_branch gives_up has_submitted id_bytes id_seed inputs latest_progress
         log_capture logged remembering side_state step_log stream_publisher take_early_submissions
         take_submitted task_waits teller timeout_ms undone use_cancel_event wait_by word""",
     "Fatal": "may_fit_elsewhere",
-    "Group": "handle_for",
+    "Group": "handle_for result_hint_for",
     "GroupHandle": "blaming_member returns",
     "GroupInfo": "of",
     "GroupSpec": "row",
@@ -39,11 +39,12 @@ INTERNAL_MEMBERS = {
     "Submitted": "of",
     "Task": "stands_as",
     "TaskEvent": "of",
-    "TaskHandle": "aresult_here definition result_from result_here submitted_as",
+    "TaskHandle": "aresult_here definition name_and_result_hint result_from result_here submitted_as",
     "TracingClient": "after_submit around before_submit",
     "TracingWorker": "around around_async",
     "Worker": "close could_take has_leases pump",
-    "Workflow": """app asubmit_as asubmit_by handle_for has_own_id is_empty known_as last new_ids submit_as submit_by""",
+    "Workflow": """app asubmit_as asubmit_by handle_for has_own_id is_empty known_as last new_ids result_hint_for
+        submit_as submit_by""",
 }
 """Members without a leading underscore that only other parts of tq use, by class name. Subclasses hide them too."""
 INTERNAL_CONSTRUCTORS = """Task AsyncTask BoundTask TaskHandle Workflow Group WorkflowHandle GroupHandle Context Events

@@ -6,15 +6,17 @@ import inspect
 import os
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
-from tq.app.async_bridge import AsyncClients, call_in_thread, call_inline
+from tq.app.async_bridge import SHORT_METHODS, AsyncClients, call_in_thread, call_inline
 from tq.app.crons import CronOptions, CronRegistry
 from tq.app.crons import T as AnyTask
 from tq.app.definition import Definition
 from tq.app.handle import TaskHandle
 from tq.app.import_paths import CopiedByReference, find_import_path, qualified_name
+from tq.app.interfaces import ClientMethod
 from tq.app.invoke import make_handler
 from tq.app.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS, TaskOptions, check_names, make_permanence_check
 from tq.app.promise import Promise, PromiseOptions
@@ -331,7 +333,7 @@ class App(CopiedByReference):
         definition.check_declared()  # Validate the argument and result types.
         self._handlers.register(
             name,
-            make_handler(definition, self, is_durable=is_durable),
+            make_handler(definition, self, self.teller, is_durable=is_durable),
             executor=_choose_executor(definition, options),
             # The codec chooses the content type of each result.
             content_type="",
@@ -590,8 +592,8 @@ class App(CopiedByReference):
                 redirect(self)
         return bool(self._client_overrides)
 
-    async def ask(self, verb: str, *args: Any, **kwargs: Any) -> Any:
-        """Call the client method named ``verb`` from a coroutine, and return its result.
+    async def acall(self, method: ClientMethod[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a client method, such as ``Client.get``, from a coroutine, and return its result.
 
         The call uses the current event loop's ``AsyncClient`` if the app has one. Otherwise, the blocking client runs
         in a thread.
@@ -599,12 +601,20 @@ class App(CopiedByReference):
         A submission to a transactional outbox only writes database rows. It therefore runs in the calling thread, and
         this method awaits those writes.
         """
-        client = self._current_async_client()
-        if client is None:
-            if verb in SUBMIT_METHODS and current_outbox() is not None:
-                return await call_and_await_writes(call_inline, self.client, verb, *args, **kwargs)
-            return await call_in_thread(self.client, verb, *args, **kwargs)
-        return await getattr(client, verb)(*args, **kwargs)
+        client, name = self._current_async_client(), method.__name__
+        result: R
+        if client is not None:
+            result = await getattr(client, name)(*args, **kwargs)
+        elif name in SUBMIT_METHODS and current_outbox() is not None:
+            result = await call_and_await_writes(call_inline, partial(getattr(self.client, name), *args, **kwargs))
+        else:
+            call = partial(getattr(self.client, name), *args, **kwargs)
+            result = await call_in_thread(call, is_short=name in SHORT_METHODS)
+        return result
+
+    async def ask(self, verb: str, *args: Any, **kwargs: Any) -> Any:
+        """Call the client method named ``verb``, like ``acall``."""
+        return await self.acall(getattr(Client, verb), *args, **kwargs)
 
     @property
     def async_client(self) -> AsyncClient:

@@ -138,7 +138,7 @@ class Completed(Generic[T]):
         try:
             client: Any = self._app.async_client
         except InvalidState:  # Outside `async with app`, run the blocking form of this method in a thread.
-            return await call_in_thread(self, "next_ended")  # type: ignore[no-any-return]
+            return await call_in_thread(self.next_ended)
         while not self._ready and self._unfinished:
             if self._events is None:
                 # Subscribe before reading the current states, so that no completion is missed.

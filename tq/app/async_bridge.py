@@ -12,18 +12,23 @@ from __future__ import annotations
 
 import math
 import threading
+from collections.abc import Callable
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tq.client.blocking_warning import call_for_coroutine
 from tq.client.operations.outbox import SUBMIT_METHODS
+from tq.client.sync_client import Client
 from tq.worker.context import CURRENT
 
 if TYPE_CHECKING:
     from tq.client.async_client import AsyncClient
 
+T = TypeVar("T")
 REQUEST_THREADS_MAX: Final = 32  # Per event loop of a worker.
-_SHORT_METHODS: Final = frozenset({*SUBMIT_METHODS, "get", "states", "group_members", "retry"})
+SHORT_METHODS: Final = SUBMIT_METHODS | {
+    method.__name__ for method in (Client.get, Client.states, Client.group_members, Client.retry)
+}
 
 
 class AsyncClients:
@@ -67,12 +72,12 @@ class AsyncClients:
         await client.__aexit__(None, None, None)
 
 
-async def call_inline(client: Any, method: str, *args: Any, **kwargs: Any) -> Any:
+async def call_inline(function: Callable[[], T]) -> T:
     """Call a blocking client's method directly. Use this only for calls that do no network I/O."""
-    return getattr(client, method)(*args, **kwargs)
+    return function()
 
 
-async def call_in_thread(client: Any, method: str, *args: Any, **kwargs: Any) -> Any:
+async def call_in_thread(function: Callable[[], T], *, is_short: bool = False) -> T:
     """Call a blocking client's method in a thread, which stops waiting if the coroutine is cancelled.
 
     Short requests that tasks make share a limited number of threads, because a task may start thousands of them
@@ -83,11 +88,12 @@ async def call_in_thread(client: Any, method: str, *args: Any, **kwargs: Any) ->
 
     # Setting this event interrupts the client's wait, which frees the thread after a cancellation.
     abandoned = threading.Event()
-    call = partial(call_for_coroutine, abandoned, partial(getattr(client, method), *args, **kwargs))
-    is_limited = method in _SHORT_METHODS and CURRENT.get(None) is not None
+    call = partial(call_for_coroutine, abandoned, function)
+    is_limited = is_short and CURRENT.get(None) is not None
     limiter = _shared_limiter() if is_limited else anyio.CapacityLimiter(math.inf)
     try:
-        return await anyio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=limiter)
+        result: T = await anyio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=limiter)
+        return result
     finally:
         abandoned.set()
 

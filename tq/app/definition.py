@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from functools import cached_property
-from typing import Any
+from functools import cached_property, reduce
+from operator import or_
+from typing import Any, NamedTuple, get_args, get_origin
 
 from tq.app.arguments import Parameters
 from tq.app.identity import ArgumentRule
@@ -14,7 +15,7 @@ from tq.app.serialization.custom_codecs import guarded
 from tq.app.serialization.list_types import stream_type
 from tq.app.serialization.resolve_hints import resolve_hints
 from tq.app.serialization.typed_json import abstract_iterable_type, materialize
-from tq.app.workflows.workflow import final_result_hint
+from tq.app.serialization.unions import is_union, union_members
 from tq.errors import ConfigError, InvalidRequest
 from tq.verdicts import Fatal
 from tq.worker.handlers import is_async_callable
@@ -39,6 +40,15 @@ class BadResult(Fatal):
     """The function returned a value that cannot be serialized."""
 
 
+class DeferredResult:
+    """The base class of workflows. A task that returns one finishes with that workflow's result."""
+
+    @staticmethod
+    def result_hint_for(type_arguments: tuple[Any, ...]) -> Any:
+        """Return the type of the result, given the type arguments in an annotation such as ``Workflow[int]``."""
+        return type_arguments[0] if type_arguments else Any
+
+
 class Definition:
     """A declared function with its name (the task type), parameters, type hints and codec."""
 
@@ -59,7 +69,7 @@ class Definition:
         A function that returns a ``Workflow[T]`` finishes with that workflow's result, so its result type is ``T``.
         """
         hints, result = resolve_hints(self.function, self.resources)
-        return hints, final_result_hint(result)
+        return hints, _final_result_hint(result)
 
     @property
     def hints(self) -> Hints:
@@ -101,7 +111,7 @@ class Definition:
         undefined names are allowed. ``check`` rejects them when a worker starts.
         """
         hints, result = resolve_hints(self.function, self.resources)
-        self._check(hints, final_result_hint(result), allow_unresolved=True)
+        self._check(hints, _final_result_hint(result), allow_unresolved=True)
 
     def check(self) -> None:
         """Raise ``ConfigError`` if the arguments or the result can never be serialized.
@@ -195,9 +205,30 @@ class Definition:
         return guarded(self.codec).decode(data, content_type, self.result_hint)
 
 
+class TaskCall(NamedTuple):
+    """One call of a task. The parameter ``result_to``, if any, receives an earlier task's result."""
+
+    definition: Definition
+    args: tuple[Any, ...]
+    kwargs: Mapping[str, Any]
+    result_to: str | None = None
+
+    def bind(self) -> tuple[dict[str, Any], Hints]:
+        """Return the arguments and their types by parameter name, as the codec receives them."""
+        return self.definition.bind_call(self.args, self.kwargs, self.result_to)
+
+
 def _find_resources(function: Callable[..., Any]) -> dict[str, str]:
     """Return the resource name for each parameter whose default is ``tq.resource(...)``."""
     try:
         return requested_resources(SignatureProxy(function))
     except (TypeError, ValueError):  # Some callables, such as those written in C, have no signature.
         return {}
+
+
+def _final_result_hint(hint: Any) -> Any:
+    """Return the type of a task's final result, in which each workflow is replaced with the type of its result."""
+    if is_union(hint):
+        return reduce(or_, map(_final_result_hint, union_members(hint)))
+    cls = get_origin(hint) or hint
+    return cls.result_hint_for(get_args(hint)) if isinstance(cls, type) and issubclass(cls, DeferredResult) else hint

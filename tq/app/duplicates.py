@@ -15,39 +15,48 @@ hash key that all clients share, and it would not match the tasks of older clien
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Never, Protocol, TypeVar
 
 import attrs
 
+from tq.app.definition import TaskCall
 from tq.app.effects import Effects, client_call
-from tq.app.identity import TaskCall, identify_value
+from tq.app.identity import identify_value
+from tq.app.interfaces import AppInterface
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.custom_codecs import guarded, is_randomized
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
 from tq.client.operations.groups import PARTS_RESULT
 from tq.client.specs import TaskSpec
+from tq.client.sync_client import Client
 from tq.errors import BatchRefused, Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model.enums import RUN_HEADER, VARIABLE_PAYLOAD_HEADER
+from tq.worker.context import CURRENT
 
-if TYPE_CHECKING:
-    from tq.app.app import App
-
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 PARTS_PAYLOAD: Final = 1  # The bit in `parts=` that requests a task's payload.
 Send = Callable[[list[TaskSpec]], Effects[list[Submitted]]]
 """Submits tasks, and returns their outcomes followed by those of any groups. It may raise ``BatchRefused``."""
 
 
-def submit_one(app: App, spec: TaskSpec, call: TaskCall, conflict: Conflict) -> Effects[Submitted]:
+class CompletionMethod(Protocol[T_co]):
+    """``Client.complete`` or ``Client.settle``."""
+
+    def __call__(self, client: Never, promise: TaskId | TaskSpec, result: bytes, /, *, content_type: str) -> T_co: ...
+
+
+def submit_one(app: AppInterface, spec: TaskSpec, call: TaskCall, conflict: Conflict) -> Effects[Submitted]:
     """Return the outcome of a single submission that was rejected with ``conflict``, or raise if it is no repeat."""
     resolution = yield from _resolve(app, spec, call, conflict)
     if resolution is None:
         raise conflict
-    return resolution if isinstance(resolution, Submitted) else (yield client_call(app, "submit_spec", resolution))
+    return resolution if isinstance(resolution, Submitted) else (yield client_call(app, Client.submit_spec, resolution))
 
 
 def submit_batch(
-    app: App, specs: Sequence[TaskSpec], calls: Sequence[TaskCall | None], send: Send, *, may_omit: bool = True
+    app: AppInterface, specs: Sequence[TaskSpec], calls: Sequence[TaskCall | None], send: Send, *, may_omit: bool = True
 ) -> Effects[list[Submitted]]:
     """Submit tasks with ``send``, and report the repeated ones as duplicates.
 
@@ -105,16 +114,18 @@ def has_same_call(task: TaskInfo, call: TaskCall) -> bool:
 
 
 def complete_promise(
-    app: App, method: Literal["complete", "settle"], promise: TaskId | TaskSpec, codec: Codec, value: Any, hint: Any
-) -> Effects[Any]:
-    """Supply a promise's value with the named client method, and return its result. An equal value is no conflict."""
+    app: AppInterface, method: CompletionMethod[T], promise: TaskId | TaskSpec, codec: Codec, value: Any, hint: Any
+) -> Effects[T]:
+    """Supply a promise's value with ``method``, and return its result. An equal value is no conflict."""
     content_type, data = guarded(codec).encode(value, hint)
+    result: T
     try:
-        return (yield client_call(app, method, promise, data, content_type=content_type))
+        result = yield client_call(app, method, promise, data, content_type=content_type)
     except Conflict as conflict:
         id = promise.id if isinstance(promise, TaskSpec) else promise
+        assert id is not None  # The spec of a promise has the ID that is derived from its key.
         try:
-            task: TaskInfo = yield client_call(app, "get", id, parts=PARTS_RESULT, linearizable=True)
+            task: TaskInfo = yield client_call(app, Client.get, id, parts=PARTS_RESULT, linearizable=True)
             if task.state != "completed" or task.result is None:
                 raise
             content_type, data = task.result_content_type or "", task.result
@@ -123,17 +134,20 @@ def complete_promise(
                 raise
         except (InvalidRequest, NotFound, PermissionDenied):  # The existing value cannot be compared.
             raise conflict from None
-    return (yield client_call(app, method, promise, data, content_type=content_type))
+        result = yield client_call(app, method, promise, data, content_type=content_type)
+    return result
 
 
-def _resolve(app: App, spec: TaskSpec, call: TaskCall, conflict: TqError) -> Effects[TaskSpec | Submitted | None]:
+def _resolve(
+    app: AppInterface, spec: TaskSpec, call: TaskCall, conflict: TqError
+) -> Effects[TaskSpec | Submitted | None]:
     """Return the spec to submit instead, or the outcome of a known duplicate, or None if the conflict is real."""
     id = conflict.detail.get("id")
     if id is None or spec.promise:
         return None
     task: TaskInfo | None = None
     try:
-        task = yield client_call(app, "get", id, parts=PARTS_PAYLOAD, linearizable=True)
+        task = yield client_call(app, Client.get, id, parts=PARTS_PAYLOAD, linearizable=True)
     except PermissionDenied:
         pass
     except NotFound as error:
@@ -148,3 +162,17 @@ def _resolve(app: App, spec: TaskSpec, call: TaskCall, conflict: TqError) -> Eff
     outbox_mark = {name: value for name, value in task.headers.items() if name == VARIABLE_PAYLOAD_HEADER}
     headers = {**(spec.headers or {}), **outbox_mark}
     return attrs.evolve(spec, payload=task.payload or b"", content_type=task.content_type or "", headers=headers)
+
+
+def warn_if_self_duplicate(id: bytes) -> None:
+    """Warn, once per attempt, if the running task's submission was dropped as a duplicate of that same task.
+
+    ``id`` is the existing task of which the submission was a duplicate. A task may try to repeat forever by submitting
+    its successor. If both have the same unique key, the successor is dropped, and the repetition would stop unnoticed.
+    """
+    context = CURRENT.get(None)
+    if context is not None and context.id_bytes == id and not context.side_state.has_duplicated_itself:
+        from tq.worker.log import warn_self_duplicate  # Submit-only installations lack structlog.
+
+        context.side_state.has_duplicated_itself = True
+        warn_self_duplicate(context)

@@ -9,13 +9,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
+from tq.app.interfaces import AppInterface, ClientMethod
 from tq.verdicts import Stopped
 
-if TYPE_CHECKING:
-    from tq.app.app import App
-
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -30,10 +29,11 @@ Effects = Generator[Effect, Any, T]
 """A generator that yields effects and finally returns a ``T``."""
 
 
-def client_call(app: App, method: str, /, *args: Any, **kwargs: Any) -> Effect:
-    """Return an effect that calls the named method of the app's client."""
-    # The first function makes the blocking call. `app.ask` makes the same call from a coroutine.
-    return Effect(lambda: getattr(app.client, method)(*args, **kwargs), partial(app.ask, method, *args, **kwargs))
+def client_call(app: AppInterface, method: ClientMethod[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Effect:
+    """Return an effect that calls ``method``, such as ``Client.get``, on the app's client."""
+    return Effect(
+        lambda: getattr(app.client, method.__name__)(*args, **kwargs), partial(app.acall, method, *args, **kwargs)
+    )
 
 
 def run_effects(effects: Effects[T], interrupt: Stopped | None = None) -> T:

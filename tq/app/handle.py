@@ -6,12 +6,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from tq.app import duplicates
-from tq.app.durable.continue_as_new import warn_if_self_duplicate
+from tq.app.definition import Definition
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.import_paths import CopiedByReference
+from tq.app.interfaces import AppInterface
 from tq.app.streams import Stream
 from tq.client.models import Explanation, Submitted, TaskInfo
 from tq.client.name_hints import HANDLE_HINTS, AttributeHints
+from tq.client.sync_client import Client
 from tq.errors import (
     InvalidRequest,
     NotFound,
@@ -29,8 +31,6 @@ from tq.util.quantities import pluralize
 from tq.worker.context import waiting_for_tasks
 
 if TYPE_CHECKING:
-    from tq.app.app import App
-    from tq.app.definition import Definition
     from tq.client.async_client import AsyncEvents
     from tq.client.sync_client import Events
 
@@ -51,14 +51,14 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     __slots__ = ("_app", "_decode", "_submitted")
     _attribute_hints = HANDLE_HINTS
 
-    def __init__(self, app: App, submitted: Submitted, decode: ResultDecoder) -> None:
+    def __init__(self, app: AppInterface, submitted: Submitted, decode: ResultDecoder) -> None:
         self._app = app
         self._submitted = submitted
         self._decode = decode
         # A running task that submits its own successor with the same unique key gets itself back as a duplicate. The
         # successor then never runs, which deserves a warning.
         if submitted.outcome == "duplicate":
-            warn_if_self_duplicate(submitted.raw_id)
+            duplicates.warn_if_self_duplicate(submitted.raw_id)
 
     def __reduce__(self) -> Any:
         """Pickle the handle as its submission and the object that can recreate it.
@@ -69,7 +69,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         return _handle_of, (getattr(self._decode, "__self__", self._app), self._submitted)
 
     @property
-    def app(self) -> App:
+    def app(self) -> AppInterface:
         """The app through which this handle contacts the broker."""
         return self._app
 
@@ -285,26 +285,22 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     async def astatus(self) -> TaskInfo:
         """Fetch the current state and details of the task or group from a coroutine. See ``status``."""
         self._raise_if_rejected()
-        info: TaskInfo = await self._app.ask("get", self._submitted.raw_id)
-        return info
+        return await self._app.acall(Client.get, self._submitted.raw_id)
 
     async def acancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
         """Cancel the task from a coroutine. See ``cancel``."""
         self._raise_if_rejected()
-        state: str = await self._app.ask("cancel", self._submitted.raw_id, wait=wait, grace=grace)
-        return state
+        return await self._app.acall(Client.cancel, self._submitted.raw_id, wait=wait, grace=grace)
 
     async def aretry(self, *, delay: float = 0) -> str:
         """Run a dead, cancelled, expired or skipped task again, from a coroutine. See ``retry``."""
         self._raise_if_rejected()
-        state: str = await self._app.ask("retry", self._submitted.raw_id, delay=delay)
-        return state
+        return await self._app.acall(Client.retry, self._submitted.raw_id, delay=delay)
 
     async def aexplain(self) -> Explanation:
         """Fetch an explanation of the current state of the task or group from a coroutine. See ``explain``."""
         self._raise_if_rejected()
-        explanation: Explanation = await self._app.ask("explain", self._submitted.raw_id)
-        return explanation
+        return await self._app.acall(Client.explain, self._submitted.raw_id)
 
     def aevents(self, *, timeout: float | None = None) -> AsyncEvents:
         """Subscribe to the future events of the task or group from a coroutine. See ``events``.
@@ -340,8 +336,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         value and exceptions are those of ``fail``.
         """
         self._raise_if_rejected()
-        is_new: bool = await self._app.ask("fail", self._submitted.raw_id, text)
-        return is_new
+        return await self._app.acall(Client.fail, self._submitted.raw_id, text)
 
     # ---- Internal ------------------------------------------------------------------------------------
 
@@ -366,7 +361,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._raise_if_rejected()
         # A task that waits for itself without a timeout would never finish. The ID is passed to detect that and raise.
         with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
-            info = await self._app.ask("wait", self._submitted.raw_id, timeout)
+            info = await self._app.acall(Client.wait, self._submitted.raw_id, timeout)
         return self._extract_result(info)
 
     def result_from(self, info: TaskInfo) -> Effects[T]:
@@ -384,6 +379,11 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         # definition.
         return getattr(getattr(self._decode, "__self__", None), "definition", None)
 
+    def name_and_result_hint(self) -> tuple[str] | tuple[str, Any]:
+        """Return the name under which a step history records a wait for this handle, and the result type if known."""
+        definition = self.definition
+        return ("task",) if definition is None else (definition.name, definition.result_hint)
+
     def submitted_as(self, submitted: Submitted) -> TaskHandle[T]:
         """Return a copy of this handle that reports another submission response, such as the outcome "duplicate".
 
@@ -397,7 +397,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
             return
         try:
             explanation: Explanation = yield client_call(
-                self._app, "explain", self._submitted.raw_id, timeout=EXPLAIN_TIMEOUT_S
+                self._app, Client.explain, self._submitted.raw_id, timeout=EXPLAIN_TIMEOUT_S
             )
         except TqError as failure:
             error.add_note(f"tq could not fetch the reason: {failure.message}")
@@ -413,7 +413,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._raise_if_rejected()
         id, definition = self._submitted.raw_id, self.definition
         codec, hint = (self._app.codec, Any) if definition is None else (definition.codec, definition.result_hint)
-        is_new: bool = yield from duplicates.complete_promise(self._app, "complete", id, codec, result, hint)
+        is_new: bool = yield from duplicates.complete_promise(self._app, Client.complete, id, codec, result, hint)
         return is_new
 
     def _extract_result(self, info: TaskInfo) -> T:

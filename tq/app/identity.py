@@ -14,16 +14,14 @@ import json
 from collections.abc import Mapping
 from datetime import tzinfo
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
+from tq.app.arguments import Parameters
 from tq.app.durable.default_fields import without_default_fields
 from tq.app.durable.serialization import encode
 from tq.app.durable.step_keys import dump_canonical_json
 from tq.app.serialization.codecs import JSON, Hints, JsonCodec
 from tq.errors import InvalidRequest
-
-if TYPE_CHECKING:
-    from tq.app.definition import Definition
 
 JSON_CODEC: Final = JsonCodec()
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
@@ -44,24 +42,20 @@ class Identity(NamedTuple):
         return to_bytes(self.reduced) == to_bytes(other.reduced)
 
 
-class TaskCall(NamedTuple):
-    """One call of a task. The parameter ``result_to``, if any, receives an earlier task's result."""
+class Signature(Protocol):
+    """A function's parameters and their types, which are resolved on first use."""
 
-    definition: Definition
-    args: tuple[Any, ...]
-    kwargs: Mapping[str, Any]
-    result_to: str | None = None
+    parameters: Parameters
 
-    def bind(self) -> tuple[dict[str, Any], Hints]:
-        """Return the arguments and their types by parameter name, as the codec receives them."""
-        return self.definition.bind_call(self.args, self.kwargs, self.result_to)
+    @property
+    def hints(self) -> Hints: ...
 
 
 class ArgumentRule:
     """Computes the identity of the arguments of one function's calls."""
 
-    def __init__(self, definition: Definition) -> None:
-        self._definition = definition
+    def __init__(self, signature: Signature) -> None:
+        self._signature = signature
 
     def identify(self, bound: Mapping[str, Any], hints: Hints | None) -> Identity:
         """Return the identity of the arguments ``bound``. Raises ``InvalidRequest`` if one has no JSON form.
@@ -89,15 +83,15 @@ class ArgumentRule:
     def may_ignore_some(self, bound: Mapping[str, Any]) -> bool:
         """Return False if the identity of these arguments is certain to include all of them, without computing it."""
         has_only_scalars = _SCALARS.issuperset(map(type, bound.values()))
-        return not (has_only_scalars and self._definition.parameters.defaults.keys().isdisjoint(bound))
+        return not (has_only_scalars and self._signature.parameters.defaults.keys().isdisjoint(bound))
 
     @cached_property
     def _defaults(self) -> dict[str, Any]:
         """The parameters' default values in their JSON form."""
         defaults = {}
-        for name, value in self._definition.parameters.defaults.items():
+        for name, value in self._signature.parameters.defaults.items():
             try:
-                _content_type, data = JSON_CODEC.encode(value, self._definition.hints.get(name, Any))
+                _content_type, data = JSON_CODEC.encode(value, self._signature.hints.get(name, Any))
                 defaults[name] = json.loads(data)
             except (InvalidRequest, ValueError):  # The default is not serializable, or it is bytes.
                 continue

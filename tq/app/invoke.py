@@ -11,17 +11,19 @@ import inspect
 import re
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, TypeGuard
+from typing import Any, Final, TypeGuard
 
 from tq.app.definition import BadArguments, BadResult, Definition
 from tq.app.durable.continue_as_new import find_other_error
 from tq.app.durable.step_keys import digest
 from tq.app.durable.undo import find_compensated_step, is_undo
 from tq.app.effects import arun_effects
+from tq.app.interfaces import AppInterface, codecs_of
 from tq.app.serialization.codecs import invalid_result_message
 from tq.app.serialization.compatibility import find_mismatch
-from tq.app.serialization.custom_codecs import ResultDecoder, codecs_of, guarded
+from tq.app.serialization.custom_codecs import ResultDecoder, guarded
 from tq.app.serialization.typed_json import materialize
+from tq.app.streams import PartPublisher
 from tq.app.workflows.handles import GroupHandle, WorkflowHandle
 from tq.app.workflows.nodes import DELEGATED_MARKER, KEEP_FAILED_MARKER, SKIP_FAILED_MARKER, GroupNode, Role
 from tq.app.workflows.parent_results import ParentResults, result_parameters
@@ -45,9 +47,6 @@ from tq.worker.durable.continuation import current_branch_id, end_function, fini
 from tq.worker.durable.retry_check import acheck_failed_attempts, check_failed_attempts
 from tq.worker.durable.unreadable import pause_at_stored_outcome
 
-if TYPE_CHECKING:
-    from tq.app.app import App
-
 _ASYNCIO_ERROR_PATTERN: Final = re.compile(
     "^(no running event loop|There is no current event loop|trio.run received unrecognized yield message)"
 )
@@ -67,24 +66,32 @@ class WorkflowFailed(Fatal):
     __module__ = "tq.app.running"  # Task errors and step records store this path.
 
 
-def make_handler(definition: Definition, app: App | None = None, *, is_durable: bool = False) -> Callable[..., Any]:
+def make_handler(
+    definition: Definition,
+    app: AppInterface | None = None,
+    publisher: PartPublisher | None = None,
+    *,
+    is_durable: bool = False,
+) -> Callable[..., Any]:
     """Return the worker handler for a task: a coroutine function if the task is ``async def``, otherwise a function.
 
     ``is_durable`` means that the task was declared with ``@app.durable_task``, so it must replay every recorded step.
     """
-    invoker = _TaskInvoker(definition, app, is_durable=is_durable)
+    invoker = _TaskInvoker(definition, app, publisher, is_durable=is_durable)
     return invoker.arun if definition.is_async else invoker.run
 
 
 class _TaskInvoker:
     """Calls one task's function on behalf of the worker."""
 
-    def __init__(self, definition: Definition, app: App | None, *, is_durable: bool) -> None:
+    def __init__(
+        self, definition: Definition, app: AppInterface | None, publisher: PartPublisher | None, *, is_durable: bool
+    ) -> None:
         # Whether the function was declared with ``@app.durable_task`` rather than ``@app.task``.
         self._is_durable = is_durable
         self._definition = definition
         self._app = app
-        self._publisher = None if app is None else app.teller  # Publishes the partial results that the task streams.
+        self._publisher = publisher
 
     def run(self, payload: bytes, context: Context, **resources: Any) -> Any:
         """Run one attempt of a ``def`` task, and return its serialized result or the workflow that it delegates to.

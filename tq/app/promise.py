@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypedDict, TypeVar
+from typing import Any, Final, Generic, TypedDict, TypeVar
 
 from tq import limits
 from tq.app import duplicates
@@ -16,6 +16,7 @@ from tq.app.definition import Definition
 from tq.app.effects import Effects, arun_effects, run_effects
 from tq.app.handle import TaskHandle
 from tq.app.import_paths import CopiedByReference, find_import_path
+from tq.app.interfaces import AppInterface
 from tq.app.serialization.codecs import JsonCodec
 from tq.app.serialization.json_schema import build_schema
 from tq.app.task import BoundTask
@@ -23,16 +24,15 @@ from tq.app.workflows.workflow import Workflow
 from tq.client.ids import promise_id, to_text
 from tq.client.name_hints import check_names
 from tq.client.operations.promises import Settled
+from tq.client.sync_client import Client
 from tq.errors import InvalidState
 from tq.model.enums import PROMISE_KEY_HEADER, PROMISE_SCHEMA_HEADER
 from tq.runtime.frames import caller_frame
 from tq.worker.context import CURRENT
 from tq.worker.durable.mistakes import check_submitted
 
-if TYPE_CHECKING:
-    from tq.app.app import App
-
 R = TypeVar("R")
+T = TypeVar("T")
 SCHEMA_BYTES_MAX: Final = limits.HEADERS_BYTES_MAX // 2
 
 
@@ -66,7 +66,7 @@ class Promise(CopiedByReference, Generic[R]):
         queue: The queue that holds the promise.
     """
 
-    def __init__(self, app: App, name: str, hint: Any, options: Mapping[str, Any]) -> None:
+    def __init__(self, app: AppInterface, name: str, hint: Any, options: Mapping[str, Any]) -> None:
         # Reject unknown options.
         check_names("app.promise()", options, PromiseOptions.__annotations__, {})
         self._app = app
@@ -153,13 +153,11 @@ class Promise(CopiedByReference, Generic[R]):
             Conflict: The promise already has a different outcome.
             InvalidRequest: ``result`` does not have the declared type.
         """
-        is_new: bool = run_effects(self._complete("complete", key, result))
-        return is_new
+        return run_effects(self._complete(Client.complete, key, result))
 
     async def acomplete(self, key: str, result: R) -> bool:
         """Supply the value for this key from a coroutine. See ``complete``."""
-        is_new: bool = await arun_effects(self._complete("complete", key, result))
-        return is_new
+        return await arun_effects(self._complete(Client.complete, key, result))
 
     def settle(self, key: str, result: R) -> Settled:
         """Supply the value like ``complete``, and also report whether a task was waiting for it.
@@ -175,16 +173,14 @@ class Promise(CopiedByReference, Generic[R]):
             Conflict: The promise already has a different outcome.
             InvalidRequest: ``result`` does not have the declared type.
         """
-        settled: Settled = run_effects(self._complete("settle", key, result))
-        return settled
+        return run_effects(self._complete(Client.settle, key, result))
 
     async def asettle(self, key: str, result: R) -> Settled:
         """Supply the value for this key from a coroutine. See ``settle``."""
-        settled: Settled = await arun_effects(self._complete("settle", key, result))
-        return settled
+        return await arun_effects(self._complete(Client.settle, key, result))
 
-    def _complete(self, method: Literal["complete", "settle"], key: str, result: R) -> Effects[Any]:
-        """Supply the value with the named client method, and return that method's result.
+    def _complete(self, method: duplicates.CompletionMethod[T], key: str, result: R) -> Effects[T]:
+        """Supply the value with ``method``, and return that method's result.
 
         The broker stores a promise as a task. The value may arrive before that task was submitted, so the request
         includes the spec from which the broker can create it.
@@ -219,7 +215,9 @@ class _PromiseRequest(Workflow[R]):
 class _PromiseTask(BoundTask[..., Any]):
     """The task that is submitted to create a promise."""
 
-    def __init__(self, app: App, definition: Definition, options: Mapping[str, Any], promise: Promise[Any]) -> None:
+    def __init__(
+        self, app: AppInterface, definition: Definition, options: Mapping[str, Any], promise: Promise[Any]
+    ) -> None:
         super().__init__(app, definition, options)
         self._promise = promise
 

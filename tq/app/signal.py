@@ -4,22 +4,23 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from tq.app.durable.first import Contender
 from tq.app.durable.receive_signal import contend, receive
 from tq.app.durable.send_signal import Receiver, send
 from tq.app.effects import Effects, arun_effects, run_effects
 from tq.app.handle import TaskHandle
+from tq.app.interfaces import AppInterface
 from tq.app.serialization.codecs import JsonCodec
 from tq.app.workflows.nodes import TaskNode
 from tq.app.workflows.workflow import Workflow
-from tq.client.ids import TaskId
+from tq.client.ids import TaskId, to_bytes
+from tq.client.models import Submitted
 from tq.client.operations.signals import check_signal_name
 from tq.client.task_records import Unique
 from tq.errors import ConfigError, InvalidRequest, InvalidState
 from tq.util.event_loop import current_loop_library
 
 if TYPE_CHECKING:
-    from tq.app.app import App
-    from tq.app.durable.first import Contender
     from tq.worker.context import Context
 
 T = TypeVar("T")
@@ -40,7 +41,7 @@ class Signal(Generic[T]):
         app: The app that declared the signal.
     """
 
-    def __init__(self, app: App, name: str, hint: Any) -> None:
+    def __init__(self, app: AppInterface, name: str, hint: Any) -> None:
         self.app = app
         self.name = check_signal_name(name)
         self.hint = type(None) if hint is None else hint
@@ -165,7 +166,8 @@ class Signal(Generic[T]):
         if isinstance(to, TaskHandle):
             yield from send(self, to.id, value, idempotency_key)
             return to
-        return self.app.handle((yield from send(self, to, value, idempotency_key)))
+        id = yield from send(self, to, value, idempotency_key)
+        return TaskHandle(self.app, Submitted(to_bytes("id", id), "", None), self.app.decode)
 
     def _send_with_start(self, call: Workflow[R], value: T, idempotency_key: str | None) -> Effects[TaskHandle[R]]:
         """Send the signal to the task that ``call`` describes. The broker first submits that task if it does not exist.
@@ -177,4 +179,5 @@ class Signal(Generic[T]):
         # `chosen` holds the options that were set on the task.
         if not isinstance(node, TaskNode) or node.task.chosen.get("undo"):
             raise InvalidRequest.of("call", call, "must be one call without an `undo`, such as `cart.task(customer)`")
-        return node.task.handle((yield from send(self, node, value, idempotency_key)))
+        id = yield from send(self, node, value, idempotency_key)
+        return TaskHandle(node.task.app, Submitted(to_bytes("id", id), "", None), node.task.decode)

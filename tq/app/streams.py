@@ -10,24 +10,26 @@ import threading
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast
 
 import attrs
 
 from tq import limits
 from tq.app.durable.step_keys import digest
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
+from tq.app.interfaces import AppInterface
 from tq.client.fork_safety import register_for_fork
 from tq.client.operations.streams import END, Part, StreamPage, check_offset, decode_entries, encode_part
+from tq.client.sync_client import Client
 from tq.errors import PayloadTooLarge, TqError
 from tq.model.enums import RUN_HEADER
+from tq.model.stream_buffer import StreamEntry
 from tq.model.stream_source import SOURCE_KEY_SUFFIX, Source
 from tq.util.interrupt_safe import Event, new_lock
 from tq.worker.context import Context
 from tq.worker.durable.branches import CURRENT_STEP
 
 if TYPE_CHECKING:
-    from tq.app.app import App
     from tq.app.serialization.codecs import Codec
 
 BUFFER_BYTES_MAX: Final = limits.PUBSUB_SUBSCRIBER_BYTES_MAX
@@ -44,7 +46,7 @@ Message = tuple[str, str, bytes, Source | None]
 class PartPublisher:
     """Buffers and publishes the partial results of one app's tasks in this process."""
 
-    def __init__(self, app: App) -> None:
+    def __init__(self, app: AppInterface) -> None:
         self._app = app
         self.begin_anew()  # Create the buffer. A forked child calls this again.
         register_for_fork(self)
@@ -177,14 +179,22 @@ def _with_sources(messages: list[Message]) -> list[tuple[str, str, bytes]]:
     return published
 
 
-def _simulated_client(app: App) -> Any:
+class _SimulatedClient(Protocol):
+    """The methods with which the client of ``tq.testing`` stores and returns partial results."""
+
+    def hand_out(self, id: bytes, part: bytes, source: Source | None = None) -> None: ...
+
+    def handed_out(self, id: bytes, after: int) -> tuple[list[StreamEntry], bool]: ...
+
+
+def _simulated_client(app: AppInterface) -> _SimulatedClient | None:
     """Return the app's client if it is a simulated one from ``tq.testing``, and otherwise None.
 
     A background thread would make a simulation non-deterministic, so that client stores partial results directly with
     its ``hand_out`` method. It is recognized by that method, and by having been installed with ``App.use``
     (``has_stand_in``).
     """
-    return app.client if app.has_stand_in and hasattr(app.client, "hand_out") else None
+    return cast("_SimulatedClient", app.client) if app.has_stand_in and hasattr(app.client, "hand_out") else None
 
 
 def _message_size(message: Message) -> int:
@@ -215,7 +225,7 @@ class StreamEvent:
 class Stream:
     """An iterable of a task's partial results, for ``for`` or ``async for``. It ends when the task finishes."""
 
-    def __init__(self, app: App, id: bytes, after: int | None = None) -> None:
+    def __init__(self, app: AppInterface, id: bytes, after: int | None = None) -> None:
         self._events = StreamEvents(app, id, None if after is None else check_offset(after))
 
     def __iter__(self) -> Iterator[Any]:
@@ -240,7 +250,7 @@ class Stream:
 class StreamEvents:
     """An iterable of a stream's events, for ``for`` or ``async for``."""
 
-    def __init__(self, app: App, id: bytes, after: int | None) -> None:
+    def __init__(self, app: AppInterface, id: bytes, after: int | None) -> None:
         self._arguments = (app, id, after)
 
     def __iter__(self) -> Iterator[StreamEvent]:
@@ -258,7 +268,7 @@ class StreamEvents:
 class _Subscriber:
     """The state of one iteration over a task's partial results."""
 
-    def __init__(self, app: App, id: bytes, after: int | None) -> None:
+    def __init__(self, app: AppInterface, id: bytes, after: int | None) -> None:
         """Prepare to read the partial results of task ``id`` after the offset ``after``, or only new ones if that is
         None.
         """
@@ -279,17 +289,17 @@ class _Subscriber:
         ``handed_out``.
         """
         if self._codec is None:
-            # `client_call` calls the named method of the app's client. `parts=0` omits the task's payload and result.
-            task = self._app.tasks.get((yield client_call(self._app, "get", self._task_id, parts=0)).type)
+            # `parts=0` omits the task's payload and result.
+            task = self._app.tasks.get((yield client_call(self._app, Client.get, self._task_id, parts=0)).type)
             self._codec = self._app.codec if task is None else task.definition.codec
         if _simulated_client(self._app) is not None:
             offset = self._offset or 0
-            rows, self.is_finished = yield client_call(self._app, "handed_out", self._task_id, offset)
+            rows, self.is_finished = yield client_call(self._app, _SimulatedClient.handed_out, self._task_id, offset)
             self._offset = offset + len(rows)
             parts = decode_entries(rows, offset + 1)
         else:
             # Continue after the previous page, or start after the caller's offset.
-            page = self._page = yield client_call(self._app, "streamed", self._task_id, self._page or self._offset)
+            page = self._page = yield client_call(self._app, Client.streamed, self._task_id, self._page or self._offset)
             parts, self.is_finished = page.entries, page.end is not None
         return [
             # Only an event of the kind "part" has a value. The others report restarts and gaps.

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack
+from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 
 from tq.app import duplicates
-from tq.app.definition import Definition
+from tq.app.definition import Definition, TaskCall
 from tq.app.durable.context import context_outside_step
 from tq.app.durable.continue_as_new import continue_as_new
 from tq.app.durable.early_submits import note_submission
@@ -18,8 +18,8 @@ from tq.app.durable.fingerprints import Fingerprint, Fingerprinter
 from tq.app.durable.step_keys import submit_key
 from tq.app.effects import arun_effects, run_effects
 from tq.app.handle import TaskHandle
-from tq.app.identity import TaskCall
 from tq.app.import_paths import CopiedByReference, find_import_path
+from tq.app.interfaces import AppInterface
 from tq.app.options import (
     KEY_OPTIONS,
     SUBMISSION_OPTIONS,
@@ -30,7 +30,7 @@ from tq.app.options import (
     static_spec_fields,
 )
 from tq.app.serialization.custom_codecs import is_default, is_randomized
-from tq.app.workflows.nodes import TaskNode
+from tq.app.workflows.nodes import NodeTask, TaskNode
 from tq.app.workflows.workflow import Workflow
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
@@ -38,6 +38,7 @@ from tq.client.name_hints import TASK_HINTS, AttributeHints
 from tq.client.operations.outbox import current_outbox
 from tq.client.option_conflicts import warn_about_conflicts
 from tq.client.specs import SpecTemplate, TaskSpec, encode
+from tq.client.sync_client import Client
 from tq.errors import BatchRefused, Conflict, InvalidRequest, PayloadTooLarge
 from tq.model.enums import VARIABLE_PAYLOAD_HEADER
 from tq.model.task_spec import parse
@@ -45,16 +46,13 @@ from tq.runtime.frames import caller_frame
 from tq.worker.context import CURRENT
 from tq.worker.durable.mistakes import check_submitted
 
-if TYPE_CHECKING:
-    from tq.app.app import App
-
 P = ParamSpec("P")
 R = TypeVar("R")
 CallArguments = tuple[Any, ...] | Mapping[str, Any]
 """The arguments of one call: a tuple of positional arguments, or a mapping of keyword arguments."""
 
 
-class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
+class BoundTask(NodeTask, CopiedByReference, AttributeHints, Generic[P, R]):
     """A task combined with submission options, as returned by ``Task.options``.
 
     You can reuse it for any number of submissions. ``P`` stands for the function's parameters, and ``R`` for its result
@@ -63,7 +61,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
 
     _attribute_hints = TASK_HINTS
 
-    def __init__(self, app: App, definition: Definition, options: Mapping[str, Any]) -> None:
+    def __init__(self, app: AppInterface, definition: Definition, options: Mapping[str, Any]) -> None:
         self.app = app
         self.definition = definition
         self.chosen = options  # The options that each submission uses.
@@ -197,8 +195,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         spec = self.spec(*args, **kwargs)
         fingerprint = context and self._fingerprint(spec, args, kwargs)
         try:
-            # ``ask`` calls the client method with this name without blocking the event loop.
-            submitted: Submitted = await self.app.ask("submit_spec", spec)
+            submitted = await self.app.acall(Client.submit_spec, spec)
         except Conflict as conflict:
             call = TaskCall(self.definition, args, kwargs)
             submitted = await arun_effects(duplicates.submit_one(self.app, spec, call, conflict))
@@ -468,7 +465,7 @@ class Task(_DeclaredTask[P, R]):
         function: The undecorated function.
     """
 
-    def __init__(self, app: App, definition: Definition, options: Mapping[str, Any]) -> None:
+    def __init__(self, app: AppInterface, definition: Definition, options: Mapping[str, Any]) -> None:
         super().__init__(app, definition, options)
         functools.update_wrapper(self, definition.function)
         self.function: Callable[P, R] = definition.function
@@ -487,7 +484,7 @@ class AsyncTask(_DeclaredTask[P, R]):
         function: The undecorated function.
     """
 
-    def __init__(self, app: App, definition: Definition, options: Mapping[str, Any]) -> None:
+    def __init__(self, app: AppInterface, definition: Definition, options: Mapping[str, Any]) -> None:
         super().__init__(app, definition, options)
         functools.update_wrapper(self, definition.function)
         self.function: Callable[P, Coroutine[Any, Any, R]] = definition.function

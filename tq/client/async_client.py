@@ -150,7 +150,7 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
     complete = client_method(Operations.complete)
     fail = client_method(Operations.fail)
     signal = client_method(Operations.signal)
-    _peek_signal = client_method(Operations.peek_signal)
+    peek_signal = client_method(Operations.peek_signal)
     settle = client_method(Operations.settle)
     cancel = client_method(Operations.cancel)
     cancel_many = client_method(Operations.cancel_many)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from tq.app.workflows.handles import GroupHandle
 from tq.app.workflows.workflow import Workflow, build_group
@@ -110,7 +110,7 @@ class Canvas(CeleryEmulation):
                 "`task.s(...)`"
             )
         handle = self.flow().submit()
-        return wrap_handle(handle.app, handle)
+        return wrap_handle(cast("App", handle.app), handle)
 
 
 class Signature(Canvas):
@@ -152,7 +152,7 @@ class Signature(Canvas):
         """Submit the call and return its ``AsyncResult``. An immutable signature ignores ``args`` and ``kwargs``."""
         merged = self.clone(() if self.immutable else args or (), None if self.immutable else kwargs, **options)
         handle = merged.flow().submit()
-        return AsyncResult(handle.app, handle)
+        return AsyncResult(cast("App", handle.app), handle)
 
     def bound(self) -> BoundTask[..., Any]:
         """Return the underlying tq task with this signature's options, such as its queue, applied."""

@@ -11,29 +11,33 @@ that record, because the awaited task may have been retried or may have finished
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Final
 
 from tq.app.durable.context import context_for_wait, context_outside_step, to_timeout_ms
 from tq.app.durable.effects import flush_step_log
 from tq.app.durable.fingerprints import fingerprint_nodes
+from tq.app.durable.interfaces import AnyWorkflow, HandleInterface
 from tq.app.durable.sources import TaskSource, retry_during_outages
 from tq.app.durable.step_call import DurableOperation, StepFailed
 from tq.app.durable.step_keys import digest
 from tq.app.durable.submits import (
+    asubmit,
     begin_submission,
     check_no_outbox,
     create_operation,
     owned_ids,
     restore_handle,
+    submit,
     submit_and_record,
 )
 from tq.app.durable.wait_timeout import has_failed_since, resume_deadline
 from tq.app.durable.watcher import watch
 from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
-from tq.app.serialization.custom_codecs import codecs_of, encrypts
-from tq.app.serialization.list_types import GroupResults, distinct
-from tq.app.workflows.handles import GroupHandle
+from tq.app.interfaces import codecs_of
+from tq.app.serialization.custom_codecs import encrypts
+from tq.app.serialization.list_types import runtime_result_hint
 from tq.client.ids import to_bytes
+from tq.client.sync_client import Client
 from tq.errors import (
     InvalidRequest,
     InvalidState,
@@ -55,8 +59,6 @@ from tq.worker.durable.suspension import WaitFailure
 from tq.worker.durable.unreadable import has_mismatch_expired, pause_unless_skipped
 
 if TYPE_CHECKING:
-    from tq.app.handle import TaskHandle
-    from tq.app.workflows.workflow import Workflow
     from tq.client.models import TaskInfo
 
 _DEFINITIVE_REASONS: Final = frozenset(reason.name.lower() for reason in IMMEDIATE_UNDO_REASONS)
@@ -65,7 +67,7 @@ _DEFINITIVE_REASONS: Final = frozenset(reason.name.lower() for reason in IMMEDIA
 # ---- Submitting and waiting --------------------------------------------------------------------------
 
 
-def submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Any:
+def submit_and_wait(workflow: AnyWorkflow, timeout: float | None) -> Any:
     """Submit a workflow and block until its result is available. This implements ``Workflow.result``."""
     # Inside a task that runs on an event loop, a blocking wait would stall every coroutine on that loop.
     if context_for_wait("wait for a task") is not None and current_loop_library():
@@ -76,12 +78,12 @@ def submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Any:
     return run_effects(_submit_and_wait(workflow, timeout))
 
 
-async def asubmit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Any:
+async def asubmit_and_wait(workflow: AnyWorkflow, timeout: float | None) -> Any:
     """Submit a workflow and await its result. This implements ``Workflow.aresult``."""
     return await arun_effects(_submit_and_wait(workflow, timeout))
 
 
-def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[Any]:
+def _submit_and_wait(workflow: AnyWorkflow, timeout: float | None) -> Effects[Any]:
     """Submit a workflow, wait for it and return its result.
 
     Inside a task, the submission and its outcome are recorded in the step history, so that a replay does not submit the
@@ -93,9 +95,9 @@ def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[
     context = context_for_wait("wait for a task")
     # Outside a worker, there is no step history.
     if context is None:
-        handle = yield Effect(workflow.submit, workflow.asubmit)
+        handle = yield Effect(partial(submit, workflow), partial(asubmit, workflow))
         return (yield Effect(partial(handle.result, timeout), partial(handle.aresult, timeout)))
-    hint = _runtime_result_hint(workflow.nodes[workflow.last].result_hint)
+    hint = runtime_result_hint(workflow.nodes[workflow.last].result_hint)
     # The hash of the workflow's tasks is the key by which a replay finds this call in the step history.
     fingerprint = fingerprint_nodes(workflow.nodes, lambda keys: digest(b"result\0", *keys))
     operation = create_operation(context, workflow.name, fingerprint, hint)
@@ -112,7 +114,7 @@ def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[
 
 
 def _submit_child(
-    operation: DurableOperation, workflow: Workflow[Any], timeout: float | None, *, is_recorded: bool
+    operation: DurableOperation, workflow: AnyWorkflow, timeout: float | None, *, is_recorded: bool
 ) -> Effects[Any]:
     """Submit a workflow from a running task, wait for its result, and record that result in the step history.
 
@@ -125,10 +127,10 @@ def _submit_child(
         if is_recorded:
             handle = restore_handle(operation, workflow)
         else:
-            submit = partial(submit_and_record, operation, workflow, timeout_ms=to_timeout_ms(timeout), is_awaited=True)
+            send = partial(submit_and_record, operation, workflow, timeout_ms=to_timeout_ms(timeout), is_awaited=True)
             # The calling task must not be suspended before the submission is recorded.
             with waits.working():
-                handle = yield from retry_during_outages(operation.step_log, submit)
+                handle = yield from retry_during_outages(operation.step_log, send)
         # ``is_own`` means that the awaited task is a child of the calling task, and is cancelled together with it.
         value = yield from _wait_durably(operation, handle, timeout, is_own=to_bytes("id", handle.id) in child_ids)
         return _record_result(operation, handle, value)
@@ -148,23 +150,23 @@ def current_durable_context() -> Context | None:
     return None if context is None or context.channel is None or context.step_log is None else context
 
 
-def wait_for_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Any:
+def wait_for_handle(context: Context, handle: HandleInterface, timeout: float | None) -> Any:
     """Block until an already submitted task or group finishes, allowing the calling task to be suspended."""
     return run_effects(await_result(context, handle, timeout))
 
 
-async def await_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Any:
+async def await_handle(context: Context, handle: HandleInterface, timeout: float | None) -> Any:
     """Await the result of an already submitted task or group, allowing the calling task to be suspended."""
     return await arun_effects(await_result(context, handle, timeout))
 
 
-def await_result(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Effects[Any]:
+def await_result(context: Context, handle: HandleInterface, timeout: float | None) -> Effects[Any]:
     """Wait inside a durable task for a task or group that is already submitted, and return its result.
 
     The wait and its outcome are recorded in the step history, so that a replay returns the same result.
     """
     # ``hint`` holds the result type, or is empty if that type is unknown.
-    name, *hint = _name_and_result_hint(handle)
+    name, *hint = handle.name_and_result_hint()
     # The hash of the awaited ID is the key by which a replay finds this wait in the step history.
     operation = DurableOperation(context, name, digest(b"handle\0", to_bytes("id", handle.id)), *hint)
     is_recorded = yield from operation.begin()
@@ -185,21 +187,11 @@ def await_result(context: Context, handle: TaskHandle[Any], timeout: float | Non
     return (yield from operation.perform(wait()))
 
 
-def _name_and_result_hint(handle: TaskHandle[Any]) -> list[Any]:
-    """Return the name and the result type under which the step history records a wait for ``handle``.
-
-    The list has only the name if the handle's result type is unknown.
-    """
-    if isinstance(handle, GroupHandle):
-        return ["group", *([] if handle.returns is None else [_runtime_result_hint(handle.returns)])]
-    return ["task"] if handle.definition is None else [handle.definition.name, handle.definition.result_hint]
-
-
 # ---- Shared helpers ----------------------------------------------------------------------------------
 
 
 def _wait_durably(
-    operation: DurableOperation, handle: TaskHandle[Any], timeout: float | None, *, is_own: bool
+    operation: DurableOperation, handle: HandleInterface, timeout: float | None, *, is_own: bool
 ) -> Effects[Any]:
     """Wait inside a running task (the caller) for the result of ``handle``, in a way that survives replays.
 
@@ -246,7 +238,7 @@ def _wait_durably(
                 detail={"id": handle.id},
             )
         try:
-            info = source.info or (yield client_call(handle.app, "wait", id))  # This raises NotFound.
+            info = source.info or (yield client_call(handle.app, Client.wait, id))  # This raises NotFound.
             return (yield from _read_result(operation, handle, info))
         except (TaskFailed, TaskCancelled, TaskExpired, TaskSkipped) as error:
             step_log.waits.failures.append(WaitFailure(error, failure_record(), _is_definitive(error)))
@@ -271,7 +263,7 @@ def _wait_durably(
             waits.undelivered.pop(operation.key, None)
 
 
-def _read_result(operation: DurableOperation, handle: TaskHandle[Any], info: TaskInfo) -> Effects[Any]:
+def _read_result(operation: DurableOperation, handle: HandleInterface, info: TaskInfo) -> Effects[Any]:
     """Return a finished task's result or raise its error. A durable caller pauses if the result cannot be decoded.
 
     The pause for a result of the wrong type is limited, unless an earlier run has already continued with that result.
@@ -288,21 +280,21 @@ def _read_result(operation: DurableOperation, handle: TaskHandle[Any], info: Tas
         raise
 
 
-def _fetch_unstored_result(operation: DurableOperation, handle: TaskHandle[Any]) -> Effects[Any]:
+def _fetch_unstored_result(operation: DurableOperation, handle: HandleInterface) -> Effects[Any]:
     """Fetch a result from the broker again in a replay, because it could not be serialized into the step history.
 
     The calling task is not suspended during the request, which is repeated until a broker responds.
     """
 
     def fetch() -> Effects[Any]:
-        info = yield client_call(handle.app, "wait", handle.id)
+        info = yield client_call(handle.app, Client.wait, handle.id)
         return (yield from _read_result(operation, handle, info))
 
     with operation.step_log.waits.working():
         return (yield from retry_during_outages(operation.step_log, fetch))
 
 
-def _record_open_wait(operation: DurableOperation, handle: TaskHandle[Any], timeout: float | None) -> None:
+def _record_open_wait(operation: DurableOperation, handle: HandleInterface, timeout: float | None) -> None:
     """Record in the step history that the task has started to wait for ``handle``.
 
     The wait's timeout counts from the time at which this record is stored.
@@ -312,7 +304,7 @@ def _record_open_wait(operation: DurableOperation, handle: TaskHandle[Any], time
     operation.append(step_record.encode_tasks(operation.key, operation.name, ids, to_timeout_ms(timeout), is_open=True))
 
 
-def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: Any, *, is_typed: bool = True) -> Any:
+def _record_result(operation: DurableOperation, handle: HandleInterface, value: Any, *, is_typed: bool = True) -> Any:
     """Record in the step history that a wait for ``handle`` has produced the result ``value``, and return the result.
 
     The result itself cannot always be stored. The handle may have no declared result type (``is_typed`` is False), or
@@ -332,7 +324,7 @@ def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: 
     return value
 
 
-def _would_reveal_result(operation: DurableOperation, handle: TaskHandle[Any]) -> bool:
+def _would_reveal_result(operation: DurableOperation, handle: HandleInterface) -> bool:
     """Return whether the awaited result may be encrypted, although the waiting task's own codec does not encrypt."""
     codecs = codecs_of(handle.app) if handle.definition is None else [handle.definition.codec]
     return not encrypts(operation.step_log.context.codec) and any(map(encrypts, codecs))
@@ -350,7 +342,7 @@ def _is_definitive(error: TqError) -> bool:
     return error.detail.get("reason") in _DEFINITIVE_REASONS and not is_futile(str(error.detail.get("error_type")))
 
 
-def _retry_awaited_task(operation: DurableOperation, handle: TaskHandle[Any]) -> Effects[bool]:
+def _retry_awaited_task(operation: DurableOperation, handle: HandleInterface) -> Effects[bool]:
     """Retry an awaited task that failed an earlier attempt of the calling task. Return whether to wait for it again.
 
     Unless the awaited task is retried too, the calling task would fail again with the same error.
@@ -366,15 +358,3 @@ def _retry_awaited_task(operation: DurableOperation, handle: TaskHandle[Any]) ->
     except (InvalidState, NotFound):  # It was already retried, or it was purged.
         pass
     return True
-
-
-def _runtime_result_hint(hint: Any) -> Any:
-    """Convert a workflow's declared result type to the type of the value that the caller receives.
-
-    A group's result is declared as ``GroupResults[A, B]``, but it arrives as a ``list[A | B]``.
-    """
-    if get_origin(hint) is not GroupResults:
-        return hint
-    types = distinct(_runtime_result_hint(part) for part in get_args(hint) if part is not Ellipsis)
-    # Type checkers reject a union whose members are only known at run time.
-    return list[Union[tuple(types)]] if types else list  # type: ignore[misc]  # noqa: UP007

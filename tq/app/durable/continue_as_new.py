@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from tq import limits
+from tq.app.definition import Definition
 from tq.app.durable.early_submits import record_early_submissions
 from tq.app.durable.passed_ids import find_ids
 from tq.errors import InvalidState, NotInHandler, PayloadTooLarge
@@ -15,9 +16,6 @@ from tq.worker.context import CURRENT, Context
 from tq.worker.durable.branches import CURRENT_STEP, is_cancellation
 from tq.worker.durable.continuation import ContinueAsNew, request_continuation
 from tq.worker.durable.retry_check import CHECK
-
-if TYPE_CHECKING:
-    from tq.app.definition import Definition
 
 
 def continue_as_new(definition: Definition, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NoReturn:
@@ -61,17 +59,3 @@ def find_other_error(error: BaseException, context: Context) -> BaseException | 
     if request.has_cancelled_function and is_cancellation(error) and not context.cancelled:
         return error if current_loop_task().uncancel() else None  # Something else may have cancelled the function too.
     return None if isinstance(error, ContinueAsNew) else error
-
-
-def warn_if_self_duplicate(id: bytes) -> None:
-    """Warn, once per attempt, if the running task's submission was dropped as a duplicate of that same task.
-
-    ``id`` is the existing task of which the submission was a duplicate. A task may try to repeat forever by submitting
-    its successor. If both have the same unique key, the successor is dropped, and the repetition would stop unnoticed.
-    """
-    context = CURRENT.get(None)
-    if context is not None and context.id_bytes == id and not context.side_state.has_duplicated_itself:
-        from tq.worker.log import warn_self_duplicate  # Submit-only installations lack structlog.
-
-        context.side_state.has_duplicated_itself = True
-        warn_self_duplicate(context)

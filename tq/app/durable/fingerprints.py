@@ -19,9 +19,10 @@ import json
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from tq.app.definition import TaskCall
 from tq.app.durable.history_secrets import get_secret, seal
 from tq.app.durable.step_keys import batch_key, group_key, occurrence_key, task_key
-from tq.app.identity import Identity, TaskCall, identify_value, to_bytes
+from tq.app.identity import Identity, identify_value, to_bytes
 from tq.app.serialization.codecs import Codec
 from tq.app.serialization.custom_codecs import guarded, is_default, is_randomized
 from tq.app.workflows.nodes import Nodes, TaskNode

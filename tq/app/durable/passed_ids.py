@@ -10,6 +10,7 @@ from typing import Final
 from uuid import UUID
 
 from tq import limits
+from tq.app.handle import TaskHandle
 from tq.client.ids import to_bytes
 from tq.model.handover_record import IDS_MAX
 
@@ -19,8 +20,6 @@ _VALUES_MAX: Final = 2_000_000  # A pickled object can refer to far more than is
 
 def find_ids(arguments: object) -> set[bytes]:
     """Return up to IDS_MAX values that may be IDs, from the arguments and from their items and attributes."""
-    from tq.app.handle import TaskHandle  # That module imports this one indirectly.
-
     ids: set[bytes] = set()
     values, visited = [arguments], set()  # The list keeps the visited objects alive, so their identities are unique.
     for value in values:  # The list grows while it is traversed.

@@ -19,11 +19,12 @@ discarded. It then gets a record of its own, so that its value is not lost.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tq.app.durable.context import context_for_wait, to_timeout_ms
 from tq.app.durable.effects import Alarm
 from tq.app.durable.first import Contender
+from tq.app.durable.interfaces import SignalInterface
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
 from tq.app.durable.wait_timeout import resume_deadline, start_wait
@@ -31,6 +32,7 @@ from tq.app.durable.watcher import watch
 from tq.app.effects import Effects, client_call
 from tq.app.serialization.custom_codecs import guarded
 from tq.client.operations.signals import UnreadSignal
+from tq.client.sync_client import Client
 from tq.errors import NotInHandler, Unsupported, WaitTimeout
 from tq.model import signal_record
 from tq.model.task_spec import JSON
@@ -40,9 +42,6 @@ from tq.worker.durable.continuation import must_hold_signal
 from tq.worker.durable.history import Entry
 from tq.worker.durable.unreadable import pause_unless_skipped
 from tq.worker.durable.writer import cluster_too_old
-
-if TYPE_CHECKING:
-    from tq.app.signal import Signal
 
 _NAME_PREFIX: Final = "receive "
 _HOLD_POLL_S: Final = 0.05
@@ -55,7 +54,7 @@ class _Arrival(NamedTuple):
     value: Any
 
 
-def receive(signal: Signal[Any], timeout: float | None) -> Effects[Any]:
+def receive(signal: SignalInterface, timeout: float | None) -> Effects[Any]:
     """Return the value that this call received in an earlier run, or else wait for the next signal.
 
     A signal waits in the task's mailbox on the broker. The wait only reserves the signal, which hides it from the
@@ -69,7 +68,7 @@ def receive(signal: Signal[Any], timeout: float | None) -> Effects[Any]:
     return (yield from SignalSource(signal, context).receive(timeout_ms))
 
 
-def contend(signal: Signal[Any], context: Context) -> Contender:
+def contend(signal: SignalInterface, context: Context) -> Contender:
     """Prepare a signal for ``first()``, which waits for whichever of several tasks and signals is ready first.
 
     The returned candidate watches the mailbox without consuming anything. Only if the signal wins does ``first()`` call
@@ -110,7 +109,7 @@ def _is_receive(entry: Entry) -> bool:
     return entry.first_record.name.startswith(_NAME_PREFIX)
 
 
-def _encode_receipt(key: bytes, name: str, signal: Signal[Any], unread: UnreadSignal) -> bytes:
+def _encode_receipt(key: bytes, name: str, signal: SignalInterface, unread: UnreadSignal) -> bytes:
     """Encode the step record that holds a signal's value. Storing it removes the signal from the mailbox.
 
     ``key`` identifies the call in the step history, and ``name`` is the step's displayed name. The 0 is the step's
@@ -122,7 +121,7 @@ def _encode_receipt(key: bytes, name: str, signal: Signal[Any], unread: UnreadSi
 class SignalSource:
     """Looks in the running task's mailbox for signals with one name, on behalf of one ``receive()`` or ``first()``."""
 
-    def __init__(self, signal: Signal[Any], context: Context) -> None:
+    def __init__(self, signal: SignalInterface, context: Context) -> None:
         self.app = signal.app
         self.signal_name = signal.name
         self.name = _NAME_PREFIX + signal.name  # The name and key of the call's step record.
@@ -242,7 +241,7 @@ class SignalSource:
         id, fence = self._context.id_bytes, self._context.fence
         try:
             unread: UnreadSignal | None = yield client_call(
-                self.app, "_peek_signal", id, fence, self.signal_name, after, wait_ms, self._deadline_ms
+                self.app, Client.peek_signal, id, fence, self.signal_name, after, wait_ms, self._deadline_ms
             )
         except Unsupported as error:
             raise cluster_too_old() from error

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tq.app.durable.context import context_outside_step
 from tq.app.durable.early_submits import note_submission
 from tq.app.durable.effects import flush_step_log
 from tq.app.durable.fingerprints import Fingerprinter
+from tq.app.durable.interfaces import SignalInterface
 from tq.app.durable.step_keys import digest
 from tq.app.durable.submits import create_operation
 from tq.app.effects import Effects, client_call
@@ -16,17 +17,15 @@ from tq.app.workflows.nodes import TaskNode
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import Submitted
 from tq.client.operations.signals import reject_signal_in_outbox
+from tq.client.sync_client import Client
 from tq.client.task_records import Unique
 from tq.errors import Conflict
 from tq.model import step_record
 
-if TYPE_CHECKING:
-    from tq.app.signal import Signal
-
 Receiver = TaskId | Unique | TaskNode
 
 
-def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | None) -> Effects[str]:
+def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str | None) -> Effects[str]:
     """Send a signal unless an earlier run of the calling task already sent it, and return the receiver's ID.
 
     What is recorded depends on the caller:
@@ -47,7 +46,7 @@ def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | N
     def request(key: str | None) -> Effects[bytes]:
         try:
             sent = yield client_call(
-                signal.app, "signal", address, signal.name, data, content_type=content_type, idempotency_key=key
+                signal.app, Client.signal, address, signal.name, data, content_type=content_type, idempotency_key=key
             )
         except Conflict as conflict:
             # Older brokers do not report the receiver of the first signal.

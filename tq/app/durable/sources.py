@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from tq.app.durable.effects import pause
 from tq.app.effects import Effects, client_call
+from tq.app.interfaces import AppInterface
 from tq.client.ids import to_bytes
 from tq.client.models import TaskInfo
 from tq.client.operations.tasks import PARTS_OUTCOME
+from tq.client.sync_client import Client
 from tq.errors import BrokerUnavailable, NotFound, WaitTimeout
 from tq.worker.durable.step_log import StepLog
-
-if TYPE_CHECKING:
-    from tq.app.app import App
 
 T = TypeVar("T")
 OUTAGE_PAUSE_S: Final = 0.25
@@ -25,7 +24,7 @@ class Source(Protocol):
     """An awaited task or signal, which becomes ready at the log time at which it finishes or arrives."""
 
     @property
-    def app(self) -> App:
+    def app(self) -> AppInterface:
         """The app through which the source contacts the broker."""
 
     @property
@@ -45,7 +44,7 @@ class TaskSource:
 
     signal_name = None
 
-    def __init__(self, app: App, id: bytes, *, is_own: bool = False) -> None:
+    def __init__(self, app: AppInterface, id: bytes, *, is_own: bool = False) -> None:
         self.app = app
         self.id = id  # This changes to the replacement's ID if `Debounce` replaces the task.
         self.is_own = is_own  # The waiting task submitted this task, so they are cancelled together.
@@ -60,9 +59,9 @@ class TaskSource:
         try:
             if wait_s:
                 with suppress(WaitTimeout):
-                    self.info = yield client_call(self.app, "wait", self.id, wait_s)
+                    self.info = yield client_call(self.app, Client.wait, self.id, wait_s)
             while self.info is None:
-                info: TaskInfo = yield client_call(self.app, "get", self.id, parts=PARTS_OUTCOME)
+                info: TaskInfo = yield client_call(self.app, Client.get, self.id, parts=PARTS_OUTCOME)
                 if info.replaced_by is not None:
                     self.id = to_bytes("id", info.replaced_by)
                 elif info.ended:

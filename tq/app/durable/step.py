@@ -20,7 +20,8 @@ from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey
 from tq.app.durable.step_retry import TryPolicy, run_tries
 from tq.app.durable.undo import find_compensated_step, is_undo
 from tq.app.effects import arun_effects, run_effects
-from tq.app.serialization.custom_codecs import ResultDecoder, codecs_of
+from tq.app.interfaces import codecs_of
+from tq.app.serialization.custom_codecs import ResultDecoder
 from tq.app.task import BoundTask
 from tq.client.task_records import Retry
 from tq.errors import InvalidRequest, InvalidState, NotInHandler

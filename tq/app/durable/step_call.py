@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 
 import attrs
 
+from tq.app.definition import TaskCall
 from tq.app.durable import absorbed_cancellation
 from tq.app.durable.codec_outage import CodecOutage, restore_error_exactly
 from tq.app.durable.early_submits import record_early_submissions
@@ -23,11 +24,10 @@ from tq.app.durable.serialization import decode, encode, pack_error
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity
 from tq.app.durable.step_keys import digest, occurrence_key
 from tq.app.effects import Effect, Effects
-from tq.app.identity import TaskCall
 from tq.app.serialization.codecs import Codec, JsonCodec, invalid_result_message
 from tq.app.serialization.custom_codecs import encrypts
 from tq.app.serialization.typed_json import materialize
-from tq.app.task import BoundTask
+from tq.app.workflows.nodes import NodeTask
 from tq.client import specs
 from tq.client.ids import to_text
 from tq.client.specs import TaskSpec
@@ -760,14 +760,14 @@ class StepCall(DurableOperation):
 
             warn_ambiguous_calls(self._context, self.name)
 
-    def record_undo(self, undo: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def record_undo(self, undo: NodeTask, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Record that the step is starting, together with the compensation task ``undo`` for these arguments.
 
         Nothing is recorded if an earlier run has already done so. The arguments can differ from those of that run,
         if the step has a ``key`` or an operator has assigned the record to it. The earlier compensation then stays,
         because the earlier try may have had an effect. Raises ``InvalidRequest``.
         """
-        history, spec = self.step_log.history, undo.spec(*args, **kwargs)
+        history, spec = self.step_log.history, undo.call(args, kwargs, None)
         undo_key = self._identify_undo(TaskCall(undo.definition, args, kwargs), spec)
         if self.entry is not None and self.key in history.undo_keys:
             latest = history.undo_keys[self.key][-1]

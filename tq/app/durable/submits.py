@@ -12,22 +12,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import attrs
 
 from tq import limits
 from tq.app import duplicates
+from tq.app.definition import TaskCall
 from tq.app.durable.context import context_outside_step
 from tq.app.durable.early_submits import note_submission
 from tq.app.durable.effects import flush_step_log
 from tq.app.durable.fingerprints import Fingerprint, Fingerprinter, fingerprint_nodes, history_keys
+from tq.app.durable.interfaces import AnyWorkflow, HandleInterface, WorkflowInterface
 from tq.app.durable.sources import retry_during_outages
 from tq.app.durable.step_call import DurableOperation, id_with_same_time
 from tq.app.durable.step_keys import digest, submit_key
 from tq.app.durable.submit_outcomes import credit_own, pack_duplicates, read_outcomes
 from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
-from tq.app.identity import TaskCall
+from tq.app.interfaces import AppInterface
 from tq.app.options import Undo
 from tq.app.workflows.nodes import GroupNode, Role, TaskNode
 from tq.app.workflows.submit import DuplicateCheck, submit_nodes
@@ -35,16 +37,14 @@ from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import Submitted
 from tq.client.operations.outbox import all_or_nothing, call_and_await_writes, current_outbox
 from tq.client.specs import After, TaskSpec
+from tq.client.sync_client import Client
 from tq.errors import BatchRefused, Conflict, InvalidRequest, InvalidState, NotFound
 from tq.model import step_record
 from tq.worker.attempts.own_group import AttemptRef
 from tq.worker.context import CURRENT, Context
 
-if TYPE_CHECKING:
-    from tq.app.app import App
-    from tq.app.workflows.workflow import Workflow
-
 T = TypeVar("T")
+H = TypeVar("H", bound=HandleInterface)
 
 
 def create_operation(context: Context, name: str, fingerprint: Fingerprint, hint: Any = None) -> DurableOperation:
@@ -58,17 +58,17 @@ def create_operation(context: Context, name: str, fingerprint: Fingerprint, hint
 # ---- Workflows ---------------------------------------------------------------------------------------
 
 
-def submit(workflow: Workflow[Any], by: AttemptRef | None = None) -> Any:
+def submit(workflow: WorkflowInterface[H], by: AttemptRef | None = None) -> H:
     """Submit a workflow and return its handle. With ``by``, the workflow joins that running task's group."""
     return run_effects(_submit_workflow(workflow, by))
 
 
-async def asubmit(workflow: Workflow[Any], by: AttemptRef | None = None) -> Any:
+async def asubmit(workflow: WorkflowInterface[H], by: AttemptRef | None = None) -> H:
     """Submit a workflow from a coroutine. See ``submit``."""
     return await arun_effects(_submit_workflow(workflow, by))
 
 
-def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[Any]:
+def _submit_workflow(workflow: WorkflowInterface[H], by: AttemptRef | None) -> Effects[H]:
     """Submit a workflow and return its handle. If a task makes the call, ensure that a replay of that task does not
     repeat it.
 
@@ -96,7 +96,7 @@ def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[
     return (yield from _submit_durably(context, workflow, by))
 
 
-def submit_to_await(context: Context, workflow: Workflow[Any]) -> Effects[Any]:
+def submit_to_await(context: Context, workflow: WorkflowInterface[H]) -> Effects[H]:
     """Submit a workflow that the durable task is about to wait for, and return its handle.
 
     During a broker outage, the request is repeated until a broker responds.
@@ -108,8 +108,8 @@ def submit_to_await(context: Context, workflow: Workflow[Any]) -> Effects[Any]:
 
 
 def _submit_durably(
-    context: Context, workflow: Workflow[Any], by: AttemptRef | None, *, retries_during_outages: bool = False
-) -> Effects[Any]:
+    context: Context, workflow: WorkflowInterface[H], by: AttemptRef | None, *, retries_during_outages: bool = False
+) -> Effects[H]:
     """Submit a workflow from a task that has a step history, and return its handle. A replay does not submit it again.
 
     If an earlier run recorded the submission, this returns the same handle or raises the recorded error.
@@ -128,7 +128,7 @@ def _submit_durably(
     is_recorded = yield from begin_submission(operation, workflow, is_step=False)
     # A successful submission records only IDs, so an outcome is an error, which `replay` raises.
     if operation.has_outcome:
-        return operation.replay()
+        return operation.replay()  # type: ignore[no-any-return]
     if is_recorded and (current_outbox() is None or step_log.is_dry_run):
         return restore_handle(operation, workflow)
     if current_outbox() is not None:
@@ -142,8 +142,8 @@ def _submit_durably(
 
 
 def _write_to_outbox(
-    operation: DurableOperation, workflow: Workflow[Any], by: AttemptRef | None, *, is_recorded: bool
-) -> Effects[Any]:
+    operation: DurableOperation, workflow: WorkflowInterface[H], by: AttemptRef | None, *, is_recorded: bool
+) -> Effects[H]:
     """Write a workflow to the transactional outbox (a table in the application's database), and return its handle.
 
     Every replay writes the workflow again with the same task IDs, so that the broker can drop the duplicates.
@@ -162,7 +162,7 @@ def _write_to_outbox(
     return workflow.handle_for(outcomes)
 
 
-def begin_submission(operation: DurableOperation, workflow: Workflow[Any], *, is_step: bool) -> Effects[bool]:
+def begin_submission(operation: DurableOperation, workflow: AnyWorkflow, *, is_step: bool) -> Effects[bool]:
     """Prepare a durable task's submission of a workflow, and return whether an earlier run has already submitted it.
 
     This looks the submission up in the step history, and records the compensations of the workflow's tasks. With
@@ -206,7 +206,7 @@ def _perform_submission(operation: DurableOperation, effects: Effects[T]) -> Eff
     return value
 
 
-def check_no_outbox(workflow: Workflow[Any]) -> None:
+def check_no_outbox(workflow: AnyWorkflow) -> None:
     """Raise ``InvalidState`` if a transactional outbox is active, because the caller wants to wait for ``workflow``.
 
     An outbox stores the workflow in the application's database transaction, and the workflow starts only after the
@@ -220,7 +220,7 @@ def check_no_outbox(workflow: Workflow[Any]) -> None:
 
 
 def _send_workflow(
-    workflow: Workflow[Any], ids: list[str], by: AttemptRef | None, is_duplicate: DuplicateCheck | None = None
+    workflow: AnyWorkflow, ids: list[str], by: AttemptRef | None, is_duplicate: DuplicateCheck | None = None
 ) -> Effect:
     """Return the I/O request (``Effect``) that submits a workflow, in both a blocking and an asynchronous form.
 
@@ -244,12 +244,12 @@ def _send_workflow(
 
 def submit_and_record(
     operation: DurableOperation,
-    workflow: Workflow[Any],
+    workflow: WorkflowInterface[H],
     by: AttemptRef | None = None,
     timeout_ms: int | None = None,
     *,
     is_awaited: bool = False,
-) -> Effects[Any]:
+) -> Effects[H]:
     """Submit a workflow from a durable task, record its task IDs in the step history, and return its handle.
 
     A replay rebuilds the handle from the recorded IDs. If the worker crashes before the record is stored, the replay
@@ -282,7 +282,7 @@ def _record_outcomes(operation: DurableOperation, outcomes: Sequence[Submitted])
 
 
 def _was_submitted_before(
-    workflow: Workflow[Any], ids: list[str], conflict: Conflict, new_group_ids: list[str]
+    workflow: AnyWorkflow, ids: list[str], conflict: Conflict, new_group_ids: list[str]
 ) -> Effects[bool]:
     """Return whether the broker's ``conflict`` error only means that an earlier run submitted this same workflow.
 
@@ -308,22 +308,22 @@ def _was_submitted_before(
     return (yield from _has_same_call(workflow.app, existing_id, node.call))
 
 
-def _has_same_call(app: App, id: TaskId, call: TaskCall) -> Effects[bool]:
+def _has_same_call(app: AppInterface, id: TaskId, call: TaskCall) -> Effects[bool]:
     """Return whether the existing task ``id`` has the type and the arguments of ``call``."""
-    task = yield client_call(app, "get", id, parts=duplicates.PARTS_PAYLOAD)
+    task = yield client_call(app, Client.get, id, parts=duplicates.PARTS_PAYLOAD)
     return duplicates.has_same_call(task, call)
 
 
-def _has_group_existed(app: App, group_id: str) -> Effects[bool]:
+def _has_group_existed(app: AppInterface, group_id: str) -> Effects[bool]:
     """Return whether a group exists or was recently purged."""
     try:
-        yield client_call(app, "group", group_id)
+        yield client_call(app, Client.group, group_id)
     except NotFound as error:
         return bool(error.detail.get("purged"))
     return True
 
 
-def _record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_recorded: bool) -> None:
+def _record_undos(operation: DurableOperation, workflow: AnyWorkflow, *, is_recorded: bool) -> None:
     """Record the compensation (``undo``) of each task in a workflow, before the workflow is submitted.
 
     A compensation is not recorded again if the step history has it, or if an earlier run completed the whole submission
@@ -353,7 +353,7 @@ def _undo_key(operation: DurableOperation, index: int) -> bytes:
     return digest(operation.key, index.to_bytes(4), b"undo")
 
 
-def _check_no_undo_in_step(workflow: Workflow[Any]) -> None:
+def _check_no_undo_in_step(workflow: AnyWorkflow) -> None:
     """Raise ``InvalidState`` if code inside a step submits a task that has a compensation (``undo``).
 
     A submission inside a step is not recorded in the step history, so its compensation would be lost.
@@ -373,7 +373,7 @@ def _get_undo(node: TaskNode | GroupNode) -> Undo | None:
     return node.task.chosen.get("undo") if isinstance(node, TaskNode) else None
 
 
-def restore_handle(operation: DurableOperation, workflow: Workflow[Any]) -> Any:
+def restore_handle(operation: DurableOperation, workflow: WorkflowInterface[H]) -> H:
     """Return the handle of a workflow that an earlier run submitted, built from the IDs in the step history."""
     outcomes = [Submitted(to_bytes("id", id), "", None) for id in _derive_ids(operation, workflow)]
     for index, item in zip(_handle_indexes(workflow), read_outcomes(operation.record), strict=False):
@@ -381,7 +381,7 @@ def restore_handle(operation: DurableOperation, workflow: Workflow[Any]) -> Any:
     return workflow.handle_for(outcomes)
 
 
-def _stored_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[str]:
+def _stored_ids(operation: DurableOperation, workflow: AnyWorkflow) -> list[str]:
     """Return the ID that an earlier run gave to each node (task or group) of the workflow, in node order.
 
     The step history lists the IDs in another order: the workflow's last node, the other nodes that are not group
@@ -396,7 +396,7 @@ def _stored_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[st
     return ids
 
 
-def _random_member_ids(workflow: Workflow[Any], ids: list[str]) -> list[bytes]:
+def _random_member_ids(workflow: AnyWorkflow, ids: list[str]) -> list[bytes]:
     """Return the randomly generated IDs of a workflow's group members if a replay needs them for the outbox.
 
     A replay writes a submission to the transactional outbox again, and must use the same IDs to avoid duplicates.
@@ -410,11 +410,11 @@ def _random_member_ids(workflow: Workflow[Any], ids: list[str]) -> list[bytes]:
     return [to_bytes("id", ids[index]) for index in _member_indexes(workflow)]
 
 
-def _member_indexes(workflow: Workflow[Any]) -> list[int]:
+def _member_indexes(workflow: AnyWorkflow) -> list[int]:
     return [index for index, node in enumerate(workflow.nodes) if node.role is Role.MEMBER]
 
 
-def owned_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[bytes]:
+def owned_ids(operation: DurableOperation, workflow: AnyWorkflow) -> list[bytes]:
     """Return the IDs to cancel if the calling task is cancelled: either the ID of the workflow's last task, or none.
 
     The list is empty if the user chose the ID, because other callers may share that task. If a unique key makes the
@@ -425,7 +425,7 @@ def owned_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[byte
     return [] if workflow.has_own_id else [to_bytes("id", _derive_ids(operation, workflow)[workflow.last])]
 
 
-def _handle_outcomes(workflow: Workflow[Any], outcomes: list[Submitted]) -> list[Submitted]:
+def _handle_outcomes(workflow: AnyWorkflow, outcomes: list[Submitted]) -> list[Submitted]:
     """Return the IDs and outcomes that a replay needs to rebuild a workflow's handle, in the order of their record.
 
     The IDs are recorded, although a replay of the same task could compute them. The reason is ``run_again``, which
@@ -435,7 +435,7 @@ def _handle_outcomes(workflow: Workflow[Any], outcomes: list[Submitted]) -> list
     return [outcomes[index] for index in _handle_indexes(workflow)]
 
 
-def _handle_indexes(workflow: Workflow[Any]) -> list[int]:
+def _handle_indexes(workflow: AnyWorkflow) -> list[int]:
     """Return the indexes of the nodes that have a handle: the last node, and then the others outside groups."""
     last = workflow.last
     return [
@@ -444,7 +444,7 @@ def _handle_indexes(workflow: Workflow[Any]) -> list[int]:
     ]
 
 
-def _derive_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[str]:
+def _derive_ids(operation: DurableOperation, workflow: AnyWorkflow) -> list[str]:
     """Return an ID for each task and group of a workflow, computed so that every replay gets the same IDs.
 
     A task keeps an ID that the user gave it. ``chosen`` holds the user's options for that task.
@@ -467,17 +467,21 @@ def _derive_id(operation: DurableOperation, index: int) -> str:
 # ---- Batches -----------------------------------------------------------------------------------------
 
 
-def submit_many(app: App, specs: list[TaskSpec], calls: list[TaskCall], *, atomic: bool) -> list[Submitted]:
+def submit_many(app: AppInterface, specs: list[TaskSpec], calls: list[TaskCall], *, atomic: bool) -> list[Submitted]:
     """Submit a batch of tasks of one type. In a durable task, a replay does not duplicate them."""
     return run_effects(_submit_batch(app, specs, calls, atomic))
 
 
-async def asubmit_many(app: App, specs: list[TaskSpec], calls: list[TaskCall], *, atomic: bool) -> list[Submitted]:
+async def asubmit_many(
+    app: AppInterface, specs: list[TaskSpec], calls: list[TaskCall], *, atomic: bool
+) -> list[Submitted]:
     """Submit a batch of tasks of one type from a coroutine. See ``submit_many``."""
     return await arun_effects(_submit_batch(app, specs, calls, atomic))
 
 
-def _submit_batch(app: App, specs: list[TaskSpec], calls: list[TaskCall], atomic: bool) -> Effects[list[Submitted]]:
+def _submit_batch(
+    app: AppInterface, specs: list[TaskSpec], calls: list[TaskCall], atomic: bool
+) -> Effects[list[Submitted]]:
     """Submit a batch of tasks and return each task's outcome. If a task makes the call, its replays create no
     duplicates.
 
@@ -515,7 +519,7 @@ def _submit_batch(app: App, specs: list[TaskSpec], calls: list[TaskCall], atomic
 
 
 def _send_and_record_batch(
-    app: App, operation: DurableOperation, specs: list[TaskSpec], calls: list[TaskCall], atomic: bool
+    app: AppInterface, operation: DurableOperation, specs: list[TaskSpec], calls: list[TaskCall], atomic: bool
 ) -> Effects[list[Submitted]]:
     """Submit a batch that no earlier run has submitted, record it in the step history, and return each task's outcome.
 
@@ -532,7 +536,7 @@ def _send_and_record_batch(
 
 
 def _send_batch(
-    app: App,
+    app: AppInterface,
     operation: DurableOperation,
     specs: list[TaskSpec],
     calls: list[TaskCall],
@@ -557,7 +561,7 @@ def _send_batch(
     operation.step_log.check_open()
     if current_outbox() is not None:
         # A transactional outbox only writes the tasks to the application's database, so there are no conflicts yet.
-        written: list[Submitted] = yield client_call(app, "submit_many", specs, atomic=atomic)
+        written: list[Submitted] = yield client_call(app, Client.submit_many, specs, atomic=atomic)
         return written
     try:
         outcomes = yield from _send_specs(app, specs, shared_calls, atomic)
@@ -595,17 +599,20 @@ def _as_child(spec: TaskSpec, id: str, parent_id: str) -> TaskSpec:
 
 
 def _send_specs(
-    app: App, specs: list[TaskSpec], calls: Sequence[TaskCall | None], atomic: bool
+    app: AppInterface, specs: list[TaskSpec], calls: Sequence[TaskCall | None], atomic: bool
 ) -> Effects[list[Submitted]]:
     def send(batch: list[TaskSpec]) -> Effects[list[Submitted]]:
-        outcomes: list[Submitted] = yield client_call(app, "submit_many", batch, atomic=atomic)
+        outcomes: list[Submitted] = yield client_call(app, Client.submit_many, batch, atomic=atomic)
         return outcomes
 
     return duplicates.submit_batch(app, specs, calls, send)
 
 
 def _resolve_own_conflicts(
-    app: App, specs: Sequence[TaskSpec], outcomes: Sequence[Submitted], calls_by_explicit_id: Mapping[TaskId, TaskCall]
+    app: AppInterface,
+    specs: Sequence[TaskSpec],
+    outcomes: Sequence[Submitted],
+    calls_by_explicit_id: Mapping[TaskId, TaskCall],
 ) -> Effects[list[Submitted]]:
     """Return ``outcomes`` with "conflict" changed to "duplicate" for each task that an earlier run has submitted.
 

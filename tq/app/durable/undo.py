@@ -5,18 +5,17 @@ That log no longer changes. Each compensation would have to read all of it, so l
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tq import limits
 from tq.app.effects import Effects, client_call
+from tq.app.interfaces import AppInterface
 from tq.client.operations.steps import StepInfo
+from tq.client.sync_client import Client
 from tq.errors import NotFound
 from tq.model.enums import RUN_AGAIN_HEADER, STEP_HEADER
 from tq.util.interrupt_safe import new_lock
 from tq.worker.context import Context
-
-if TYPE_CHECKING:
-    from tq.app.app import App
 
 CACHED_STEPS_MIN: Final = 20
 CACHED_BYTES_MAX: Final = 4 * limits.MIB  # Per task.
@@ -44,7 +43,7 @@ def is_undo(context: Context) -> bool:
     return context.inputs is not None and STEP_HEADER in context.headers
 
 
-def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]:
+def find_compensated_step(app: AppInterface, context: Context) -> Effects[list[StepInfo]]:
     """For a running compensation task, return a list with the step that it undoes, or an empty list if that has no
     result.
 
@@ -75,7 +74,7 @@ def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]
     return [steps[id] for id in undo_ids if id in steps][:1]
 
 
-def _index_steps(app: App, task_id: bytes) -> Effects[dict[str, StepInfo]]:
+def _index_steps(app: AppInterface, task_id: bytes) -> Effects[dict[str, StepInfo]]:
     """Read a task's whole step history, and return a map from each compensation's ID to the completed step that it
     undoes.
 
@@ -86,7 +85,7 @@ def _index_steps(app: App, task_id: bytes) -> Effects[dict[str, StepInfo]]:
     steps: dict[str, StepInfo] = {}
     cursor = None
     while True:
-        page = yield client_call(app, "steps", task_id, cursor=cursor)
+        page = yield client_call(app, Client.steps, task_id, cursor=cursor)
         for step in page.steps:
             if step.undo is not None:
                 undo_ids[step.key] = step.undo
@@ -97,7 +96,7 @@ def _index_steps(app: App, task_id: bytes) -> Effects[dict[str, StepInfo]]:
         cursor = page.cursor
 
 
-def _find_undo_ids(app: App, context: Context) -> Effects[set[str]]:
+def _find_undo_ids(app: AppInterface, context: Context) -> Effects[set[str]]:
     """Return the ID of the running compensation, and the IDs of the earlier compensations that it reruns.
 
     ``run_again`` gives a compensation a new ID, but the step's record still names the original one.
@@ -107,7 +106,7 @@ def _find_undo_ids(app: App, context: Context) -> Effects[set[str]]:
     while previous_id is not None and previous_id not in ids:
         ids.add(previous_id)
         try:
-            task = yield client_call(app, "get", previous_id)
+            task = yield client_call(app, Client.get, previous_id)
         except NotFound:
             break
         previous_id = task.headers.get(RUN_AGAIN_HEADER)

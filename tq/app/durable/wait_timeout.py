@@ -11,21 +11,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tq.app.durable.effects import flush_step_log
 from tq.app.durable.sources import retry_during_outages
 from tq.app.durable.step_call import DurableOperation
 from tq.app.effects import Effects, client_call
+from tq.app.interfaces import AppInterface
+from tq.client.sync_client import Client
 from tq.model import step_record
-
-if TYPE_CHECKING:
-    from tq.app.app import App
 
 PARTS_HISTORY: Final = 4  # The bit in `parts=` that requests a task's attempt history.
 
 
-def resume_deadline(operation: DurableOperation, app: App, timeout_ms: int | None) -> Effects[int | None]:
+def resume_deadline(operation: DurableOperation, app: AppInterface, timeout_ms: int | None) -> Effects[int | None]:
     """Return the log time at which a wait that an earlier run has started times out, or None if it has no limit."""
     step_log, deadline_ms = operation.step_log, operation.ends_ms
     if deadline_ms is None or deadline_ms > step_log.log_ms:
@@ -47,15 +46,15 @@ def start_wait(operation: DurableOperation, ids: Sequence[bytes], timeout_ms: in
     return None if timeout_ms is None else step_log.stored_ms + timeout_ms
 
 
-def has_failed_since(operation: DurableOperation, app: App, since_ms: int) -> Effects[bool]:
+def has_failed_since(operation: DurableOperation, app: AppInterface, since_ms: int) -> Effects[bool]:
     """Return whether an attempt of the task that runs ``operation`` has failed at or after the time ``since_ms``."""
-    task = yield client_call(app, "get", operation.step_log.context.id, parts=PARTS_HISTORY, linearizable=True)
+    task = yield client_call(app, Client.get, operation.step_log.context.id, parts=PARTS_HISTORY, linearizable=True)
     return any(
         round((attempt.ended_at or 0) * 1000) >= since_ms for attempt in task.history if attempt.outcome == "failed"
     )
 
 
-def _is_retried(operation: DurableOperation, app: App, deadline_ms: int) -> Effects[bool]:
+def _is_retried(operation: DurableOperation, app: AppInterface, deadline_ms: int) -> Effects[bool]:
     """Return whether the wait was interrupted by a failed attempt, and has not been restarted since."""
     step_log = operation.step_log
     if step_log.is_durable:

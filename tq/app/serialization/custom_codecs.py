@@ -8,16 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from tq.app.serialization.codecs import BYTES, JSON, RESULT, Codec, JsonCodec
 from tq.errors import InvalidRequest
 from tq.verdicts import Stopped
 from tq.worker.context import CURRENT
 from tq.worker.durable.step_log import StepLog
-
-if TYPE_CHECKING:
-    from tq.app.app import App
 
 T = TypeVar("T")
 TRIES_MAX: Final = 3
@@ -38,11 +35,6 @@ def encrypts(codec: Codec | None) -> bool:
 def is_randomized(codec: Codec, value: Any, hint: Any, data: bytes) -> bool:
     """Return whether a codec gives different bytes for equal values. ``data`` is an earlier encoding of ``value``."""
     return not is_default(codec) and guarded(codec).encode(value, hint)[1] != data
-
-
-def codecs_of(app: App) -> list[Codec]:
-    """Return the app's codec and those of its tasks."""
-    return [app.codec, *(task.definition.codec for task in app.tasks.values())]
 
 
 def guarded(codec: Codec) -> Codec:

@@ -10,7 +10,7 @@ import collections.abc as abc
 import typing
 from collections.abc import Callable, Iterable, Iterator
 from types import GenericAlias
-from typing import Any, Final, get_args, get_origin
+from typing import Any, Final, Union, get_args, get_origin
 
 import attrs
 
@@ -181,3 +181,15 @@ _ITERATOR_FACTORIES: Final[dict[Any, Callable[[list[Any]], Any]]] = {
 async def _iterate_async(items: list[Any]) -> abc.AsyncIterator[Any]:
     for item in items:
         yield item
+
+
+def runtime_result_hint(hint: Any) -> Any:
+    """Convert a workflow's declared result type to the type of the value that the caller receives.
+
+    A group's result is declared as ``GroupResults[A, B]``, but it arrives as a ``list[A | B]``.
+    """
+    if get_origin(hint) is not GroupResults:
+        return hint
+    types = distinct(runtime_result_hint(part) for part in get_args(hint) if part is not Ellipsis)
+    # Type checkers reject a union whose members are only known at run time.
+    return list[Union[tuple(types)]] if types else list  # type: ignore[misc]  # noqa: UP007

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, get_args, overload
+from typing import Any, Final, Literal, TypeVar, get_args, overload
 
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.handle import ResultDecoder, TaskHandle, outcome_error, remote_error
+from tq.app.interfaces import AppInterface
+from tq.app.serialization.list_types import runtime_result_hint
 from tq.client.models import Page, Submitted, TaskInfo
 from tq.client.operations.groups import GroupInfo
+from tq.client.sync_client import Client
 from tq.errors import (
     InvalidRequest,
     InvalidState,
@@ -20,9 +23,6 @@ from tq.errors import (
 )
 from tq.model.enums import NO_FAILURE, PURGED, Reason
 from tq.worker.context import waiting_for_tasks
-
-if TYPE_CHECKING:
-    from tq.app.app import App
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -46,7 +46,7 @@ class WorkflowHandle(TaskHandle[R]):
 
     def __init__(
         self,
-        app: App,
+        app: AppInterface,
         submitted: Submitted,
         decode: ResultDecoder,
         steps: list[TaskHandle[Any]],
@@ -91,7 +91,7 @@ class WorkflowHandle(TaskHandle[R]):
 
     async def acancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
         """Cancel all of the workflow's unfinished tasks from a coroutine. See ``cancel``."""
-        await self.app.ask("cancel_many", self._ids_to_cancel(), grace=grace)
+        await self.app.acall(Client.cancel_many, self._ids_to_cancel(), grace=grace)
         # The call above has cancelled the tasks. Repeating that for the last one is harmless, and waits for its state.
         return await super().acancel(wait=wait, grace=grace)
 
@@ -133,14 +133,14 @@ class WorkflowHandle(TaskHandle[R]):
         # A group's handle from ``app.group(id)`` has no chain, so the group itself is retried.
         for step in self.steps or [self]:
             try:
-                yield client_call(self.app, "retry", step.id, delay=0 if is_retried else delay)
+                yield client_call(self.app, Client.retry, step.id, delay=0 if is_retried else delay)
                 is_retried = True
             # The step has completed, or retrying an earlier step has already revived it.
             except (InvalidState, NotFound) as error:
                 last_error = error
         if last_error is not None and not is_retried:
             raise last_error
-        info: TaskInfo = yield client_call(self.app, "get", self.id)
+        info: TaskInfo = yield client_call(self.app, Client.get, self.id)
         return info.state
 
     def result(self, timeout: float | None = None) -> R:
@@ -180,7 +180,7 @@ class WorkflowHandle(TaskHandle[R]):
         This generator yields its client calls, so that both blocking and async callers can perform them.
         """
         self._raise_if_rejected()
-        info = yield client_call(self.app, "wait", self.id, timeout)
+        info = yield client_call(self.app, Client.wait, self.id, timeout)
         return (yield from self.result_from(info, timeout))
 
     def result_from(self, info: TaskInfo, timeout: float | None = None) -> Effects[R]:
@@ -200,7 +200,7 @@ class WorkflowHandle(TaskHandle[R]):
         """
         for step in self.steps:
             try:
-                info = yield client_call(self.app, "get", step.id)
+                info = yield client_call(self.app, Client.get, step.id)
             except NotFound:  # The step was purged in the meantime.
                 continue
             if isinstance(step, GroupHandle):
@@ -223,7 +223,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
 
     def __init__(
         self,
-        app: App,
+        app: AppInterface,
         submitted: Submitted,
         decode: ResultDecoder,
         steps: list[TaskHandle[Any]],
@@ -291,6 +291,9 @@ class GroupHandle(WorkflowHandle[list[T]]):
         """Wait for the members' results from a coroutine. See ``results``."""
         return await self._with_failure_policy(failed).aresult(timeout)
 
+    def name_and_result_hint(self) -> tuple[str] | tuple[str, Any]:
+        return ("group",) if self.returns is None else ("group", runtime_result_hint(self.returns))
+
     def _with_failure_policy(self, failed: str | None) -> GroupHandle[T]:
         """Return a handle for the same group with another ``failed`` policy, or this handle if ``failed`` is None."""
         if failed is None:
@@ -306,8 +309,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
 
     async def aprogress(self) -> GroupInfo:
         """Fetch the number of members in each state from a coroutine. See ``progress``."""
-        info: GroupInfo = await self.app.ask("group", self.id)
-        return info
+        return await self.app.acall(Client.group, self.id)
 
     def retry_failed(self, *, delay: float = 0) -> str:
         """Retry the members that finished unsuccessfully, such as dead or cancelled tasks.
@@ -355,7 +357,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
         values: list[Any] = []
         cursor = None
         while True:
-            page: Page = yield client_call(self.app, "group_members", group_id, limit=PAGE_SIZE, cursor=cursor)
+            page: Page = yield client_call(self.app, Client.group_members, group_id, limit=PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
                 # ``info.step`` marks a task that is not the last of a member's chain. An ``on_failure`` task ends with
                 # the reason ``UNNEEDED`` if nothing failed.
@@ -367,7 +369,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
                     continue
                 # A debounced task of another group replaced this member, and may still be running.
                 if info.replaced_by is not None:
-                    info = yield client_call(self.app, "wait", info.replaced_by, timeout)
+                    info = yield client_call(self.app, Client.wait, info.replaced_by, timeout)
                 if info.state == "completed":
                     values.append(self._extract_result(info))
                 elif self._failed == "keep":
@@ -388,7 +390,9 @@ class GroupHandle(WorkflowHandle[list[T]]):
         """
         cursor = None
         while True:
-            page: Page = yield client_call(self.app, "group_members", group or self.id, limit=PAGE_SIZE, cursor=cursor)
+            page: Page = yield client_call(
+                self.app, Client.group_members, group or self.id, limit=PAGE_SIZE, cursor=cursor
+            )
             for info in page.tasks:
                 # A skipped member only reflects another failure. An unused ``on_failure`` task and a debounced task
                 # that a newer one replaced (``_NON_FAILURE_REASONS``) have not failed either.

@@ -6,17 +6,18 @@ Nodes are kept in dependency order: each one waits only for earlier nodes, and a
 from __future__ import annotations
 
 import enum
+from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Unpack
 
 import attrs
 
-from tq.app.identity import TaskCall
+from tq.app.definition import Definition, TaskCall
+from tq.app.interfaces import AppInterface
+from tq.app.options import Options
+from tq.client.models import TaskInfo
 from tq.client.specs import After, TaskSpec
 from tq.model.enums import PROMISE_KEY_HEADER
-
-if TYPE_CHECKING:
-    from tq.app.task import BoundTask
 
 SKIP_FAILED_MARKER: Final = "*"
 KEEP_FAILED_MARKER: Final = "+"
@@ -37,6 +38,31 @@ class Role(enum.Enum):
     MEMBER = "member"  # Belongs to a group, either directly or as part of a member's chain.
 
 
+class NodeTask:
+    """The base class of ``BoundTask``, with the members that workflows use. ``BoundTask`` documents them."""
+
+    app: AppInterface
+    definition: Definition
+    chosen: Mapping[str, Any]
+
+    @property
+    @abstractmethod
+    def name(self) -> str: ...
+
+    @property
+    @abstractmethod
+    def queue(self) -> str: ...
+
+    @abstractmethod
+    def options(self, **changes: Unpack[Options]) -> NodeTask: ...
+
+    @abstractmethod
+    def call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], takes: str | None) -> TaskSpec: ...
+
+    @abstractmethod
+    def decode(self, info: TaskInfo) -> Any: ...
+
+
 @attrs.frozen
 class TaskNode:
     """One task call in a workflow.
@@ -47,7 +73,7 @@ class TaskNode:
             ``current().parents``. With None, it is not passed at all.
     """
 
-    task: BoundTask[..., Any]
+    task: NodeTask
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
     after: tuple[int, str] | None = None

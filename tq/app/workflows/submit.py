@@ -9,12 +9,13 @@ next node would extend a second existing group.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tq import limits
 from tq.app import duplicates
+from tq.app.definition import TaskCall
 from tq.app.effects import Effects, client_call
-from tq.app.identity import TaskCall
+from tq.app.interfaces import AppInterface
 from tq.app.workflows.nodes import GroupNode, Nodes, Role, TaskNode
 from tq.client.ids import to_bytes, to_text
 from tq.client.models import Submitted
@@ -22,12 +23,10 @@ from tq.client.operations.groups import GroupSpec
 from tq.client.operations.outbox import current_outbox
 from tq.client.operations.submits import find_rejection_cause
 from tq.client.specs import TaskSpec
+from tq.client.sync_client import Client
 from tq.errors import BatchRefused, Conflict, TqError
 from tq.verdicts import Stopped
 from tq.worker.attempts.own_group import AttemptRef
-
-if TYPE_CHECKING:
-    from tq.app.app import App
 
 GROUP_OPEN_S: Final = 3_600
 """How long a partly submitted group waits for its next batch before the broker abandons it."""
@@ -40,7 +39,7 @@ DuplicateCheck = Callable[[Conflict, list[str]], Effects[bool]]
 
 
 def submit_nodes(
-    app: App,
+    app: AppInterface,
     nodes: Nodes,
     ids: Sequence[str],
     submitting_task: AttemptRef | None = None,
@@ -107,7 +106,7 @@ def submit_nodes(
     return outcomes
 
 
-def _cancel_partial_submission(app: App, nodes: Nodes, ids: Sequence[str], indexes: set[int]) -> Effects[None]:
+def _cancel_partial_submission(app: AppInterface, nodes: Nodes, ids: Sequence[str], indexes: set[int]) -> Effects[None]:
     """Cancel the submitted part of a workflow whose submission failed, so that a new submission does not duplicate it.
 
     Later nodes are cancelled first. Otherwise, cancelling an earlier node could start a node that depends on it.
@@ -122,7 +121,7 @@ def _cancel_partial_submission(app: App, nodes: Nodes, ids: Sequence[str], index
         and not (isinstance(node := nodes[index], TaskNode) and node.task.chosen.get("id"))
     ]
     try:
-        yield client_call(app, "cancel_many", to_cancel)
+        yield client_call(app, Client.cancel_many, to_cancel)
     except TqError:  # The caller reports the original error.
         return
 
@@ -201,7 +200,7 @@ class _Batch:
                 break
         return groups
 
-    def submit(self, app: App, submitting_task: AttemptRef | None) -> Effects[dict[int, Submitted]]:
+    def submit(self, app: AppInterface, submitting_task: AttemptRef | None) -> Effects[dict[int, Submitted]]:
         """Send the batch, and return the outcomes by node index.
 
         ``submitting_task`` is the running task whose group this batch adds members to, or None.
@@ -209,10 +208,10 @@ class _Batch:
 
         def send(specs: list[TaskSpec]) -> Effects[list[Submitted]]:
             if not self.groups:
-                outcomes: list[Submitted] = yield client_call(app, "submit_many", specs, atomic=True)
+                outcomes: list[Submitted] = yield client_call(app, Client.submit_many, specs, atomic=True)
                 return outcomes
             groups = [self._group_spec(index) for index in self.groups]
-            response = yield client_call(app, "submit_groups", specs, groups, by=submitting_task)
+            response = yield client_call(app, Client.submit_groups, specs, groups, by=submitting_task)
             return [*response.tasks, *response.groups]
 
         calls = [self._shared_call(index) for index in self.specs]

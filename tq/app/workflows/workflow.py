@@ -11,10 +11,7 @@ check when the workflow is built.
 from __future__ import annotations
 
 from collections.abc import AsyncIterable, Generator, Iterable
-from functools import reduce
-from operator import or_
 from typing import (
-    TYPE_CHECKING,
     Any,
     Final,
     Generic,
@@ -23,31 +20,29 @@ from typing import (
     Protocol,
     TypeVar,
     Unpack,
-    get_args,
-    get_origin,
     overload,
+    runtime_checkable,
 )
 
 import attrs
 
+from tq.app.definition import DeferredResult
 from tq.app.durable.fingerprints import fingerprint_nodes
 from tq.app.effects import Effects, arun_effects, run_effects
+from tq.app.handle import TaskHandle
+from tq.app.interfaces import AppInterface
 from tq.app.options import Options
 from tq.app.serialization.compatibility import find_mismatch
 from tq.app.serialization.list_types import group_result_type
-from tq.app.serialization.unions import is_union, union_members
 from tq.app.workflows.handles import FailurePolicy, GroupHandle, WorkflowHandle, check_failure_policy
-from tq.app.workflows.nodes import KEEP_FAILED_MARKER, SKIP_FAILED_MARKER, GroupNode, Nodes, Role, TaskNode
+from tq.app.workflows.nodes import KEEP_FAILED_MARKER, SKIP_FAILED_MARKER, GroupNode, Nodes, NodeTask, Role, TaskNode
 from tq.app.workflows.submit import DuplicateCheck, submit_nodes
 from tq.client.ids import to_bytes
 from tq.client.models import Submitted
 from tq.client.name_hints import WORKFLOW_HINTS, AttributeHints
+from tq.client.specs import TaskSpec
 from tq.errors import InvalidRequest, RemoteError
 from tq.worker.attempts.own_group import AttemptRef
-
-if TYPE_CHECKING:
-    from tq.app.app import App
-    from tq.app.task import BoundTask
 
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
@@ -67,7 +62,20 @@ class ChainableTask(Protocol[R_contra, P, R_co]):
     def task(self, result: R_contra, /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R_co]: ...
 
 
-class Workflow(AttributeHints, Generic[R_co]):
+class TaskLike(Protocol[P, R_co]):
+    """A task with the parameters ``P``, with or without options. Unlike a promise, it has ``spec``."""
+
+    def task(self, /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R_co]: ...
+
+    def spec(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskSpec: ...
+
+
+@runtime_checkable
+class _Promise(Protocol):
+    def question(self, key: str | None) -> NodeTask: ...
+
+
+class Workflow(DeferredResult, AttributeHints, Generic[R_co]):
     """One or more task calls that have not been submitted yet.
 
     Create a workflow with ``task.task(...)``, extend it with ``then``, and start it with ``submit``. Awaiting a
@@ -109,7 +117,7 @@ class Workflow(AttributeHints, Generic[R_co]):
     def then(self, step: ChainableTask[R_co, P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
 
     @overload
-    def then(self, step: BoundTask[..., S], /, *args: Any, result_to: str, **kwargs: Any) -> Workflow[S]: ...
+    def then(self, step: TaskLike[..., S], /, *args: Any, result_to: str, **kwargs: Any) -> Workflow[S]: ...
 
     def then(self, step: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Return a workflow that runs another task after this workflow completes.
@@ -168,7 +176,7 @@ class Workflow(AttributeHints, Generic[R_co]):
             parameter = (KEEP_FAILED_MARKER if previous.failed == "keep" else SKIP_FAILED_MARKER) + parameter
         return Workflow((*self.nodes, TaskNode(task, args, kwargs, (self.last, on), parameter)))
 
-    def on_failure(self, step: BoundTask[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R_co]:
+    def on_failure(self, step: TaskLike[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R_co]:
         """Return a workflow that runs an error handler if any of the tasks added so far fails.
 
         The error handler finds the error in ``current().parents``. It is not part of the chain: a later ``then``
@@ -268,29 +276,25 @@ class Workflow(AttributeHints, Generic[R_co]):
         """
         from tq.app.durable.submits import submit
 
-        handle: WorkflowHandle[R_co] = submit(self)
-        return handle
+        return submit(self)
 
     async def asubmit(self) -> WorkflowHandle[R_co]:
         """Submit the workflow from a trio or asyncio coroutine. See ``submit``."""
         from tq.app.durable.submits import asubmit
 
-        handle: WorkflowHandle[R_co] = await asubmit(self)
-        return handle
+        return await asubmit(self)
 
     def submit_by(self, task: AttemptRef) -> WorkflowHandle[R_co]:
         """Submit the workflow into a running task's group. This implements ``current().group.submit``."""
         from tq.app.durable.submits import submit
 
-        handle: WorkflowHandle[R_co] = submit(self, task)
-        return handle
+        return submit(self, task)
 
     async def asubmit_by(self, task: AttemptRef) -> WorkflowHandle[R_co]:
         """Submit the workflow into a running task's group. This implements ``current().group.asubmit``."""
         from tq.app.durable.submits import asubmit
 
-        handle: WorkflowHandle[R_co] = await asubmit(self, task)
-        return handle
+        return await asubmit(self, task)
 
     def submit_as(
         self,
@@ -348,7 +352,7 @@ class Workflow(AttributeHints, Generic[R_co]):
         return not any(isinstance(node, TaskNode) for node in self.nodes)
 
     @property
-    def app(self) -> App:
+    def app(self) -> AppInterface:
         """The app through which the workflow is submitted."""
         for node in self.nodes:
             if isinstance(node, TaskNode):
@@ -385,7 +389,7 @@ class Workflow(AttributeHints, Generic[R_co]):
                 # The two empty lists are the steps and error handlers, which only the whole workflow's handle has.
                 handles[node.role].append(GroupHandle(app, outcome, app.decode, [], [], node.failed, node.result_hint))
             else:
-                handles[node.role].append(node.task.handle(outcome.id).submitted_as(outcome))
+                handles[node.role].append(TaskHandle(node.task.app, outcome, node.task.decode))
         steps, error_handlers = handles[Role.STEP], handles[Role.ERROR_HANDLER]
         last = self.nodes[self.last]
         if isinstance(last, GroupNode):
@@ -400,6 +404,10 @@ class Group(Workflow[list[T]]):
 
     Create a group with ``group()``.
     """
+
+    @staticmethod
+    def result_hint_for(type_arguments: tuple[Any, ...]) -> Any:
+        return list[type_arguments[0]] if type_arguments else list  # type: ignore[valid-type]
 
     @overload
     def then(self, step: Group[S], /) -> Group[S]: ...
@@ -425,7 +433,7 @@ class Group(Workflow[list[T]]):
     ) -> Workflow[S]: ...
 
     @overload
-    def then(self, step: BoundTask[..., S], /, *args: Any, result_to: str, **kwargs: Any) -> Workflow[S]: ...
+    def then(self, step: TaskLike[..., S], /, *args: Any, result_to: str, **kwargs: Any) -> Workflow[S]: ...
 
     def then(self, step: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Return a workflow that runs another task with the group's results, after all members have finished.
@@ -540,21 +548,7 @@ def _check_distinct_promises(nodes: list[TaskNode | GroupNode], group_name: str)
             ids.add(node.task.chosen["id"])
 
 
-def final_result_hint(hint: Any) -> Any:
-    """Return the type of a task's final result, replacing ``Workflow[T]`` with ``T`` and ``Group[T]``
-    with ``list[T]``.
-    """
-    if is_union(hint):
-        return reduce(or_, map(final_result_hint, union_members(hint)))
-    cls, args = get_origin(hint) or hint, get_args(hint)
-    if cls is Workflow:
-        return args[0] if args else Any
-    if cls is Group:
-        return list[args[0]] if args else list  # type: ignore[valid-type]
-    return hint
-
-
-def _reject_promise(task: BoundTask[..., Any], use: str) -> None:
+def _reject_promise(task: NodeTask, use: str) -> None:
     """Raise ``InvalidRequest`` if ``task`` represents a promise. ``use`` describes the position that it cannot have."""
     if task.chosen.get("promise"):
         raise InvalidRequest(
@@ -563,19 +557,14 @@ def _reject_promise(task: BoundTask[..., Any], use: str) -> None:
         )
 
 
-def _require_task(step: Any, method: str, use: str) -> BoundTask[..., Any]:
+def _require_task(step: Any, method: str, use: str) -> NodeTask:
     """Return ``step`` if it is a task, and otherwise raise ``InvalidRequest``. ``use`` describes its position."""
-    from tq.app.promise import Promise
-    from tq.app.task import BoundTask
-
-    if isinstance(step, Promise):
+    if isinstance(step, NodeTask):
+        return step
+    if isinstance(step, _Promise):
         _reject_promise(step.question(None), use)
     if isinstance(step, Workflow) and isinstance(node := step.nodes[0], TaskNode):
         _reject_promise(node.task, use)
-    if not isinstance(step, BoundTask):
-        raise InvalidRequest.of(
-            "step",
-            step,
-            f"must be a task. Pass {method} a function that is decorated with `@app.task`, without calling it",
-        )
-    return step
+    raise InvalidRequest.of(
+        "step", step, f"must be a task. Pass {method} a function that is decorated with `@app.task`, without calling it"
+    )

@@ -1,0 +1,64 @@
+"""The parts of an app and of its tasks that the lower layers of this package use.
+
+``App`` imports tasks, handles and durable operations, so they depend on these protocols instead of on ``App``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, Concatenate, Never, ParamSpec, Protocol, TypeVar
+
+from tq.app.definition import Definition
+from tq.app.serialization.codecs import Codec
+from tq.client.models import TaskInfo
+from tq.client.sync_client import Client
+
+if TYPE_CHECKING:
+    from tq.client.async_client import AsyncClient
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+ClientMethod = Callable[Concatenate[Never, P], T]
+"""An unbound method of the blocking client, such as ``Client.get``, which type checkers compare with its arguments.
+
+It is never called itself. It selects the method of the same name on the client in use, which may be an ``AsyncClient``
+or a replacement from ``App.use``.
+"""
+
+
+class RegisteredTask(Protocol):
+    """A task in an app's registry. ``chosen`` holds its submission options."""
+
+    definition: Definition
+    chosen: Mapping[str, Any]
+
+
+class AppInterface(Protocol):
+    """An app's clients and codecs. ``App`` documents the members."""
+
+    codec: Codec
+
+    @property
+    def tasks(self) -> Mapping[str, RegisteredTask]: ...
+
+    @property
+    def client(self) -> Client: ...
+
+    @property
+    def async_client(self) -> AsyncClient: ...
+
+    @property
+    def has_stand_in(self) -> bool: ...
+
+    def use(self, client: Any) -> AbstractContextManager[Any]: ...
+
+    async def acall(self, method: ClientMethod[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+
+    def decode(self, info: TaskInfo) -> Any: ...
+
+
+def codecs_of(app: AppInterface) -> list[Codec]:
+    """Return the app's codec and those of its tasks."""
+    return [app.codec, *(task.definition.codec for task in app.tasks.values())]
