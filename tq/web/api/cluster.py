@@ -7,11 +7,12 @@ from typing import Annotated, Any, Final
 import attrs
 
 from tq import limits
-from tq.auth.permissions import NAMES, ROLES
+from tq.auth.permissions import NAMES, ROLES, Permission
 from tq.client.models import FailureGroup, History, WorkerInfo
 from tq.client.operations.api_keys import KEEP_DEFAULT, Change, KeyInfo
 from tq.model import admin_options
 from tq.observability.node_diagnostics import Problem
+from tq.web.api.operations import endpoint, get_created_status
 from tq.web.api.schemas import (
     Array,
     Boolean,
@@ -36,6 +37,7 @@ class Workers:
     items: list[WorkerInfo]
 
 
+@endpoint("GET", "/workers", Permission.READ | Permission.OPERATE, "tq workers")
 async def list_workers(context: RequestContext) -> Workers:
     """List the open worker sessions, with the tasks that they accept and are running."""
     return Workers(await context.client.workers())
@@ -48,11 +50,13 @@ class Sessions:
     items: list[str]
 
 
+@endpoint("POST", "/workers/{name}/drain", Permission.OPERATE, "tq workers drain {name}")
 async def drain_worker(context: RequestContext, name: Annotated[str, Name()]) -> Sessions:
     """Ask a worker, identified by its name or session ID, to finish its running tasks and exit."""
     return Sessions(await context.client.drain_worker(name))
 
 
+@endpoint("GET", "/stats", Permission.READ, "tq stats")
 async def get_stats(context: RequestContext) -> Report:
     """Return the counters and gauges of the node that serves the request."""
     return await context.client.stats()
@@ -63,6 +67,7 @@ class Failures:
     items: list[FailureGroup]
 
 
+@endpoint("GET", "/failures", Permission.READ, "tq failures")
 async def list_failures(context: RequestContext) -> Failures:
     """List failures grouped by error and code location, starting with the group that has the most dead tasks.
 
@@ -71,6 +76,7 @@ async def list_failures(context: RequestContext) -> Failures:
     return Failures(await context.client.failures())
 
 
+@endpoint("GET", "/history", Permission.READ, "tq history")
 async def get_history(
     context: RequestContext, day: Annotated[bool, Boolean()] = False, queue: Annotated[str | None, Name()] = None
 ) -> History:
@@ -81,6 +87,7 @@ async def get_history(
     return await context.client.history(day=day, queue=queue)
 
 
+@endpoint("GET", "/cluster", Permission.READ, "tq cluster-status")
 async def get_cluster(context: RequestContext) -> Report:
     """Return the leader, each node's replication progress and the number of node failures the cluster tolerates."""
     return await context.client.cluster_status()
@@ -93,6 +100,7 @@ class Problems:
     items: list[Problem]
 
 
+@endpoint("GET", "/problems", Permission.READ, "tq doctor")
 async def list_problems(context: RequestContext) -> Problems:
     """List the problems that need attention, most severe first. The list is empty if none were found."""
     return Problems((await fetch_overview(context)).problems)
@@ -103,6 +111,7 @@ class Leader:
     leader: str
 
 
+@endpoint("POST", "/cluster/transfer", Permission.ADMIN, "tq cluster transfer {to}")
 async def transfer_leadership(context: RequestContext, to: Annotated[str | None, Name()] = None) -> Leader:
     """Transfer leadership to the node ``to``, or by default to the most up-to-date follower."""
     return Leader(await context.client.transfer_leadership(to))
@@ -119,11 +128,15 @@ class Keys:
 KEY: Final = SingleLine(limits.KEY_CHARS_MAX)
 
 
+@endpoint("GET", "/keys", Permission.ADMIN, "tq keys")
 async def list_keys(context: RequestContext) -> Keys:
     """List all API keys, oldest first, including expired and revoked keys that are still retained."""
     return Keys(await context.client.list_keys())
 
 
+@endpoint(
+    "POST", "/keys", Permission.ADMIN, "tq keys create --name {name}", get_status=get_created_status, statuses=(201,)
+)
 async def create_key(
     context: RequestContext,
     name: Annotated[str, Name()],
@@ -137,11 +150,13 @@ async def create_key(
     return await context.client.create_key(name, role, queues=queues or (), **more)
 
 
+@endpoint("DELETE", "/keys/{key}", Permission.ADMIN, "tq keys revoke {key}")
 async def revoke_key(context: RequestContext, key: Annotated[str, KEY]) -> KeyInfo:
     """Revoke an API key immediately, by its name or ID."""
     return await context.client.revoke_key(key)
 
 
+@endpoint("POST", "/keys/{key}/rotate", Permission.ADMIN, "tq keys rotate {key}")
 async def rotate_key(
     context: RequestContext, key: Annotated[str, KEY], keep: Annotated[float, Number()] = KEEP_DEFAULT
 ) -> KeyInfo:
@@ -154,6 +169,7 @@ class Audit:
     items: list[Change]
 
 
+@endpoint("GET", "/audit", Permission.ADMIN, "tq audit")
 async def list_audit(
     context: RequestContext,
     by: Annotated[str | None, KEY] = None,

@@ -7,10 +7,12 @@ from typing import Annotated, Any, Final
 
 import attrs
 
+from tq.auth.permissions import Permission
 from tq.client.operations.schedules import CronInfo, CronSpec
 from tq.client.specs import TaskSpec
 from tq.errors import InvalidRequest, NotFound
 from tq.model.admin_options import SCHEDULE
+from tq.web.api.operations import endpoint, get_created_status
 from tq.web.api.schemas import Name, SingleLine, build_validators
 from tq.web.api.tasks import TASK, State
 from tq.web.request_context import RequestContext
@@ -26,6 +28,7 @@ class Crons:
     items: list[CronInfo]
 
 
+@endpoint("GET", "/crons", Permission.READ | Permission.OPERATE)
 async def list_crons(context: RequestContext) -> Crons:
     """List all schedules by name, with their next and last runs."""
     return Crons(await context.client.crons())
@@ -49,11 +52,13 @@ async def load_page(context: RequestContext, name: str, after: str) -> dict[str,
     }
 
 
+@endpoint("GET", "/crons/{name}", Permission.READ | Permission.OPERATE)
 async def get_cron(context: RequestContext, name: CronName) -> CronInfo:
     """Return a schedule."""
     return await context.client.get_cron(name)
 
 
+@endpoint("PUT", "/crons/{name}", Permission.OPERATE)
 async def set_cron(
     context: RequestContext,
     name: CronName,
@@ -69,16 +74,19 @@ async def set_cron(
     return await context.client.set_cron_spec(CronSpec(name, expression, task, tz, **when))
 
 
+@endpoint("DELETE", "/crons/{name}", Permission.OPERATE)
 async def remove_cron(context: RequestContext, name: CronName) -> None:
     """Delete a schedule. Tasks that it has already submitted are not affected."""
     await context.client.remove_cron(name)
 
 
+@endpoint("POST", "/crons/{name}/run", Permission.OPERATE, get_status=get_created_status, statuses=(200, 201))
 async def run_cron(context: RequestContext, name: CronName) -> State:
     """Submit a schedule's task now, even if an earlier run has not finished."""
     return State(await context.client.run_cron(name), "pending")
 
 
+@endpoint("POST", "/crons/{name}/pause", Permission.OPERATE)
 async def pause_cron(
     context: RequestContext, name: CronName, reason: Annotated[str | None, Name(500)] = None
 ) -> CronInfo:
@@ -86,6 +94,7 @@ async def pause_cron(
     return await context.client.pause_cron(name, reason)
 
 
+@endpoint("POST", "/crons/{name}/resume", Permission.OPERATE)
 async def resume_cron(context: RequestContext, name: CronName) -> CronInfo:
     """Resume a paused schedule."""
     return await context.client.resume_cron(name)

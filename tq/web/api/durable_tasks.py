@@ -7,10 +7,12 @@ from typing import Annotated
 import attrs
 
 from tq import limits
+from tq.auth.permissions import Permission
 from tq.client.operations.durable_tasks import ResolutionAction, Resolved
 from tq.client.task_records import TaskInfo
 from tq.model.divergence import ACTIONS
 from tq.model.enums import DURABLE_STATUSES
+from tq.web.api.operations import endpoint
 from tq.web.api.schemas import Boolean, Choice, Integer, String
 from tq.web.api.tasks import NAME, UUID, Id
 from tq.web.request_context import RequestContext
@@ -27,6 +29,7 @@ class DurableTasks:
     counts: dict[str, int] | None
 
 
+@endpoint("GET", "/durable-tasks", Permission.READ)
 async def list_durable_tasks(
     context: RequestContext,
     status: Annotated[str | None, Choice(*DURABLE_STATUSES)] = None,
@@ -44,6 +47,7 @@ async def list_durable_tasks(
     return DurableTasks(page.tasks, page.cursor, page.counts)
 
 
+@endpoint("POST", "/tasks/{id}/resolve", Permission.OPERATE, "tq resolve {id} {action}")
 async def resolve_task(
     context: RequestContext,
     id: Id,

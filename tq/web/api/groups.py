@@ -5,13 +5,16 @@ from __future__ import annotations
 from typing import Annotated
 
 from tq import limits
+from tq.auth.permissions import Permission
 from tq.client.operations.groups import GroupInfo
 from tq.errors import WaitTimeout
+from tq.web.api.operations import endpoint
 from tq.web.api.schemas import Integer
 from tq.web.api.tasks import Cursor, Id, Tasks, Wait, decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.request_context import RequestContext
 
 
+@endpoint("GET", "/groups/{id}", Permission.SUBMIT | Permission.READ, "tq status {id}")
 async def get_group(context: RequestContext, id: Id, wait: Wait = 0) -> GroupInfo:
     """Return a group with the number of members in each state.
 
@@ -25,6 +28,7 @@ async def get_group(context: RequestContext, id: Id, wait: Wait = 0) -> GroupInf
     return await context.client.group(id)
 
 
+@endpoint("GET", "/groups/{id}/members", Permission.SUBMIT | Permission.READ)
 async def list_members(
     context: RequestContext,
     id: Id,

@@ -70,7 +70,8 @@ class HttpApi:
     def build_routes(self) -> list[Route]:
         """Return one Starlette route for each API path, and one for the OpenAPI document."""
         by_path: dict[str, dict[str, Operation]] = {}
-        for operation in OPERATIONS:
+        # Literal paths come first, so that /tasks/cancel takes precedence over /tasks/{id}.
+        for operation in sorted(OPERATIONS, key=lambda operation: bool(operation.path_parameters)):
             by_path.setdefault(API_PREFIX + operation.path, {})[operation.method] = operation
         return [
             Route(f"{API_PREFIX}/openapi.json", self._serve_openapi),

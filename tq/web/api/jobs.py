@@ -9,7 +9,9 @@ import anyio
 import attrs
 
 from tq import limits
+from tq.auth.permissions import Permission
 from tq.client.models import DryRun, Job
+from tq.web.api.operations import endpoint
 from tq.web.api.schemas import Boolean, Integer
 from tq.web.api.tasks import TIMESTAMP, Grace, Id, RequiredFilter, Seconds
 from tq.web.request_context import RequestContext
@@ -21,6 +23,12 @@ AsOf = Annotated[float | None, TIMESTAMP]
 DryRunFlag = Annotated[bool, Boolean()]
 
 
+def _get_job_status(result: object) -> int:
+    """Return 201 if the request created a bulk operation, and 200 for a dry run."""
+    return 201 if isinstance(result, Job) else 200
+
+
+@endpoint("POST", "/tasks/cancel", Permission.OPERATE, "tq cancel", get_status=_get_job_status, statuses=(200, 201))
 async def cancel_tasks(
     context: RequestContext,
     filter: RequiredFilter,
@@ -40,6 +48,7 @@ async def cancel_tasks(
     return await _start_job(context.client.cancel_where, limit=limit, as_of=as_of, grace=grace, **filter)
 
 
+@endpoint("POST", "/tasks/retry", Permission.OPERATE, "tq retry", get_status=_get_job_status, statuses=(200, 201))
 async def retry_tasks(
     context: RequestContext,
     filter: RequiredFilter,
@@ -54,6 +63,7 @@ async def retry_tasks(
     return await _start_job(context.client.retry_where, limit=limit, as_of=as_of, delay=delay, **filter)
 
 
+@endpoint("POST", "/tasks/purge", Permission.OPERATE, "tq purge", get_status=_get_job_status, statuses=(200, 201))
 async def purge_tasks(
     context: RequestContext,
     filter: RequiredFilter,
@@ -74,11 +84,13 @@ class Jobs:
     items: list[Job]
 
 
+@endpoint("GET", "/jobs", Permission.READ | Permission.OPERATE, "tq jobs")
 async def list_jobs(context: RequestContext, limit: Annotated[int, Integer(1, limits.LIST_TASKS_MAX)] = 100) -> Jobs:
     """List the running bulk operations, followed by the most recently finished ones."""
     return Jobs(await context.client.jobs(limit=limit))
 
 
+@endpoint("GET", "/jobs/{id}", Permission.READ | Permission.OPERATE, "tq jobs show {id}")
 async def get_job(context: RequestContext, id: Id) -> Job:
     """Return a bulk operation's progress, or the reason why it ended.
 
@@ -87,6 +99,7 @@ async def get_job(context: RequestContext, id: Id) -> Job:
     return await context.client.get_job(id)
 
 
+@endpoint("POST", "/jobs/{id}/stop", Permission.OPERATE, "tq jobs stop {id}")
 async def stop_job(context: RequestContext, id: Id) -> Job:
     """Stop a bulk operation without undoing the changes that it has already made."""
     return await context.client.stop_job(id)

@@ -10,13 +10,17 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, get_type_hints
+from functools import partial
+from types import ModuleType
+from typing import Any, Final, TypeVar, get_type_hints
 
 import attrs
 
 from tq.auth.permissions import Permission
 from tq.errors import InvalidRequest
 from tq.web.api.schemas import REQUIRED, ParameterGroup, RawBody, Validator, check_names, validate_fields
+
+Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Any]])
 
 BODY: Final = "body"
 NAME_PLACEHOLDER: Final = "~"
@@ -38,9 +42,9 @@ class Operation:
     path: str
     handler: Callable[..., Awaitable[Any]]
     permissions: Permission
-    command: str = ""
-    get_status: Callable[[Any], int] = lambda _result: 200
-    statuses: Sequence[int] = (200,)
+    command: str
+    get_status: Callable[[Any], int]
+    statuses: Sequence[int]
     validators: dict[str, Validator] = attrs.field(init=False)
     required: list[str] = attrs.field(init=False)
     groups: dict[str, ParameterGroup] = attrs.field(init=False)
@@ -167,3 +171,38 @@ class Operation:
                     f"Set at least one of {', '.join(validators)}"
                 )
         return arguments
+
+
+def endpoint(
+    method: str,
+    path: str,
+    permissions: Permission,
+    command: str = "",
+    *,
+    get_status: Callable[[Any], int] = lambda _result: 200,
+    statuses: Sequence[int] = (200,),
+) -> Callable[[Handler], Handler]:
+    """Mark a function as the handler of an ``Operation`` with these attributes. ``routes.py`` must list its module."""
+
+    def mark(handler: Handler) -> Handler:
+        # The operation is built later, because the handler's annotations can use names that are not defined yet.
+        vars(handler)["build_operation"] = partial(
+            Operation, method, path, handler, permissions, command, get_status, statuses
+        )
+        return handler
+
+    return mark
+
+
+def collect_operations(*modules: ModuleType) -> tuple[Operation, ...]:
+    """Return the operations that these modules define, in order."""
+    return tuple(
+        member.build_operation()
+        for module in modules
+        for member in vars(module).values()
+        if hasattr(member, "build_operation") and member.__module__ == module.__name__
+    )
+
+
+def get_created_status(_result: object) -> int:
+    return 201

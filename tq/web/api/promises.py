@@ -6,11 +6,13 @@ from typing import Annotated
 
 import attrs
 
+from tq.auth.permissions import Permission
 from tq.client.ids import promise_id, to_text
 from tq.client.specs import TaskSpec
 from tq.errors import InvalidRequest
 from tq.model.enums import PROMISE_KEY_HEADER
 from tq.model.task_spec import JSON
+from tq.web.api.operations import endpoint
 from tq.web.api.responses import dumps, loads
 from tq.web.api.schemas import RawBody, SingleLine, String
 from tq.web.api.tasks import NAME, Id, RawContent
@@ -34,6 +36,7 @@ class PromiseState:
     was_awaited: bool | None
 
 
+@endpoint("POST", "/tasks/{id}/complete", Permission.SUBMIT, "tq complete {id} {result}")
 async def complete_task(context: RequestContext, id: Id, result: Result, error: Error = None) -> PromiseState:
     """Complete a promise, which is a task that no worker runs.
 
@@ -44,6 +47,7 @@ async def complete_task(context: RequestContext, id: Id, result: Result, error: 
     return await _settle(context, id, id, result, error)
 
 
+@endpoint("POST", "/promises/{name}/{key}", Permission.SUBMIT)
 async def complete_promise(
     context: RequestContext,
     name: Annotated[str, NAME],

@@ -7,8 +7,10 @@ from typing import Annotated, Any, Final
 import attrs
 
 from tq import limits
+from tq.auth.permissions import Permission
 from tq.client.models import QueueInfo, QueueSettings
 from tq.errors import NotFound
+from tq.web.api.operations import endpoint
 from tq.web.api.schemas import Array, Integer, Name, Nullable, Number, ParameterGroup, Validator
 from tq.web.api.tasks import NAME, RATE, RETRY
 from tq.web.request_context import RequestContext
@@ -22,11 +24,13 @@ class Queues:
     items: list[QueueInfo]
 
 
+@endpoint("GET", "/queues", Permission.READ | Permission.WORK | Permission.OPERATE, "tq queues")
 async def list_queues(context: RequestContext) -> Queues:
     """List all queues that have tasks or settings."""
     return Queues(await context.client.queues())
 
 
+@endpoint("GET", "/queues/{name}", Permission.READ | Permission.WORK | Permission.OPERATE, "tq queues")
 async def get_queue(context: RequestContext, name: QueueName) -> QueueInfo:
     """Return a queue's task counts and settings."""
     queue = await find_queue(context, name)
@@ -39,6 +43,7 @@ async def find_queue(context: RequestContext, name: str) -> QueueInfo | None:
     return next((queue for queue in await context.client.queues() if queue.name == name), None)
 
 
+@endpoint("POST", "/queues/{name}/pause", Permission.OPERATE, "tq queues pause {name}")
 async def pause_queue(context: RequestContext, name: QueueName, reason: Reason = None) -> QueueSettings:
     """Pause a queue, so that workers receive none of its tasks.
 
@@ -47,6 +52,7 @@ async def pause_queue(context: RequestContext, name: QueueName, reason: Reason =
     return await context.client.pause(name, reason)
 
 
+@endpoint("POST", "/queues/{name}/resume", Permission.OPERATE, "tq queues resume {name}")
 async def resume_queue(context: RequestContext, name: QueueName) -> QueueSettings:
     """Resume a paused queue, so that workers receive its tasks again."""
     return await context.client.resume(name)
@@ -68,6 +74,7 @@ SETTINGS: Final[dict[str, Validator]] = {
 }
 
 
+@endpoint("PUT", "/queues/{name}", Permission.OPERATE, "tq queues set {name}")
 async def set_queue(
     context: RequestContext, name: QueueName, settings: Annotated[dict[str, Any], ParameterGroup(SETTINGS)]
 ) -> QueueSettings:
@@ -90,6 +97,7 @@ class Scale:
     oldest_s: float
 
 
+@endpoint("GET", "/scale", Permission.READ | Permission.WORK | Permission.OPERATE, "tq queue-depth")
 async def get_scale(
     context: RequestContext, queue: Annotated[list[str], Array(NAME, 1, limits.SESSION_QUEUES_MAX)]
 ) -> Scale:

@@ -13,12 +13,14 @@ import anyio
 import attrs
 
 from tq import limits
+from tq.auth.permissions import Permission
 from tq.client.models import Beat, Grant
 from tq.client.operations.session import cancelled, completed, failed, released, snoozed
 from tq.client.specs import CONTENT_TYPE_DEFAULT
 from tq.errors import StaleFence, TqError
 from tq.model.task_spec import JSON
 from tq.protocol.outcomes import OutcomeItem
+from tq.web.api.operations import endpoint, get_created_status
 from tq.web.api.schemas import AnyJson, Array, Base64, Boolean, Choice, Integer, Nullable, Number, Record, String
 from tq.web.api.tasks import NAME, UUID, encode_json
 from tq.web.request_context import RequestContext
@@ -40,6 +42,7 @@ class Session:
     heartbeat: float
 
 
+@endpoint("POST", "/sessions", Permission.WORK, get_status=get_created_status, statuses=(201,))
 async def open_session(
     context: RequestContext,
     types: Annotated[list[str], Array(NAME, 1, limits.SESSION_TYPES_MAX)],
@@ -51,6 +54,7 @@ async def open_session(
     return Session(session.id, session.name, session.lease, session.heartbeat_every)
 
 
+@endpoint("DELETE", "/sessions/{id}", Permission.WORK)
 async def close_session(context: RequestContext, id: Id) -> None:
     """Close a worker session.
 
@@ -87,6 +91,7 @@ class Grants:
     items: list[Granted]
 
 
+@endpoint("POST", "/sessions/{id}/claims", Permission.WORK)
 async def claim_tasks(
     context: RequestContext,
     id: Id,
@@ -187,6 +192,7 @@ class Reported:
     items: list[Literal["applied", "already", "stale"]]
 
 
+@endpoint("POST", "/sessions/{id}/results", Permission.WORK)
 async def report_results(
     context: RequestContext, id: Id, results: Annotated[list[OutcomeItem], Array(OUTCOME, 1, limits.BATCH_TASKS_MAX)]
 ) -> Reported:
@@ -205,6 +211,7 @@ def _build_lease(id: str, fence: str) -> tuple[str, int]:
 LEASE: Final = Record(_build_lease, id=UUID, fence=FENCE)
 
 
+@endpoint("POST", "/sessions/{id}/heartbeats", Permission.WORK)
 async def send_heartbeat(
     context: RequestContext,
     id: Id,
@@ -217,6 +224,7 @@ async def send_heartbeat(
     return await context.client.session(id).heartbeat(tasks or [])
 
 
+@endpoint("POST", "/sessions/{id}/progress", Permission.WORK)
 async def report_progress(
     context: RequestContext,
     id: Id,
@@ -230,6 +238,7 @@ async def report_progress(
     await context.client.session(id).progress((task, int(fence)), done, total, note)
 
 
+@endpoint("POST", "/sessions/{id}/checkpoints", Permission.WORK)
 async def keep_checkpoint(
     context: RequestContext,
     id: Id,

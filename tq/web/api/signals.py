@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
+from tq.auth.permissions import Permission
 from tq.client.operations.signals import Signalled
 from tq.client.specs import TaskSpec, Unique
 from tq.errors import InvalidRequest
+from tq.web.api.operations import endpoint
 from tq.web.api.promises import Result, parse_content
 from tq.web.api.schemas import AnyJson, Base64, SingleLine
 from tq.web.api.tasks import CONTENT_TYPE, NAME, TASK, Id, encode_json
@@ -15,6 +17,7 @@ from tq.web.request_context import RequestContext
 Key = Annotated[str | None, SingleLine()]
 
 
+@endpoint("POST", "/tasks/{id}/signals/{name}", Permission.SUBMIT, "tq signal {id} {name} {value}")
 async def signal_task(
     context: RequestContext, id: Id, name: Annotated[str, NAME], value: Result, idempotency_key: Key = None
 ) -> Signalled:
@@ -28,6 +31,7 @@ async def signal_task(
     )
 
 
+@endpoint("POST", "/signals/{name}", Permission.SUBMIT)
 async def send_signal(
     context: RequestContext,
     name: Annotated[str, NAME],

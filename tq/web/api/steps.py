@@ -10,12 +10,14 @@ from typing import Annotated, Final
 import attrs
 
 from tq import limits
+from tq.auth.permissions import Permission
 from tq.client.async_client import AsyncClient
 from tq.client.models import TaskInfo
 from tq.client.operations.steps import StepInfo, StepPager
 from tq.client.task_records import RunningStep
 from tq.errors import NotFound, Unsupported
 from tq.util.time_format import format_rough_duration
+from tq.web.api.operations import endpoint, get_created_status
 from tq.web.api.schemas import String
 from tq.web.api.tasks import PART_RESULT, Cursor, Id, State, decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.overview import gather
@@ -44,6 +46,7 @@ class Steps:
     next: str | None
 
 
+@endpoint("GET", "/tasks/{id}/steps", Permission.SUBMIT | Permission.READ | Permission.WORK, "tq status {id}")
 async def list_steps(context: RequestContext, id: Id, cursor: Cursor = None) -> Steps:
     """List a durable task's step history.
 
@@ -54,6 +57,14 @@ async def list_steps(context: RequestContext, id: Id, cursor: Cursor = None) -> 
     return Steps(page.steps, encode_cursor(page.cursor))
 
 
+@endpoint(
+    "POST",
+    "/tasks/{id}/run-again",
+    Permission.SUBMIT,
+    "tq run-again {id} --from {step}",
+    get_status=get_created_status,
+    statuses=(200, 201),
+)
 async def run_task_again(context: RequestContext, id: Id, step: Annotated[str | None, STEP_KEY] = None) -> State:
     """Run a finished task again as a new task.
 

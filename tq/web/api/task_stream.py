@@ -9,10 +9,12 @@ from typing import Annotated, Final
 import anyio
 import attrs
 
+from tq.auth.permissions import Permission
 from tq.client.async_client import AsyncClient
 from tq.client.operations.streams import OFFSET_MAX, StreamPage
 from tq.errors import TqError
 from tq.web.api.event_stream import KEEPALIVE, KEEPALIVE_S, encode_error_event
+from tq.web.api.operations import endpoint
 from tq.web.api.responses import dumps, encode_user_data
 from tq.web.api.schemas import Integer, String
 from tq.web.api.tasks import Id
@@ -42,6 +44,7 @@ class PartStream:
             yield page
 
 
+@endpoint("GET", "/tasks/{id}/stream", Permission.SUBMIT | Permission.READ, "tq stream {id}")
 async def stream_parts(
     context: RequestContext, id: Id, after: Annotated[int | None, Integer(0, OFFSET_MAX)] = None
 ) -> PartStream:

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 import attrs
 
 from tq import limits
+from tq.auth.permissions import Permission
 from tq.client.filters import EventFilters, Filters
 from tq.client.models import Explanation, Submitted, TaskInfo
 from tq.client.specs import CONTENT_TYPE_DEFAULT, After, Debounce, Retry, TaskSpec, Unique
@@ -30,6 +31,7 @@ from tq.errors import (
 from tq.model.enums import EVENT_KINDS, STATE_GROUPS, STATE_NAMES
 from tq.model.task_options import FIELDS
 from tq.model.task_spec import JSON
+from tq.web.api.operations import endpoint
 from tq.web.api.schemas import (
     AnyJson,
     Array,
@@ -180,6 +182,14 @@ TASK: Final = Record(
 TASKS: Final = OneOf(object=TASK, array=Array(TASK, 1, limits.BATCH_TASKS_MAX))
 
 
+@endpoint(
+    "POST",
+    "/tasks",
+    Permission.SUBMIT,
+    "tq submit --type {type}",
+    get_status=lambda result: 201 if was_created(result) else 200,
+    statuses=(200, 201),
+)
 async def submit_tasks(
     context: RequestContext, body: Annotated[TaskSpec | list[TaskSpec], TASKS]
 ) -> Submitted | list[Submitted]:
@@ -262,6 +272,7 @@ RequiredFilter = Annotated[Filters, ParameterGroup(FILTER, is_required=True)]
 Cursor = Annotated[str | None, String(1, 1_000, "[A-Za-z0-9_-]+", "the `next` value of the previous page")]
 
 
+@endpoint("GET", "/tasks", Permission.READ, "tq list")
 async def list_tasks(
     context: RequestContext,
     filter: Filter,
@@ -318,6 +329,7 @@ def decode_cursor(text: str | None) -> bytes | None:
         raise InvalidRequest.of("cursor", text, "must be the `next` value of the previous page") from None
 
 
+@endpoint("GET", "/tasks/{id}", Permission.SUBMIT | Permission.READ, "tq status {id}")
 async def get_task(context: RequestContext, id: Id, wait: Wait = 0) -> TaskInfo:
     """Return a task with its payload, result and attempts.
 
@@ -351,6 +363,7 @@ ERRORS_BY_STATE: Final[dict[str, type[TqError]]] = {
 }  # fmt: skip
 
 
+@endpoint("GET", "/tasks/{id}/result", Permission.SUBMIT | Permission.READ, "tq status {id}")
 async def get_result(context: RequestContext, id: Id, wait: Wait = 0) -> RawContent:
     """Return only the task's result, as the handler returned it.
 
@@ -369,6 +382,7 @@ async def get_result(context: RequestContext, id: Id, wait: Wait = 0) -> RawCont
     return RawContent(info.result, info.result_content_type or CONTENT_TYPE_DEFAULT)
 
 
+@endpoint("GET", "/tasks/{id}/explain", Permission.SUBMIT | Permission.READ, "tq explain {id}")
 async def explain_task(context: RequestContext, id: Id) -> Explanation:
     """Explain the task's current state in one sentence, with supporting details."""
     return await context.client.explain(id)
@@ -387,6 +401,7 @@ class State:
     state: str
 
 
+@endpoint("POST", "/tasks/{id}/cancel", Permission.SUBMIT, "tq cancel {id}")
 async def cancel_task(context: RequestContext, id: Id, grace: Grace = limits.CANCEL_GRACE_MS_DEFAULT / 1000) -> State:
     """Cancel a task.
 
@@ -395,6 +410,7 @@ async def cancel_task(context: RequestContext, id: Id, grace: Grace = limits.CAN
     return State(id, await context.client.cancel(id, grace=grace))
 
 
+@endpoint("POST", "/tasks/{id}/retry", Permission.OPERATE, "tq retry {id}")
 async def retry_task(
     context: RequestContext, id: Id, delay: Seconds = 0, alone: Annotated[bool, Boolean()] = False
 ) -> State:
@@ -405,6 +421,7 @@ async def retry_task(
     return State(id, await context.client.retry(id, delay=delay, alone=alone))
 
 
+@endpoint("DELETE", "/tasks/{id}", Permission.OPERATE, "tq purge {id}")
 async def purge_task(context: RequestContext, id: Id) -> State:
     """Delete a finished task.
 
@@ -437,6 +454,7 @@ EVENT_ID: Final = String(3, 40, r"[0-9]{1,18}\.[0-9]{1,18}", "an event ID such a
 LastEventId = Annotated[str | None, EVENT_ID]
 
 
+@endpoint("GET", "/events", Permission.READ, "tq events")
 async def follow_events(
     context: RequestContext,
     task: Annotated[str | None, UUID] = None,
@@ -452,6 +470,7 @@ async def follow_events(
     return EventSubscription(task, parse_event_id(after), queue, type, tuple(sorted(kind or ())))
 
 
+@endpoint("GET", "/tasks/{id}/events", Permission.READ, "tq events {id}")
 async def follow_task(context: RequestContext, id: Id, after: LastEventId = None) -> EventSubscription:
     """Stream a task's future events as server-sent events."""
     return EventSubscription(id, parse_event_id(after))
