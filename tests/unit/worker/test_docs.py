@@ -46,15 +46,12 @@ def test_each_module_can_be_loaded_by_a_worker(name: str, folder: Path) -> None:
 
 
 def test_all_example_modules_are_found() -> None:
-    assert set(MODULES) == {"mail", "reports", "imports", "shop", "traced", "raw"}
+    assert set(MODULES) == {"reports", "imports", "shop", "traced", "raw"}
 
 
 def test_basic_tasks_return_their_results(folder: Path) -> None:
-    loaded(folder, "mail")
     loaded(folder, "reports")
-    mail, reports = sys.modules["mail"], sys.modules["reports"]
-    with inline(mail.app):
-        assert mail.send.submit("ana").result() == "sent to ana"
+    reports = sys.modules["reports"]
     with inline(reports.app):
         assert reports.sum_squares.submit(4).result() == 14
         assert reports.pause.submit(60).result() is None
