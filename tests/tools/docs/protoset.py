@@ -8,7 +8,7 @@ manually.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator, Set
+from collections.abc import Iterator, Sequence, Set
 from importlib.resources import files
 from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints
@@ -158,10 +158,10 @@ def type_of(expected: Any) -> str:
     return f"optional {TYPES[kinds[0]]}" if kinds else TYPES[expected]
 
 
-def completed(source: str) -> str:
+def completed(source: str, methods: Sequence[MethodDescriptor] = METHODS) -> str:
     """Return the text of ``tq.proto`` with the missing fields added."""
     expected_by_message = {
-        message.name: (message, expected) for method in METHODS for message, expected in said(method)
+        message.name: (message, expected) for method in methods for message, expected in said(method)
     }
     for name, (message, expected) in expected_by_message.items():
         missing = [field for field in expected if field not in message.fields_by_name]
@@ -174,5 +174,8 @@ def completed(source: str) -> str:
 
 
 if __name__ == "__main__":
-    SOURCE.write_text(completed(SOURCE.read_text(encoding="utf-8")), encoding="utf-8")
+    # ``METHODS`` comes from the previous descriptor set, which lacks the methods that were just added.
+    protobuf.PROTOSET.write_bytes(compiled())
+    current_methods = list(protobuf.load_service(DescriptorPool()).methods)
+    SOURCE.write_text(completed(SOURCE.read_text(encoding="utf-8"), current_methods), encoding="utf-8")
     protobuf.PROTOSET.write_bytes(compiled())
