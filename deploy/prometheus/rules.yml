@@ -80,15 +80,26 @@ groups:
           summary: "{{ $value }} API keys in use at {{ $labels.job }} expire within 14 days"
           description: "`tq cluster-status` lists the keys. Replace them before their clients are rejected."
 
-      - alert: TqTasksWait # ignores paused queues
+      - alert: TqTasksWait # ignores paused queues, and queues whose pending tasks are all blocked
         expr: >
           max by (job, queue) (tq_queue_oldest_ready_seconds) > 600
           unless on (job, queue) max by (job, queue) (tq_queue_paused) == 1
+          unless on (job, queue) (tq_tasks_blocked >= on (job, instance, queue) sum by (job, instance, queue) (tq_tasks_pending))
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Tasks in {{ $labels.queue }} have been waiting for {{ $value | humanizeDuration }}"
           description: There are too few workers, or none for a task type. Run `tq explain ID` on a pending task to find the cause.
+
+      - alert: TqTasksBlocked # ignores paused queues
+        expr: >
+          max by (job, queue) (tq_queue_oldest_blocked_seconds) > 3600
+          unless on (job, queue) max by (job, queue) (tq_queue_paused) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A limit has blocked tasks in {{ $labels.queue }} for {{ $value | humanizeDuration }}"
+          description: More workers will not help. Run `tq doctor`, which gives the command that explains the oldest blocked task.
 
       - alert: TqTasksPaused # a rolling deploy can pause tasks briefly
         expr: max by (job, queue) (tq_tasks_paused) > 0

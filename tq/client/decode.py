@@ -173,6 +173,8 @@ def queue_info(row: QueueView) -> QueueInfo:
     values = _collect_unknown_fields(_convert_times(row), _QUEUE_FIELDS)
     values["settings"] = queue_settings(cast("QueueSettingsView", values.get("settings") or {}))
     values["ready_types"] = tuple(values.get("ready_types", ()))
+    if "oldest_blocked_id" in values:
+        values["oldest_blocked_id"] = to_text(values["oldest_blocked_id"])
     return QueueInfo(**values)
 
 

@@ -642,8 +642,8 @@ class QueueInfo:
         waiting: The number of tasks in the ``waiting`` state. This includes tasks whose dependencies have not finished,
             promises (approvals or callbacks) that have not been completed, and suspended durable tasks.
         scheduled: The number of tasks that are waiting for a start time or a retry backoff.
-        pending: The number of tasks that are ready to run, by priority range: ``low`` (0-99), ``normal`` (100-199) and
-            ``high`` (200-255).
+        pending: The number of tasks that are due to run, including the blocked ones, by priority range: ``low``
+            (0-99), ``normal`` (100-199) and ``high`` (200-255).
         running: The number of running tasks.
         completed: The number of completed tasks.
         cancelled: The number of cancelled tasks.
@@ -658,6 +658,10 @@ class QueueInfo:
         asleep: How many of the ``waiting`` tasks are durable tasks that have already started. Such a task is either
             suspended (for example during a sleep) or paused (see ``diverged``).
         diverged: The number of durable tasks that are paused because their code no longer matches their step history.
+        blocked: How many of the pending tasks could not start now even with more workers, because of a limit or a
+            pause. It is 0 for brokers before 0.5.0.
+        oldest_blocked_id: The ID of the blocked task that has waited longest, as far as the broker has found, or None.
+        oldest_blocked_age: How many seconds that task has been pending.
     """
 
     name: str
@@ -677,6 +681,14 @@ class QueueInfo:
     more: dict[str, Any] = attrs.field(factory=dict)
     asleep: int = 0
     diverged: int = 0
+    blocked: int = 0
+    oldest_blocked_id: str | None = None
+    oldest_blocked_age: float = 0.0
+
+    @property
+    def longest_wait(self) -> float:
+        """How many seconds the oldest pending task has waited, whether it is ready or blocked."""
+        return max(self.oldest_ready_age, self.oldest_blocked_age)
 
     @property
     def pending_total(self) -> int:

@@ -174,7 +174,15 @@ class QueueSettingsView(TypedDict):
     wait_max_ms: NotRequired[int]
 
 
-class QueueView(TypedDict):
+class BlockedView(TypedDict, total=False):
+    """The fields of a queue that has blocked tasks (see ``tq/statemachine/blockers/counts.py``)."""
+
+    blocked: int
+    oldest_blocked_id: bytes
+    oldest_blocked_age_ms: int
+
+
+class QueueView(BlockedView):
     """A queue's task counts and settings, as QUEUES returns them."""
 
     name: str

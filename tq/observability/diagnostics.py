@@ -21,7 +21,7 @@ from tq.util.time_format import format_rough_duration
 CODES: Final = (
     "not_formed", "no_majority", "no_leader", "node_down", "refused", "cut_off", "disk", "snapshot", "clock", "slow_disk", "joining", "warning",
     "time_zones", "versions", "no_worker", "behind", "queue_full", "paused", "dead", "stuck", "removed", "slow_copy", "even", "peers", "waiting", "diverged",
-    "blocked",
+    "blocked", "limited",
 )  # fmt: skip
 """The problem codes in the metric. ``failing`` is absent, because a broker does not group failures on every scrape."""
 BACKLOG_AGE_MAX_S: Final = 300.0
@@ -74,6 +74,12 @@ class Queue(Protocol):
     def oldest_ready_at(self) -> float | None: ...
     @property
     def oldest_ready_age(self) -> float: ...
+    @property
+    def blocked(self) -> int: ...
+    @property
+    def oldest_blocked_id(self) -> str | None: ...
+    @property
+    def oldest_blocked_age(self) -> float: ...
     @property
     def ready_types(self) -> Sequence[str]: ...
     @property
@@ -310,12 +316,19 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
             quote_command("tq worker MODULE --queues {}", name),
             queue.oldest_ready_at,
         )
-    elif pending and queue.oldest_ready_age > BACKLOG_AGE_MAX_S:
+    elif pending > queue.blocked and queue.oldest_ready_age > BACKLOG_AGE_MAX_S:
         text = (
             f"Queue {name} is falling behind: {_format_pending(pending)}, the oldest for "
             f"{format_rough_duration(queue.oldest_ready_age)}"
         )
         report("behind", "now", text, "start more workers", "tq workers", queue.oldest_ready_at)
+    if settings.paused is None and queue.oldest_blocked_id and queue.oldest_blocked_age > BACKLOG_AGE_MAX_S:
+        text = (
+            f"Limits are blocking {pluralize(queue.blocked, 'task')} in queue {name}, the oldest for "
+            f"{format_rough_duration(queue.oldest_blocked_age)}"
+        )
+        action, command = "find the limit, because more workers will not help", f"tq explain {queue.oldest_blocked_id}"
+        problems.append(Problem("limited", "today", text, name, None, action, command, count=queue.blocked))
     return problems
 
 

@@ -157,11 +157,13 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
 
     Pending tasks are counted by ``band``, which is their priority range: low, normal or high.
     """
-    pending = Gauge("tq_tasks_pending", "Tasks ready to run", labels=["queue", "band"])
+    pending = Gauge("tq_tasks_pending", "Tasks that are due to run, including blocked ones", labels=["queue", "band"])
     running = Gauge("tq_tasks_running", "Tasks that are leased to a worker", labels=["queue"])
     scheduled = Gauge("tq_tasks_scheduled", "Tasks that are scheduled to run later", labels=["queue"])
     diverged = Gauge("tq_tasks_paused", "Durable tasks whose code does not match their step history", labels=["queue"])
     oldest = Gauge("tq_queue_oldest_ready_seconds", "Age of the task that has been ready longest", labels=["queue"])
+    blocked = Gauge("tq_tasks_blocked", "Pending tasks that a limit or a pause keeps from starting", labels=["queue"])
+    oldest_blocked = Gauge("tq_queue_oldest_blocked_seconds", "Longest wait of a blocked task", labels=["queue"])
     paused = Gauge("tq_queue_paused", "1 if the queue is paused", labels=["queue"])
     bound = Gauge("tq_queue_max_length", "Maximum queue length, if one is set", labels=["queue"])
     for queue in queues:
@@ -172,11 +174,13 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
         scheduled.add_metric([name], queue["scheduled"])
         diverged.add_metric([name], queue["diverged"])
         oldest.add_metric([name], queue["oldest_ready_age_ms"] / 1000)
+        blocked.add_metric([name], queue.get("blocked", 0))
+        oldest_blocked.add_metric([name], queue.get("oldest_blocked_age_ms", 0) / 1000)
         settings = queue["settings"]
         paused.add_metric([name], int(settings["paused"] is not None))
         if settings["max_length"] is not None:
             bound.add_metric([name], settings["max_length"])
-    yield from (pending, running, scheduled, diverged, oldest, paused, bound)
+    yield from (pending, running, scheduled, diverged, oldest, blocked, oldest_blocked, paused, bound)
 
 
 def _lease_metrics(stats: NodeStats) -> Iterable[Metric]:

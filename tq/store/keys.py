@@ -435,6 +435,9 @@ def limit_order(limit: bytes, position: bytes = b"") -> bytes:
     return b"o" + limit + position
 
 
+LIMIT_ORDER_PREFIX: Final = slice(-POSITION.size)
+
+
 KEY_LIMIT_PREFIXES: Final = (b"lh", b"la", b"lr", b"lw", b"o")
 """The prefixes of the rows that unfinished tasks with keyed limits occupy."""
 
@@ -654,6 +657,11 @@ def count_state(queue: int, state: int, band: int) -> bytes:
 def count_paused(queue: int) -> bytes:
     """Return the key of the counter of a queue's durable tasks that are paused."""
     return b"p" + U32.pack(queue)
+
+
+def ready_counts(queue: int) -> bytes:
+    """Return the prefix of a queue's ``count_ready`` keys."""
+    return READY_COUNTS + U32.pack(queue)
 
 
 def count_ready(queue: int, type_: int) -> bytes:

@@ -195,6 +195,14 @@ def test_bulk_operations_require_a_filter(web: WebServer, queue: str) -> None:
     assert web.request("POST", "/tasks/purge", {"queue": queue}).json["done"] == 0
 
 
+def test_blocked_tasks_are_outside_the_backlog(web: WebServer, queue: str) -> None:
+    ids = [web.submit("t", queue, order_key="account") for _ in range(3)]
+    scale = web.request("GET", f"/scale?queue={queue}").json
+    assert (scale["backlog"], scale["ready"], scale["blocked"]) == (1, 1, 2)
+    [row] = [row for row in web.request("GET", "/queues").json["items"] if row["name"] == queue]
+    assert (row["blocked"], row["oldest_blocked_id"]) == (2, ids[1])
+
+
 def test_idempotency_key_deduplicates_a_change(web: WebServer, queue: str) -> None:
     key = {"Idempotency_Key": queue}
     id = web.submit("t", queue)

@@ -151,6 +151,22 @@ tests:
               summary: Tasks in mail have been waiting for 16m 0s
               description: There are too few workers, or none for a task type. Run `tq explain ID` on a pending task to find the cause.
 
+  - name: a limit blocks all tasks of one queue, and another queue is paused
+    interval: 1m
+    input_series:
+      - {series: 'tq_queue_oldest_ready_seconds{job="tq", instance="a", queue="mail"}', values: "0+60x70"}
+      - {series: 'tq_queue_oldest_blocked_seconds{job="tq", instance="a", queue="mail"}', values: "0+60x70"}
+      - {series: 'tq_tasks_pending{job="tq", instance="a", queue="mail", band="normal"}', values: "19x70"}
+      - {series: 'tq_tasks_blocked{job="tq", instance="a", queue="mail"}', values: "19x70"}
+      - {series: 'tq_queue_oldest_blocked_seconds{job="tq", instance="a", queue="held"}', values: "0+60x70"}
+      - {series: 'tq_queue_paused{job="tq", instance="a", queue="held"}', values: "1x70"}
+    promql_expr_test:
+      - {eval_time: 64m, expr: 'ALERTS{alertstate="firing"}', exp_samples: []}
+      - eval_time: 67m
+        expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="TqTasksBlocked", queue="mail"}', value: 1}
+
   - name: a queue's first dead task and a later one
     interval: 15s
     input_series:

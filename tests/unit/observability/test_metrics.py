@@ -174,6 +174,16 @@ def test_oldest_ready_task_ages_without_new_entries(rig: Rig) -> None:
     assert rig.value("tq_queue_oldest_ready_seconds", queue="default") == 2.5
 
 
+def test_tasks_behind_a_rate_key_are_blocked(rig: Rig) -> None:
+    rig.do(c.SessionOpen(SESSION, "worker", ["echo"], ["default"]))
+    for n in (1, 2, 3):
+        rig.submit(n, rate_key=("llm", "1/h"))
+    assert len(rig.claim(1, 3)) == 1
+    rig.clock.advance_ms(2_500)
+    assert rig.value("tq_tasks_blocked", queue="default") == 2
+    assert rig.value("tq_queue_oldest_blocked_seconds", queue="default") == 2.5
+
+
 def test_log_entries_and_checkpoints_are_counted(rig: Rig) -> None:
     entries, commands = rig.value("tq_log_entries_total"), rig.value("tq_log_commands_total")
     done: list[object] = []

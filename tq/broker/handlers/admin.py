@@ -179,13 +179,14 @@ class AdminHandlers:
             node_stats["workers"] = self._replica.applier.machine.session_count
             node_stats["leases"] = node_stats["tasks"]["running"]
         fields: dict[str, object] = dict(node_stats)
+        summary = yield from self._statistics.queue_summary.get()
         if not visible.is_unrestricted:
             tasks = dict.fromkeys(node_stats["tasks"], 0)
-            summary = yield from self._statistics.queue_summary.get()
             for queue in [queue for queue in summary.rows if queue["name"] in visible]:
                 for state in tasks:
                     tasks[state] += count_in_state(queue, state)
             fields = {"tasks": tasks, **{name: fields[name] for name in NODE_STATS}}
+        fields["tasks_blocked"] = sum([queue.get("blocked", 0) for queue in summary.rows if queue["name"] in visible])
         # `send_items` fills the reply's empty list with the already encoded rows.
         requester.send_items(m.StatsReply(rid, self._replica.applied_index, fields | {"events": []}), events)
 

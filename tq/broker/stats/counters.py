@@ -99,14 +99,15 @@ class Statistics:
             self._refresh_job = self._refresh()
 
     def _refresh(self) -> Iterator[None]:
-        """Measure wait and run times, and the age of the oldest ready task for the charts.
+        """Measure wait and run times, and the age of the oldest pending task for the charts.
 
         This reads every changed queue, so it yields regularly. The age excludes paused queues, because their tasks are
         waiting for an operator and not for workers.
         """
         yield from self.run_times.measure_samples(lambda: self._applier.txn)
         summary = yield from self.queue_summary.get()
-        ages_ms = (row["oldest_ready_age_ms"] for row in summary.rows if row["settings"]["paused"] is None)
+        unpaused = [row for row in summary.rows if row["settings"]["paused"] is None]
+        ages_ms = (max(row["oldest_ready_age_ms"], row.get("oldest_blocked_age_ms", 0)) for row in unpaused)
         self.timeseries.oldest_ms = max(ages_ms, default=0)
         # Record the current values in the time series now. Without new log entries nothing else would, and the whole
         # idle period would later be filled with the values from its end.

@@ -116,6 +116,9 @@ class _Queue:
     ready_types: Sequence[str]
     settings: _Settings
     diverged: int
+    blocked: int
+    oldest_blocked_id: str | None
+    oldest_blocked_age: float
 
 
 def _queue_from_row(row: QueueView) -> _Queue:
@@ -133,4 +136,7 @@ def _queue_from_row(row: QueueView) -> _Queue:
         ready_types=row["ready_types"],  # A sample of the task types that have ready tasks.
         settings=_Settings(pause, settings["max_length"]),
         diverged=row["diverged"],  # Durable tasks that are paused because their code has changed.
+        blocked=row.get("blocked", 0),
+        oldest_blocked_id=row["oldest_blocked_id"].hex() if "oldest_blocked_id" in row else None,
+        oldest_blocked_age=row.get("oldest_blocked_age_ms", 0) / 1000,
     )

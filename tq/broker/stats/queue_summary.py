@@ -1,8 +1,9 @@
 """A cached summary of all queues, which serves QUEUES, STATS and ``/metrics``.
 
 Reading one queue takes several lookups, there can be thousands of queues, and ten browsers may poll every second. A
-queue is therefore read again only after an entry has changed it, and all callers share one summary that is at most a
-second old. It is refreshed immediately if only a few queues have changed, or if a caller has seen a later index.
+queue is therefore read again only after an entry has changed it, or if limits can block its tasks. All callers share
+one summary that is at most a second old. It is refreshed immediately if only a few queues have changed, or if a caller
+has seen a later index.
 
 A refresh runs in chunks. Every waiting caller advances it, so it never depends on a client that has disconnected.
 """
@@ -10,14 +11,15 @@ A refresh runs in chunks. Every waiting caller advances it, so it never depends 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Sequence
-from typing import Final
+from typing import Final, cast
 
 import attrs
 from sortedcontainers import SortedDict
 
 from tq.broker.replica.replica import Replica
+from tq.broker.stats.blocked_tasks import BlockedTasks
 from tq.model import cbor
-from tq.model.views import QueueView
+from tq.model.views import QueueView, count_in_state
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.views import queries
 from tq.system import Clock
@@ -66,6 +68,7 @@ class QueueSummaryCache:
         self._names: dict[int, str] = {}  # The name of each cached queue, by number.
         # (row, row as CBOR) by queue name. The age of the oldest ready task is 0 here, and each refresh fills it in.
         self._queues: SortedDict = SortedDict()
+        self._blocked = BlockedTasks()
         self._refresh_count = 0  # The number of refreshes that have started.
         # The latest summary. The initial one is empty, and counts as stale.
         self._summary = QueueSummary(generation=0, start_index=-1, created_ms=0, index=-1, rows=(), encoded_rows=())
@@ -120,7 +123,8 @@ class QueueSummaryCache:
             self._changed_queues.clear()
             self._names.clear()
             self._queues.clear()
-        self._changed_queues |= machine.take_changed_queues()
+            self._blocked = BlockedTasks()
+        self._changed_queues |= machine.take_changed_queues() | self._blocked.limited_queues
         return self._changed_queues
 
     def _refresh(self) -> Iterator[None]:
@@ -136,16 +140,10 @@ class QueueSummaryCache:
         changed_queues = sorted(self._collect_changed_queues())
         self._changed_queues.clear()
         machine = self._machine
-        for changed in changed_queues:
-            self._queues.pop(self._names.pop(changed, None), None)
-        # With a current time of 0, each oldest task's age is computed as 0. The real ages are filled in below.
-        for page in queries.queue_pages(self._applier.txn, 0, changed_queues):
-            if self._applier.machine is not machine:
-                return  # The state machine was replaced during a yield, so the next refresh reads all queues.
-            for queue, row in page:
-                self._names[queue] = row["name"]
-                self._queues[row["name"]] = row, cbor.dumps(row)
+        for _ in self._read_queues(changed_queues):
             yield
+            if self._applier.machine is not machine:
+                return  # The state machine was replaced during the yield, so the next refresh reads all queues.
         index, now_ms = self._applier.applied_index, self._log_time.now_ms()
         rows: list[QueueView] = []
         encoded_rows: list[bytes] = []
@@ -163,3 +161,21 @@ class QueueSummaryCache:
             if len(rows) % ROWS_PER_CHUNK == 0:
                 yield
         self._summary = QueueSummary(generation, start_index, created_ms, index, rows, encoded_rows)
+
+    def _read_queues(self, queues: list[int]) -> Iterator[None]:
+        """Replace the cached rows of these queues, yielding after each chunk of work."""
+        for queue in queues:
+            self._queues.pop(self._names.pop(queue, None), None)
+        # With a current time of 0, each oldest task's age is computed as 0. The real ages are filled in by `_refresh`.
+        for page in queries.queue_pages(self._applier.txn, 0, queues):
+            for queue, counts in page:
+                pending = count_in_state(counts, "pending")
+                blocked = self._blocked.measure(self._applier.txn, queue, pending, self._log_time.now_ms())
+                row = cast(QueueView, {**blocked, **counts})  # In this order, the age remains the last field.
+                self._names[queue] = row["name"]
+                self._queues[row["name"]] = row, cbor.dumps(row)
+                if queue in self._blocked.limited_queues:
+                    yield
+            yield
+        for removed in self._blocked.limited_queues.difference(self._names):
+            self._blocked.forget(removed)

@@ -93,7 +93,11 @@ def _print_chart(env: CliEnv, rows: list[dict[str, Any]], lines_max: int | None)
     visible_rows = rows if lines_max is None else rows[: max(1, lines_max - 2)]
     width = env.terminal_size()[0]
     for row in visible_rows:
-        row["oldest"] = times.format_duration(row["oldest_ready_age"]) if row["pending_total"] else ""
+        row["oldest"] = (
+            times.format_duration(max(row["oldest_ready_age"], row["oldest_blocked_age"]))
+            if row["pending_total"]
+            else ""
+        )
     columns = [Column("queue")] + [
         Column(name.replace("_total", ""), is_right_aligned=True) for name in TERMINAL_COLUMNS
     ]

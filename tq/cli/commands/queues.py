@@ -57,9 +57,10 @@ def register(app: typer.Typer) -> None:
 PIPE_COLUMNS = (
     "name", "pending_total", "running", "scheduled", "waiting", "completed", "dead", "paused", "max_length", "timeout",
     "expires_in", "result_ttl", "retry", "finished_keep", "dead_keep", "concurrency", "rate", "key_concurrency", "key_rate", "wait_max",
+    "blocked",
 )  # fmt: skip
 TERMINAL_COLUMNS = (
-    "name", "pending_total", "running", "scheduled", "dead", "paused", "concurrency", "rate", "max_length", "waiting", "retry", "timeout",
+    "name", "pending_total", "blocked", "running", "scheduled", "dead", "paused", "concurrency", "rate", "max_length", "waiting", "retry", "timeout",
     "expires_in", "key_concurrency", "key_rate", "wait_max", "result_ttl", "finished_keep", "dead_keep", "completed",
 )  # fmt: skip
 DURATION_SETTINGS = ("timeout", "expires_in", "result_ttl", "finished_keep", "dead_keep", "wait_max")
@@ -102,7 +103,9 @@ def _print_queues(env: CliEnv, queue_infos: list[Any], lines_max: int | None) ->
     rows = [{**queue_to_json(queue), **_format_settings(queue.settings)} for queue in queue_infos]
     # An empty table is omitted only on a terminal.
     if rows or not env.is_terminal():
-        render.print_rows(env, Format.TABLE, rows, PIPE_COLUMNS, TERMINAL_COLUMNS, lines_max)
+        has_blocked = any(queue.blocked for queue in queue_infos)
+        columns = [name for name in TERMINAL_COLUMNS if name != "blocked" or has_blocked]
+        render.print_rows(env, Format.TABLE, rows, PIPE_COLUMNS, columns, lines_max)
     if not rows:
         print_message(NO_QUEUES)
 

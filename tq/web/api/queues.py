@@ -87,14 +87,17 @@ async def set_queue(
 
 @attrs.frozen
 class Scale:
-    """The amount of work, for autoscalers. ``backlog`` is the sum of ready and running tasks. A paused queue
-    contributes only its running tasks.
+    """The amount of work, for autoscalers.
+
+    ``backlog`` is the sum of ready and running tasks. Pending tasks that a limit or a pause keeps from starting are
+    ``blocked`` instead of ``ready``, because more workers would not help them.
     """
 
     backlog: int
     ready: int
     running: int
     oldest_s: float
+    blocked: int
 
 
 @endpoint("GET", "/scale", Permission.READ | Permission.WORK | Permission.OPERATE, "tq queue-depth")
@@ -106,6 +109,8 @@ async def get_scale(
     You can repeat ``queue``.
     """
     selected = [info for info in await context.client.queues() if info.name in queue]
-    unpaused = [info for info in selected if info.settings.paused is None]
-    ready, running = sum(info.pending_total for info in unpaused), sum(info.running for info in selected)
-    return Scale(ready + running, ready, running, max((info.oldest_ready_age for info in unpaused), default=0.0))
+    # Brokers before 0.5.0 do not count the tasks of a paused queue as blocked.
+    counts = [(info, 0 if info.settings.paused else info.pending_total - info.blocked) for info in selected]
+    ready, running = sum(count for _info, count in counts), sum(info.running for info in selected)
+    oldest_s = max((info.oldest_ready_age for info, count in counts if count), default=0.0)
+    return Scale(ready + running, ready, running, oldest_s, sum(info.pending_total for info in selected) - ready)

@@ -203,7 +203,7 @@ def _filter_marks(history: History, queue: str) -> History:
 
 def _sort_by_wait(unsorted: Sequence[QueueInfo]) -> list[QueueInfo]:
     """Sort queues by the age of their oldest pending task, longest wait first, and then by name."""
-    return sorted(unsorted, key=lambda queue: (-queue.oldest_ready_age if queue.pending_total else 0.0, queue.name))
+    return sorted(unsorted, key=lambda queue: (-queue.longest_wait if queue.pending_total else 0.0, queue.name))
 
 
 def _summarize_cluster(status: ClusterStatus, problems: Sequence[Problem]) -> str:

@@ -147,7 +147,7 @@ class Metrics:
 def compute_metrics(overview: Overview) -> Metrics:
     """Compute the key metrics. Paused queues count as pending, but not towards the oldest pending task."""
     active_queues = [queue for queue in overview.queues if queue.settings.paused is None and queue.pending_total]
-    oldest = max(active_queues, key=lambda queue: queue.oldest_ready_age, default=None)
+    oldest = max(active_queues, key=lambda queue: queue.longest_wait, default=None)
     pending = sum(queue.pending_total for queue in overview.queues)
     history = overview.history
     if history is None:
@@ -182,7 +182,7 @@ def compute_metrics(overview: Overview) -> Metrics:
 
 
 def _get_oldest_age_s(queue: QueueInfo | None) -> float:
-    return 0.0 if queue is None else queue.oldest_ready_age
+    return 0.0 if queue is None else queue.longest_wait
 
 
 def _get_queue_name(queue: QueueInfo | None) -> str:

@@ -185,7 +185,7 @@ class Renderer:
                 return f"{self.root}/durable?{urlencode({'status': 'paused', 'queue': problem.about})}"
             case "failing":
                 return f"{self.root}/failures"
-            case "no_worker" | "behind" | "queue_full" | "paused" if problem.about:
+            case "no_worker" | "behind" | "limited" | "queue_full" | "paused" if problem.about:
                 return self.queue_url(problem.about)
             case "stuck" | "blocked" | "no_worker":
                 return f"{self.root}/workers"

@@ -204,7 +204,7 @@ class Cluster:
         """Return everything that an unrestricted client can see of the hidden queue."""
         admin = self.admin
         tasks = [row["id"] for row in admin.call(m.ListTasks, {"queue": "salaries"}).tasks]
-        ages = {"oldest_ready_age_ms": 0}
+        ages = {"oldest_ready_age_ms": 0, "oldest_blocked_age_ms": 0}
         admin.call(m.Heartbeat, self.theirs, [], {"running": len(tasks), "completed": len(tasks), "slots": 4})
         return (
             [admin.get(id) for id in tasks],

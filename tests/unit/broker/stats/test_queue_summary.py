@@ -66,7 +66,25 @@ def test_summary_always_matches_a_full_scan(rig: BrokerRig) -> None:
             case _:
                 rig.advance_ms(queue_summary.CACHE_MS)
                 client.heartbeat(session, *[[id_of(grant), grant[3]] for grant in held])
-        assert client.call(m.Queues).queues == scanned(rig), step
+        rows = client.call(m.Queues).queues
+        for row in rows:
+            assert row.get("blocked", 0) == (sum(row["pending"].values()) if row["settings"]["paused"] else 0), step
+        assert [{name: row[name] for name in row if "blocked" not in name} for row in rows] == scanned(rig), step
+
+
+def test_blocked_tasks_age_and_become_ready_although_no_counter_changes(rig: BrokerRig) -> None:
+    client = rig.connect()
+    client.call(m.SetQueue, b"operation".ljust(16), "default", {"rate": "1/5s"}, "me")
+    client.submit(task(1), task(2))
+    session = client.register()
+    client.report(session, complete(*client.claim(session, 1)))
+    rig.advance_ms(2_000)
+    [row] = client.call(m.Queues).queues
+    assert (row["blocked"], row["oldest_blocked_id"], row["oldest_blocked_age_ms"]) == (1, task_id(2), 2_000)
+    assert client.call(m.Stats).stats["tasks_blocked"] == 1
+    rig.advance_ms(3_500)
+    [row] = client.call(m.Queues).queues
+    assert "blocked" not in row
 
 
 def test_removed_queue_disappears(rig: BrokerRig) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import attrs
 import pytest
 
 from tests.unit.cli.fake import FakeClient, run
@@ -49,6 +50,14 @@ def test_queues_are_listed_with_their_settings() -> None:
     shown = json.loads(run(FakeClient(queues=[SET]), "queues", "-o", "json").stdout)
     settings = shown[0]["settings"]
     assert (settings["paused"]["by"], settings["timeout"], shown[0]["pending_total"]) == ("ann", 30.0, 2)
+
+
+def test_terminal_shows_blocked_tasks_next_to_pending_ones() -> None:
+    result = run(FakeClient(queues=[attrs.evolve(SET, blocked=1)]), "queues", terminal=True)
+    assert [line.split()[:3] for line in lines(result.stdout)[:2]] == [
+        ["name", "pending", "blocked"],
+        ["mail", "2", "1"],
+    ]
 
 
 def test_narrow_terminal_hides_columns() -> None:

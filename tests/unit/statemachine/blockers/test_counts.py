@@ -1,0 +1,97 @@
+"""The number of blocked tasks, the oldest of them, and the cost of finding both."""
+
+import random
+
+import pytest
+
+from tests.unit.statemachine.blockers.test_find import set_queue
+from tests.unit.statemachine.driver import START_MS, CountingTxn, Driver, id_of
+from tq.statemachine import commands as c
+from tq.statemachine.blockers import counts
+from tq.statemachine.blockers.counts import count_blocked
+from tq.statemachine.blockers.oldest import OldestBlocked
+
+
+@pytest.fixture
+def d():
+    driver = Driver()
+    driver.open_session()
+    return driver
+
+
+def blocked(d):
+    return count_blocked(d.txn, 0, d.now_ms).tasks
+
+
+def oldest(d, search=None, keys_max=10):
+    return (search or OldestBlocked(0)).search(d.txn, count_blocked(d.txn, 0, d.now_ms).lines, keys_max)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_ready_tasks_are_those_that_unlimited_workers_can_claim(d, seed):
+    rng = random.Random(seed)
+    set_queue(d, concurrency=rng.choice([None, None, 12]))
+    kinds = [{}, {"order_key": "a"}, {"order_key": "b"}, {"concurrency_key": ("c", 5)}, {"concurrency_key": ("d", 1)}]
+    for n in range(40):
+        d.submit(n, priority=rng.choice([100, 200]), **rng.choice(kinds))
+    pending = 40 - len(d.claim(rng.randint(1, 8)))
+    assert pending - blocked(d) == len(d.claim(100))
+
+
+def test_heads_that_an_open_limit_keeps_out_of_ready_are_not_blocked(d):
+    for n in range(30):
+        d.submit(n, concurrency_key=("all", 20), rate_key=(f"customer {n}", "1/h"))
+    assert blocked(d) == 10
+
+
+def test_paused_queue_is_blocked(d):
+    d.submit(1, 2)
+    set_queue(d, paused=True)
+    assert (blocked(d), oldest(d)) == (2, (START_MS, id_of(1)))
+
+
+@pytest.mark.parametrize("is_queue_rate", [False, True])
+def test_open_rate_limit_allows_as_many_tasks_as_are_running(d, is_queue_rate):
+    set_queue(d, **{"rate" if is_queue_rate else "key_rate": "1/s"})
+    d.submit(*range(20), **({} if is_queue_rate else {"rate_key": ("llm", "")}))
+    for running in (1, 2, 3):
+        d.claim()
+        assert blocked(d) == 20 - running
+        d.now_ms += 1_000
+        d.advance(c.Timer.KEY_LIMIT)
+        assert blocked(d) == 20 - 2 * running
+        assert oldest(d).since_ms == START_MS
+
+
+def test_long_subqueue_is_not_counted_to_its_end(d, monkeypatch):
+    monkeypatch.setattr(counts, "SUBQUEUE_ROWS_MAX", 50)
+    d.submit(*range(300), concurrency_key=("k", 1_000))
+    assert blocked(d) == 250
+    d.claim(100)
+    assert blocked(d) == 100
+
+
+@pytest.mark.parametrize("option", ["order_key", "concurrency_key"])
+def test_search_finds_a_starving_key_in_one_pass_and_forgets_it_when_it_ends(d, option):
+    for n in range(50):
+        d.submit(n, 100 + n, **{option: f"k{n}" if option == "order_key" else (f"k{n}", 1)})
+        d.now_ms += 1
+    assert len(d.claim(100)) == 50
+    search = OldestBlocked(0)
+    assert [oldest(d, search) for _ in range(10)][4:] == [(START_MS, id_of(100))] * 6
+    d.execute(c.Cancel([id_of(100)], 0))
+    assert [oldest(d, search) for _ in range(5)][-1] == (START_MS + 1, id_of(101))
+
+
+def test_reads_do_not_grow_with_the_number_of_keys():
+    def reads(key_count):
+        d = Driver()
+        d.open_session()
+        for n in range(key_count):
+            d.submit(*range(3 * n, 3 * n + 3), concurrency_key=(f"k{n}", 1))
+        d.claim(key_count // 2)
+        txn = CountingTxn(d.txn)
+        OldestBlocked(0).search(txn, count_blocked(txn, 0, d.now_ms).lines, 10)
+        return txn.reads
+
+    assert reads(400) == reads(100)

@@ -1,0 +1,124 @@
+"""Counts a queue's blocked tasks, with a number of reads that does not depend on the number of tasks or keys.
+
+A pending task is *blocked* if it could not start now even with unlimited workers, because of a pause or a limit. Any
+other pending task is *ready*. The READY table is only a first approximation: it ignores the queue's limits, and it has
+one task of a subqueue whose limits may allow many. This module corrects for both, but examines only the first
+SAMPLE_ROWS rows. If a queue has more, the tasks behind the other heads count as blocked.
+
+A rate limit allows only a burst at any instant, however fast it refills. An open rate limit shows that workers are not
+keeping up, so it counts as allowing as many tasks as are running. An autoscaler then grows until the limit closes.
+
+Rejected alternative: exact counters, which would add work to every grant, and still could not follow a rate limit that
+opens with time.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final, NamedTuple
+
+from tq.model.enums import State
+from tq.statemachine.blockers.find import check_queue
+from tq.statemachine.limits import key_limits, queue_limits
+from tq.statemachine.limits.key_limits import KeyLimit
+from tq.statemachine.queues import queue_settings
+from tq.statemachine.queues.queue_settings import QueueSettings
+from tq.statemachine.table_scan import scan
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import KeyLimitIds
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+SAMPLE_ROWS: Final = 32
+SUBQUEUE_ROWS_MAX: Final = 1_000
+"""How many rows of a queue's subqueues are counted. A longer one counts as at least as many tasks as are running."""
+
+
+class Blocked(NamedTuple):
+    """A queue's blocked tasks.
+
+    Attributes:
+        lines: Prefixes of READY keys. Each selects tasks that are claimable now or later, but have blocked tasks among
+            or behind them.
+        is_limited: Whether the queue's own counters do not determine the count, which can then change with time.
+    """
+
+    tasks: int
+    lines: list[bytes]
+    is_limited: bool
+
+
+class _Head(NamedTuple):
+    ready_key: bytes
+    limit_ids: KeyLimitIds
+
+
+def count_blocked(txn: ReadTxn, queue: int, now_ms: int) -> Blocked:
+    """Count a queue's blocked tasks."""
+    settings = queue_settings.read(txn, queue)
+    queue_prefix, pending = keys.U32.pack(queue), _count_state(txn, queue, State.PENDING)
+    capacity = check_queue(txn, queue, settings, now_ms)
+    if not isinstance(capacity, int):
+        return Blocked(pending, [queue_prefix], is_limited=True)
+    running = _count_state(txn, queue, State.RUNNING)
+    if settings.rate is not None:
+        free_slots = queue_limits.UNLIMITED if settings.concurrency is None else settings.concurrency - running
+        capacity = min(max(capacity, running), free_slots)
+    claimable = sum([keys.unpack_u64(count) for _key, count in scan(txn, Table.COUNTS, keys.ready_counts(queue))])
+    ready = claimable
+    lines: list[bytes] = []
+    if claimable < pending:
+        heads = _sample_heads(txn, queue_prefix)
+        startable, lines = _count_startable(txn, heads, settings, running, now_ms)
+        ready = min(pending, claimable - len(heads) + startable)
+    if capacity < ready:
+        ready, lines = capacity, [queue_prefix]
+    return Blocked(pending - ready, lines, is_limited=claimable < pending or capacity < queue_limits.UNLIMITED)
+
+
+def _count_state(txn: ReadTxn, queue: int, state: State) -> int:
+    return sum([keys.unpack_u64(txn.get(Table.COUNTS, keys.count_state(queue, state, band))) for band in range(3)])
+
+
+def _sample_heads(txn: ReadTxn, prefix: bytes) -> list[_Head]:
+    rows = txn.scan(Table.READY, prefix, keys.prefix_end(prefix), SAMPLE_ROWS)
+    headers = txn.get_many(Table.TASKS, [id for _key, id in rows])
+    tasks = [(key, t.unpack(id, headers[id])) for key, id in rows]
+    return [_Head(key, task.limits) for key, task in tasks if task.limits is not None and task.limits.counted_ids]
+
+
+def _count_startable(
+    txn: ReadTxn, heads: list[_Head], settings: QueueSettings, running: int, now_ms: int
+) -> tuple[int, list[bytes]]:
+    """Return how many tasks the limits of these claimable heads allow to start, and the heads that have more tasks."""
+    head_counts = Counter([id for head in heads for id in head.limit_ids.counted_ids])
+    limits = {id: key_limits.read_limit(txn, id, settings) for id in head_counts}
+    running_per_rate = running // max(1, sum([limit.is_rate for limit in limits.values()]))
+    capacity = {id: _key_capacity(limit, running_per_rate, now_ms) for id, limit in limits.items()}
+    startable, lines, row_budget = 0, [], SUBQUEUE_ROWS_MAX
+    for ready_key, limit_ids in heads:
+        allowed = min([capacity[id] for id in limit_ids.counted_ids])
+        subqueue = keys.subqueue(limit_ids.subqueue, ready_key[keys.READY_KEY_LANE_AND_PRIORITY])
+        # Every subqueue gets a few rows, so that a short one is counted exactly even after a long one.
+        rows_max = min(allowed + 1, max(row_budget, SAMPLE_ROWS))
+        length = len(txn.scan(Table.KEYS, subqueue, keys.prefix_end(subqueue), rows_max))
+        row_budget -= length
+        count = min(allowed, max(length, running) if length == rows_max else length)
+        if length > allowed:
+            lines.append(ready_key)
+        startable += count
+        for id in limit_ids.counted_ids:
+            capacity[id] -= count
+    # An open limit keeps only a few of its heads in READY.
+    unseen = [min(capacity[id], limit.head_count - head_counts[id]) for id, limit in limits.items()]
+    return startable + sum(unseen), lines
+
+
+def _key_capacity(limit: KeyLimit, running: int, now_ms: int) -> int:
+    if not limit.is_open(now_ms):
+        return 0
+    if not limit.is_rate:
+        return limit.effective_concurrency - limit.running
+    rate = limit.effective_rate
+    return queue_limits.UNLIMITED if rate is None else max(rate.available(limit.moment_ns, now_ms), running)
