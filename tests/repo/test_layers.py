@@ -5,6 +5,7 @@ uses from other libraries (``os.environ``, ``time.monotonic``). Imports under ``
 
 - ``LAYERS`` orders the packages and lists what each may import. ``ENTRY_POINTS`` narrows some of those imports.
 - ``BROKER_LAYERS`` orders the broker's subpackages.
+- No import may be part of a cycle between modules, except those in ``KNOWN_CYCLES``.
 - ``PURE`` lists the library names that any module may use. All other names need an entry in ``ALLOWED_IO``.
 - Only ``tq/runtime/`` may use the internals of CPython and the event loops (``check_runtime_internals``).
 - The modules in ``CORE`` may use only pure names, and must behave identically on every node.
@@ -56,14 +57,14 @@ LAYERS: dict[str, set[str]] = {
     "raft": BASE | {"portability", "system", "protocol"},
     "statemachine": BASE | {"auth", "store"},
     "broker": BASE | {"portability", "version", "revision", "system", "config", "auth", "observability", "protocol", "store", "raft", "statemachine"},
-    "client": BASE | {"portability", "runtime", "verdicts", "system", "auth", "protocol", "net"},
-    "worker": BASE | {"runtime", "portability", "verdicts", "version", "revision", "system", "observability", "protocol", "net"},
+    "client": BASE | {"_compat", "portability", "runtime", "verdicts", "system", "auth", "protocol", "net"},
+    "worker": BASE | {"_compat", "runtime", "portability", "verdicts", "version", "revision", "system", "observability", "protocol", "net"},
     "app": BASE | {"runtime", "verdicts", "_compat", "system", "net", "client", "worker"},
     "tq": {"verdicts", "_compat", "errors", "client", "worker", "app"},
     "contrib": BASE | {"portability", "verdicts", "version", "system", "observability", "protocol", "net", "client", "worker", "app"},
     "web": BASE | {"version", "system", "auth", "observability", "protocol", "net", "client"},
     "sim": BASE | {"verdicts", "system", "config", "auth", "protocol", "store", "raft", "statemachine", "broker", "client", "worker"},
-    "testing": BASE | {"runtime", "verdicts", "system", "config", "observability", "protocol", "store", "statemachine", "broker", "client", "worker", "sim"},
+    "testing": BASE | {"_compat", "runtime", "verdicts", "system", "config", "observability", "protocol", "store", "statemachine", "broker", "client", "worker", "sim"},
     "bench": BASE | {"portability", "version", "system", "auth", "protocol", "store", "statemachine", "client", "worker", "tq"},
     "devserver": BASE | {"portability"},
     "samples": {"verdicts", "worker"},
@@ -78,7 +79,64 @@ BROKER_LAYERS = ["core", "replica", "authn", "cluster", "leader", "authz", "stat
 """A subpackage of the broker may import only the subpackages before it."""
 
 ACYCLIC_PACKAGES = ["broker", "raft", "client", "cli", "web"]
-"""Packages whose modules and subpackages never import each other in a cycle, not even inside functions."""
+"""Packages that have no cycle even if each subpackage counts as one module."""
+
+KNOWN_CYCLES: dict[str, dict[str, str]] = {
+    # Celery's classes refer to each other, and tq's versions of them follow that design.
+    "contrib": {
+        "celery": "celery_canvas",
+        "celery_canvas": "celery",
+        "celery_transport.channel": "celery_transport.transport",
+        "celery_transport.transport": "celery_transport.channel",
+    },
+    # ApplyContext caches objects whose methods take the context.
+    "statemachine": {
+        "access.keyring": "apply_context commands",
+        "apply_context": "access.keyring commands limits.key_limits limits.queue_limits queues.queue_settings workflows.group",
+        "blockers.kinds": "queues.queue_settings",
+        "commands": "queues.queue_settings",
+        "durable.mailbox": "apply_context",
+        "durable.pause_record": "apply_context",
+        "durable.record_ids": "commands",
+        "durable.references": "apply_context commands durable.record_ids workflows.group",
+        "durable.step_log": "apply_context commands durable.mailbox durable.pause_record durable.references",
+        "format_version": "commands",
+        "limits.fairness": "apply_context",
+        "limits.key_limits": "apply_context commands queues.queue_settings workflows.inputs",
+        "limits.queue_limits": "apply_context blockers.kinds commands queues.queue_settings",
+        "queues.queue_settings": "limits.fairness",
+        "stored_text": "commands",
+        "workflows.group": "apply_context commands stored_text",
+        "workflows.inputs": "commands durable.step_log format_version stored_text workflows.group",
+    },
+    # The blocking client creates the asynchronous client, which shares its driver.
+    "testing": {
+        "async_client": "client",
+        "client": "async_client",
+    },
+    # Context owns the step log and the attempt's state, whose parts call the context.
+    "worker": {
+        "attempts.checkpoints": "attempts.inputs context",
+        "attempts.inputs": "attempts.checkpoints context",
+        "attempts.old_names": "attempts.state context",
+        "attempts.state": "attempts.checkpoints attempts.inputs attempts.old_names context durable.continuation durable.step_log durable.writer",
+        "context": "attempts.checkpoints attempts.inputs attempts.old_names attempts.state durable.step_log durable.writer",
+        "durable.advice": "context log",
+        "durable.busy_branches": "context durable.loops",
+        "durable.continuation": "context durable.flush durable.mistakes",
+        "durable.expiry": "durable.loop_timers",
+        "durable.flush": "attempts.checkpoints context durable.advice durable.step_log durable.writer",
+        "durable.loop_timers": "context durable.busy_branches durable.loops",
+        "durable.loops": "context",
+        "durable.mistakes": "context log",
+        "durable.sequencer": "durable.expiry durable.loops durable.step_log",
+        "durable.step_log": "context durable.mistakes durable.sequencer durable.suspension durable.writer",
+        "durable.suspension": "attempts.state durable.busy_branches durable.loop_timers durable.mistakes durable.step_log log",
+        "durable.writer": "context",
+        "log": "context durable.writer",
+    },
+}
+"""The imports that are part of a cycle, by package and importing module. Remove entries, but add none."""
 
 ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("errors", "util"): {"tq.util.redact"},
@@ -230,7 +288,7 @@ CORE = [
     "tq/broker/core/*", "tq/broker/replica/*", "tq/broker/authn/*", "tq/broker/cluster/*", "tq/broker/leader/*",
     "tq/broker/authz/*", "tq/broker/stats/*", "tq/broker/handlers/*", "tq/broker/cluster_member.py", "tq/broker/bootstrap_responder.py",
     "tq/client/core.py", "tq/client/decode.py", "tq/client/effects.py", "tq/client/middleware.py", "tq/client/models.py",
-    "tq/client/operations/base.py", "tq/client/operations/submits.py", "tq/client/operations/tasks.py",
+    "tq/client/operations/base.py", "tq/client/operations/cluster.py", "tq/client/operations/submits.py", "tq/client/operations/tasks.py",
     "tq/worker/core.py", "tq/worker/attempts/attempt.py", "tq/worker/attempts/outcomes.py", "tq/worker/attempts/prefetch.py",
     "tq/worker/attempts/tracker.py", "tq/worker/executors/pipe_protocol.py", "tq/worker/session/retransmit.py", "tq/worker/session/schedules.py",
 ]  # fmt: skip
@@ -404,6 +462,22 @@ def eager_imports(source: Source) -> set[str]:
         elif not isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
             pending += ast.iter_child_nodes(node)
     return {module for line, module in source.imports if line in lines}
+
+
+def imports_in_cycles(files: Iterable[Source]) -> set[tuple[str, str]]:
+    """Return each pair of a module and a module that it imports, if the second one leads back to the first."""
+    graph = {source.module: {module for _, module in source.imports} - {source.module} for source in files}
+
+    @cache
+    def reachable_from(start: str) -> set[str]:
+        reached, pending = set(), [start]
+        while pending:
+            new = graph.get(pending.pop(), set()) - reached
+            reached |= new
+            pending += new
+        return reached
+
+    return {(module, imported) for module in graph for imported in graph[module] if module in reachable_from(imported)}
 
 
 @cache
@@ -620,6 +694,40 @@ def test_subpackages_have_no_import_cycle(package: str) -> None:
             imported = {subpackage_of(module) for _, module in source.imports if package_of(module) == package}
             sorter.add(own, *imported - {own})
     sorter.prepare()
+
+
+def test_only_known_import_cycles_exist() -> None:
+    known = {
+        (f"tq.{package}.{module}", f"tq.{package}.{imported}")
+        for package, modules in KNOWN_CYCLES.items()
+        for module, imports in modules.items()
+        for imported in imports.split()
+    }
+    found = imports_in_cycles(sources())
+    assert not found - known, "These imports form a new cycle. Move the shared code down, or depend on a protocol."
+    assert not known - found, "These imports are no longer in a cycle. Remove them from KNOWN_CYCLES."
+
+
+@pytest.mark.parametrize(
+    "closing_import",
+    [
+        "from tq.app.app import App",
+        "def f():\n    from tq.app import app",
+        "if TYPE_CHECKING:\n    from .app import App",
+    ],
+)
+def test_import_cycle_is_found(closing_import: str) -> None:
+    files = [
+        parse("tq/app/app.py", "from tq.app import crons, task"),
+        parse("tq/app/task.py", "import tq.app.handle"),
+        parse("tq/app/signal.py", "import tq.app.handle"),
+    ]
+    assert imports_in_cycles(files) == set()
+    assert imports_in_cycles([*files, parse("tq/app/handle.py", closing_import)]) == {
+        ("tq.app.app", "tq.app.task"),
+        ("tq.app.task", "tq.app.handle"),
+        ("tq.app.handle", "tq.app.app"),
+    }
 
 
 def test_modules_have_no_cycle_at_import_time() -> None:

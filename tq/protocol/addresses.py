@@ -10,9 +10,8 @@ from tq.errors import InvalidRequest
 from tq.protocol.cluster_pin import NO_CLUSTER, ClusterPin, ReplacementSearch
 from tq.protocol.messages import HelloReply, Nodes
 from tq.protocol.peer import LEADER, REMOVED
+from tq.protocol.peer import Address as Address
 
-Address = tuple[str, int]
-"""A host and port. A Unix socket is ``("unix:PATH", 0)``."""
 UNIX: Final = "unix:"
 
 BACKOFF_MS_MIN: Final = 50

@@ -18,16 +18,13 @@ replaces it immediately.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import attrs
 
 from tq import limits
 from tq.protocol.messages import HelloReply
-from tq.protocol.peer import ALONE, REMOVED, RESTORED, ConnectionLost
-
-if TYPE_CHECKING:
-    from tq.protocol.addresses import Address
+from tq.protocol.peer import ALONE, REMOVED, RESTORED, Address, ConnectionLost
 
 NO_CLUSTER: Final = bytes(limits.ID_BYTES)
 """The cluster ID of a node that has not joined a cluster yet. Such a node accepts no work."""

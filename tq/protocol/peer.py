@@ -11,6 +11,9 @@ from tq.errors import ProtocolError, from_wire
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, ClientConnection, ConnectionClosed
 
+Address = tuple[str, int]
+"""A host and port. A Unix socket is ``("unix:PATH", 0)``."""
+
 CONNECT_TIMEOUT_MS: Final = 5_000
 HELLO_REPLY_TIMEOUT_MS: Final = 5_000
 HELLO_RID: Final = 0

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Final
+from contextlib import AbstractContextManager, contextmanager
+from typing import Final, Protocol
 
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
@@ -16,6 +16,16 @@ BACKGROUND_TIMERS: Final = frozenset(
     | {Timer.RECOUNT, Timer.REFERENCES, Timer.RETIRED_QUEUE}
 )
 """Timers for cleanup and schedules, which do not count as something that a wait could be waiting for."""
+
+
+class WaitMonitor(Protocol):
+    """The methods of ``SimulatedDriver`` that detect a wait that would never end."""
+
+    def waiting(self, timeout: float | None) -> AbstractContextManager[None]: ...
+
+    def is_quiescent_since(self, started_ms: int) -> bool: ...
+
+    def check_quiescence(self, started_ms: int) -> None: ...
 
 
 @contextmanager

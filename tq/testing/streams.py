@@ -5,21 +5,16 @@ The simulation keeps all of them, so a test can read them even after the task ha
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from tq.model.stream_buffer import StreamEntry
-from tq.testing.quiescence import QUIESCENCE_MS
+from tq.testing.quiescence import QUIESCENCE_MS, WaitMonitor
 from tq.testing.runtime import SimRuntime
 from tq.testing.time_skip import has_finished
-
-if TYPE_CHECKING:
-    from tq.testing.client import SimulatedDriver
 
 
 class StreamWait:
     """A wait for one task's stream entries after the offset ``after``."""
 
-    def __init__(self, runtime: SimRuntime, driver: SimulatedDriver, id: bytes, after: int) -> None:
+    def __init__(self, runtime: SimRuntime, driver: WaitMonitor, id: bytes, after: int) -> None:
         """Start waiting for the partial results that task ``id`` streams after the offset ``after``.
 
         ``driver`` runs the waiting client in the simulation, and detects a wait that would never end.

@@ -7,7 +7,7 @@ the next timer, so the wait skips ahead to it. The skip ends early if the task f
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import attrs
 
@@ -18,11 +18,8 @@ from tq.errors import NotFound, TqError
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
-from tq.testing.quiescence import BACKGROUND_TIMERS
+from tq.testing.quiescence import BACKGROUND_TIMERS, WaitMonitor
 from tq.testing.runtime import SimRuntime
-
-if TYPE_CHECKING:
-    from tq.testing.client import SimulatedDriver
 
 POLLS_BEFORE_SKIP: Final = 2  # Short waits behave exactly like real ones.
 
@@ -35,7 +32,7 @@ class TimeSkip(Pause):
 
 
 def wait_with_skips(
-    driver: SimulatedDriver, runtime: SimRuntime, operation: Operation[T], id: TaskId, timeout: float | None
+    driver: WaitMonitor, runtime: SimRuntime, operation: Operation[T], id: TaskId, timeout: float | None
 ) -> Operation[T]:
     """Run a client's wait for a task, and skip over periods of virtual time in which no timer is due.
 
@@ -46,7 +43,7 @@ def wait_with_skips(
 
 
 def _wait(
-    driver: SimulatedDriver, runtime: SimRuntime, operation: Operation[T], id: bytes, timeout: float | None
+    driver: WaitMonitor, runtime: SimRuntime, operation: Operation[T], id: bytes, timeout: float | None
 ) -> Operation[T]:
     """Run a client's wait for the task ``id``, and skip the virtual time in which nothing would happen.
 

@@ -7,20 +7,20 @@ Parts are publish/subscribe messages addressed by the task's queue and ID, which
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import attrs
 
 from tq.client.effects import Operation, SendRequest, expect_reply
 from tq.client.ids import TaskId, to_bytes, to_text
+from tq.client.models import TaskInfo
+from tq.client.operations.key_values import KeyValueOperations
 from tq.client.validation import check_integer
 from tq.errors import InvalidRequest, Unsupported, WaitTimeout
 from tq.model.stream_buffer import EntryKind
 from tq.protocol import messages as m
-
-if TYPE_CHECKING:
-    from tq.client.operations.tasks import Operations
 
 POLL_WAIT_S: Final = 2.0  # After this long without parts, check whether the task has finished.
 FINISH_WAIT_S: Final = 1.0  # How long a task may take to reach its final state after `END`.
@@ -121,13 +121,56 @@ def decode_entries(rows: Iterable[Any], first_offset: int) -> list[Part]:
     return parts
 
 
+class StreamOperations(KeyValueOperations):
+    """The client method that reads partial results. ``Operations`` supplies ``get`` and ``wait``."""
+
+    @abstractmethod
+    def get(self, id: TaskId, *, parts: int, timeout: float | None) -> Operation[TaskInfo]: ...
+
+    @abstractmethod
+    def wait(self, id: TaskId, timeout: float | None) -> Operation[TaskInfo]: ...
+
+    def streamed(
+        self, id: TaskId, after: StreamPage | int | None = None, *, timeout: float | None = None
+    ) -> Operation[StreamPage]:
+        """Return the next partial results that a task sends with ``current().stream``.
+
+        Call this method in a loop, and pass each returned page to the next call. The first call returns promptly. Later
+        calls wait a few seconds for new partial results (parts). Delivery is not guaranteed, because the leader retains
+        only recent parts, and only in memory.
+
+        Args:
+            id: The task ID.
+            after: The page returned by the previous call. On the first call, omit it to receive only future parts, or
+                pass 0 to receive all retained parts too. To resume an earlier subscription, pass the ``offset`` of the
+                last part that you received.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            A page of parts, which can be empty. Its ``end`` is the task's final state once the task has finished.
+
+        Raises:
+            NotFound: The task does not exist, or was purged while you were subscribed.
+
+        Example:
+            ```python
+            page = client.streamed(task.id)
+            while page.end is None:
+                page = client.streamed(task.id, page)
+                for part in page.parts:
+                    print(part.data)
+            ```
+        """
+        return next_page(self, id, after, timeout)
+
+
 def check_offset(after: int) -> int:
     """Return ``after``, a position in a stream of partial results. Raises ``InvalidRequest`` if it is invalid."""
     return check_integer("after", after, 0, OFFSET_MAX)
 
 
 def next_page(
-    operations: Operations, id: TaskId, after: StreamPage | int | None, timeout: float | None
+    operations: StreamOperations, id: TaskId, after: StreamPage | int | None, timeout: float | None
 ) -> Operation[StreamPage]:
     """Wait for a task's next partial results, and check whether it has finished. This implements ``Client.streamed``.
 
@@ -173,7 +216,7 @@ def next_page(
 
 
 def _read_retained(
-    operations: Operations, listener: StreamListener, final_state: str | None, wait: float, timeout: float | None
+    operations: StreamOperations, listener: StreamListener, final_state: str | None, wait: float, timeout: float | None
 ) -> Operation[StreamPage]:
     """Return the next page of a task's partial results from the leader's buffer, waiting up to ``wait`` seconds.
 
@@ -215,7 +258,7 @@ def _read_retained(
 
 
 def _read_published(
-    operations: Operations, listener: StreamListener, final_state: str | None, wait: float, timeout: float | None
+    operations: StreamOperations, listener: StreamListener, final_state: str | None, wait: float, timeout: float | None
 ) -> Operation[StreamPage]:
     """Return the next page of a task's partial results by publish/subscribe, waiting up to ``wait`` seconds.
 

@@ -25,19 +25,17 @@ from tq.client.models import (
     Page,
     TaskInfo,
 )
-from tq.client.operations import streams
 from tq.client.operations.api_keys import ApiKeyOperations
 from tq.client.operations.bulk_jobs import BulkOperations
 from tq.client.operations.cluster import ClusterOperations
 from tq.client.operations.durable_tasks import DurableTaskOperations
 from tq.client.operations.groups import GroupOperations
-from tq.client.operations.key_values import KeyValueOperations
 from tq.client.operations.promises import PromiseOperations
 from tq.client.operations.queues import QueueOperations
 from tq.client.operations.schedules import ScheduleOperations
 from tq.client.operations.signals import SignalOperations
 from tq.client.operations.steps import StepOperations
-from tq.client.operations.streams import StreamPage
+from tq.client.operations.streams import StreamOperations
 from tq.client.validation import check_bool, check_integer, check_list, duration_ms
 from tq.errors import (
     BrokerUnavailable,
@@ -70,7 +68,7 @@ class Operations(
     ScheduleOperations,
     ClusterOperations,
     ApiKeyOperations,
-    KeyValueOperations,
+    StreamOperations,
 ):
     """All methods of ``Client`` and ``AsyncClient``, as generators."""
 
@@ -386,39 +384,6 @@ class Operations(
                 )
             changes.extend(Changed.of(task_id, item) for task_id, item in zip(batch, items, strict=True))
         return changes
-
-    def streamed(
-        self, id: TaskId, after: StreamPage | int | None = None, *, timeout: float | None = None
-    ) -> Operation[StreamPage]:
-        """Return the next partial results that a task sends with ``current().stream``.
-
-        Call this method in a loop, and pass each returned page to the next call. The first call returns promptly. Later
-        calls wait a few seconds for new partial results (parts). Delivery is not guaranteed, because the leader retains
-        only recent parts, and only in memory.
-
-        Args:
-            id: The task ID.
-            after: The page returned by the previous call. On the first call, omit it to receive only future parts, or
-                pass 0 to receive all retained parts too. To resume an earlier subscription, pass the ``offset`` of the
-                last part that you received.
-            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
-
-        Returns:
-            A page of parts, which can be empty. Its ``end`` is the task's final state once the task has finished.
-
-        Raises:
-            NotFound: The task does not exist, or was purged while you were subscribed.
-
-        Example:
-            ```python
-            page = client.streamed(task.id)
-            while page.end is None:
-                page = client.streamed(task.id, page)
-                for part in page.parts:
-                    print(part.data)
-            ```
-        """
-        return streams.next_page(self, id, after, timeout)
 
     def explain(self, id: TaskId, *, timeout: float | None = None) -> Operation[Explanation]:
         """Explain why a task is in its current state, for example why it has not started.

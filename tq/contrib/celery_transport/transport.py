@@ -17,6 +17,7 @@ resumes claiming. Celery gets an error only if that takes longer than the client
 from __future__ import annotations
 
 import os
+import sys
 import uuid
 from collections import deque
 from functools import partial
@@ -40,7 +41,7 @@ from tq.contrib.celery_transport.delivery_queue import Inbox
 from tq.contrib.celery_transport.messages import build_task_spec, decode_message
 from tq.contrib.celery_transport.pubsub import Publisher, Subscriber, TransientMessage
 from tq.contrib.celery_transport.queues import DECLARED_QUEUES, DURABLE_QUEUE
-from tq.contrib.celery_transport.worker_hooks import install_worker_hooks, is_in_task
+from tq.contrib.celery_transport.worker_hooks import is_in_task
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError
 from tq.version import VERSION
 
@@ -116,7 +117,7 @@ class Transport(virtual.Transport):
         self._process_state: tuple[int, Client, Publisher, Bindings] | None = None
         self._wakeup_timer: Any = None  # The event loop's periodic timer.
         self._get_process_state()
-        install_worker_hooks()
+        _install_worker_hooks()
         exempt_continuations()  # A task's `retry` and `replace` must bypass any transactional outbox.
 
     def _get_process_state(self) -> tuple[int, Client, Publisher, Bindings]:
@@ -316,3 +317,19 @@ class Transport(virtual.Transport):
             self.drain_events(connection, timeout=0)
         except TimeoutError:
             pass
+
+
+def _install_worker_hooks() -> None:
+    """If this process is a Celery worker, patch it for use with tq.
+
+    Every task gets tq's extension of Celery's ``Request`` class, even if it declares its own class. That lets tq find a
+    running task in order to stop it. Scheduled runs are also reported to Sentry and OpenTelemetry.
+    """
+    if "celery.worker" in sys.modules:
+        from celery.worker import strategy
+
+        from tq.contrib.celery_transport import scheduled_runs
+        from tq.contrib.celery_transport.request import create_request_cls
+
+        strategy.create_request_cls = create_request_cls
+        scheduled_runs.install()

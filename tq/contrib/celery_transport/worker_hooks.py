@@ -56,22 +56,6 @@ def is_in_task() -> bool:
     return bool(current_task) and not (current_task.request.called_directly or current_task.request.is_eager)
 
 
-def install_worker_hooks() -> None:
-    """If this process is a Celery worker, patch it for use with tq.
-
-    Every task gets tq's extension of Celery's ``Request`` class, even if it declares its own class. That lets tq find a
-    running task in order to stop it. Scheduled runs are also reported to Sentry and OpenTelemetry.
-    """
-    if "celery.worker" in sys.modules:
-        from celery.worker import strategy
-
-        from tq.contrib.celery_transport import scheduled_runs
-        from tq.contrib.celery_transport.request import create_request_cls
-
-        strategy.create_request_cls = create_request_cls
-        scheduled_runs.install()
-
-
 def stop_tasks(cancellations: list[CancelRequest]) -> None:
     """Terminate the Celery tasks that this worker is running and that were cancelled in tq, such as with ``tq cancel``.
 

@@ -18,9 +18,9 @@ from django.utils.connection import ConnectionProxy
 
 from tq.client.operations.outbox import OUTBOX_PROVIDERS, OutboxEntry
 from tq.contrib.django.async_transactions import ConnectionHandle, find_enclosing_connections, track_connections
+from tq.contrib.outbox.inserts import Rows, build_rows, insert_with_cursor
 from tq.contrib.outbox.redact_urls import quote_safely
 from tq.contrib.outbox.relay import RUNNING_RELAYS
-from tq.contrib.outbox.writer import Rows, build_rows, insert_with_cursor
 
 
 def get_outbox_alias() -> str | None:

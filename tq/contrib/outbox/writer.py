@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-import sys
 import threading
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
@@ -14,12 +13,16 @@ from typing import Any, Final
 import attrs
 
 from tq.client.operations.outbox import Outbox, OutboxEntry, use_outbox
-from tq.contrib.outbox.destinations import join_type
+from tq.contrib.outbox.inserts import (
+    COLUMNS,
+    Rows,
+    build_insert,
+    build_rows,
+    insert_with_async_cursor,
+    insert_with_cursor,
+    is_instance,
+)
 from tq.errors import InvalidRequest
-from tq.system import RealClock
-
-COLUMNS: Final = ("task", "type", "queue", "created_ms", "data")
-Rows = list[tuple[Any, ...]]
 
 
 def outbox(connection: Any) -> AbstractContextManager[None]:
@@ -50,25 +53,7 @@ class TableOutbox:
         return self.insert_rows(build_rows(submissions))
 
 
-def build_rows(submissions: list[OutboxEntry]) -> Rows:
-    """Return one row of the outbox table for each submission, with its values in the order of ``COLUMNS``.
-
-    The ``type`` column holds both the task type and the addresses of the brokers that should receive the task.
-    """
-    now_ms = RealClock().wall_ms()
-    return [
-        (submission.id, join_type(submission.type, submission.destination), submission.queue, now_ms, submission.data)
-        for submission in submissions
-    ]
-
-
-def build_insert(placeholders: Sequence[str]) -> str:
-    return f"INSERT INTO tq_outbox ({', '.join(COLUMNS)}) VALUES ({', '.join(placeholders)})"
-
-
 _QMARK: Final = build_insert(["?"] * len(COLUMNS))
-_FORMAT: Final = build_insert(["%s"] * len(COLUMNS))
-_NUMBERED: Final = build_insert([f"${number + 1}" for number in range(len(COLUMNS))])
 _NAMED: Final = build_insert([f":{name}" for name in COLUMNS])
 
 
@@ -80,21 +65,21 @@ def _create_outbox(connection: Any) -> Outbox:
         except sqlite3.ProgrammingError as error:  # sqlite3 has no attribute that reports a closed connection.
             raise _build_connection_error(connection, str(error)) from error
         return TableOutbox(partial(_insert_with_sqlite3, connection))
-    if _is_instance(connection, "psycopg.Connection", "psycopg2.extensions.connection"):
+    if is_instance(connection, "psycopg.Connection", "psycopg2.extensions.connection"):
         return TableOutbox(partial(insert_with_cursor, _require_open(connection)))
-    if _is_instance(connection, "psycopg.AsyncConnection"):
-        return TableOutbox(partial(_insert_with_async_cursor, _require_open(connection)))
-    if _is_instance(connection, "sqlalchemy.engine.Connection"):
+    if is_instance(connection, "psycopg.AsyncConnection"):
+        return TableOutbox(partial(insert_with_async_cursor, _require_open(connection)))
+    if is_instance(connection, "sqlalchemy.engine.Connection"):
         return _create_sqlalchemy_outbox(_require_open(connection), {})
-    if _is_instance(connection, "sqlalchemy.ext.asyncio.AsyncConnection"):
+    if is_instance(connection, "sqlalchemy.ext.asyncio.AsyncConnection"):
         return _create_sqlalchemy_outbox(connection, {})
-    if _is_instance(connection, "sqlalchemy.orm.Session", "sqlalchemy.ext.asyncio.AsyncSession"):
+    if is_instance(connection, "sqlalchemy.orm.Session", "sqlalchemy.ext.asyncio.AsyncSession"):
         return _create_sqlalchemy_outbox(connection, _get_bind_options(connection))
-    if _is_instance(connection, "sqlalchemy.orm.scoped_session", "sqlalchemy.ext.asyncio.async_scoped_session"):
+    if is_instance(connection, "sqlalchemy.orm.scoped_session", "sqlalchemy.ext.asyncio.async_scoped_session"):
         return _create_sqlalchemy_outbox(
             connection(), _get_bind_options(connection()), _build_session_finder(connection)
         )
-    if _is_instance(
+    if is_instance(
         # Django uses `ConnectionProxy` for caches too. Only a database connection has `in_atomic_block`.
         connection,
         "django.db.backends.base.base.BaseDatabaseWrapper",
@@ -108,16 +93,6 @@ def _create_outbox(connection: Any) -> Outbox:
         "it must be a connection of sqlite3, psycopg or Django, or a SQLAlchemy session or connection. Pass the object "
         "that holds your transaction, not a URL, engine, pool, session factory or cursor.",
     )
-
-
-def _is_instance(value: object, *class_paths: str) -> bool:
-    """Check ``value`` against classes of optional libraries without importing them.
-
-    Each path has the form ``module.Class``. If that module is not imported, ``value`` cannot be an instance, so it is
-    checked against the empty tuple, which matches nothing.
-    """
-    paths = (path.rpartition(".") for path in class_paths)
-    return any(isinstance(value, getattr(sys.modules.get(module), name, ())) for module, _, name in paths)
 
 
 def _require_open(connection: Any) -> Any:
@@ -165,22 +140,6 @@ def _get_bind_options(session: Any) -> dict[str, Any]:
 def _insert_with_sqlite3(connection: sqlite3.Connection, rows: Rows) -> None:
     """Insert outbox rows through a sqlite3 connection. ``_QMARK`` is the INSERT statement with ``?`` placeholders."""
     connection.executemany(_QMARK, rows)
-
-
-def insert_with_cursor(connection: Any, rows: Rows) -> None:
-    """Insert through a psycopg, psycopg2 or Django connection."""
-    with connection.cursor() as cursor:
-        cursor.executemany(_choose_statement(cursor), rows)
-
-
-async def _insert_with_async_cursor(connection: Any, rows: Rows) -> None:
-    async with connection.cursor() as cursor:
-        await cursor.executemany(_choose_statement(cursor), rows)
-
-
-def _choose_statement(cursor: Any) -> str:
-    """Return the INSERT statement in the cursor's placeholder style: ``$1`` for raw cursors, or else ``%s``."""
-    return _NUMBERED if _is_instance(cursor, "psycopg.RawCursor", "psycopg.AsyncRawCursor") else _FORMAT
 
 
 def _build_session_finder(scoped: Any) -> Callable[[], Any]:

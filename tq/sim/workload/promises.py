@@ -5,16 +5,13 @@ A promise may be completed before it is submitted, or twice with different resul
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tq.model.enums import COMPLETE, FAIL
 from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.shared import ACCEPTED_ANSWERS, ERROR_CODE, SCHEDULE_QUEUE, TYPES, Workload, submission_row
-
-if TYPE_CHECKING:
-    from tq.sim.workload.worker import Worker
 
 REJECTION_CODES = ("CONFLICT", "INVALID_STATE", "NOT_FOUND")
 WAIT_MS_MAX = 3_000
@@ -26,7 +23,7 @@ NO_FENCE = 0  # No worker runs a promise, so its result has no fencing token.
 class WaitGenerator:
     """A generator of one worker's wait conditions. ``log_ms`` is the latest log time that the worker has received."""
 
-    def __init__(self, worker: Worker) -> None:
+    def __init__(self, worker: Actor) -> None:
         self._worker = worker
         # What each suspending attempt waits for, by fencing token. The choice is random, and it is kept so that the
         # worker sends the same one if it has to repeat its report.

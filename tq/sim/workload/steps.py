@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import attrs
 
 from tq.model.task_spec import Retry, Spec, encode
 from tq.protocol import messages as m
 from tq.sim.checkers.history_records import RECEIVE_STEPS, STORE_STEP
+from tq.sim.workload.actor import Actor
+from tq.sim.workload.promises import WaitGenerator
 from tq.sim.workload.shared import ACCEPTED_ANSWERS, ERROR_CODE, QUEUES, TYPES, submission_row
-
-if TYPE_CHECKING:
-    from tq.sim.workload.worker import Worker
 
 LARGE_BYTES = 150_000  # Some steps are so large that two do not fit into one grant.
 RESEND_MAX = 20
@@ -38,8 +38,11 @@ class Step:
 class StepGenerator:
     """A generator of one worker's step reads and writes."""
 
-    def __init__(self, worker: Worker) -> None:
+    def __init__(self, worker: Actor, waits: WaitGenerator, on_stored: Callable[[int], None]) -> None:
+        """``on_stored`` is called with the attempt's fencing token when the broker has stored a step."""
         self._worker = worker
+        self._waits = waits
+        self._on_stored = on_stored
         self._latest_steps: dict[int, Step] = {}  # The latest step by fencing token. It is resent until acknowledged.
         self._recent_steps: list[Step] = []
 
@@ -161,14 +164,14 @@ class StepGenerator:
                 recorder.answered(history_key, error=reply.error[ERROR_CODE])
                 return
             # Remember the latest log time, from which the simulated worker computes the deadlines of its waits.
-            self._worker.waits.log_ms = max(self._worker.waits.log_ms, reply.time_ms)
+            self._waits.log_ms = max(self._waits.log_ms, reply.time_ms)
             (item,) = reply.items
             recorder.answered(
                 history_key, index=reply.index, answer=ACCEPTED_ANSWERS[item] if isinstance(item, int) else "stale"
             )
             if isinstance(item, int):
                 step.is_acknowledged = True
-                self._worker.on_step_stored(step.fence)
+                self._on_stored(step.fence)
             else:
                 self._latest_steps.pop(step.fence, None)  # Store no more steps for this attempt.
 

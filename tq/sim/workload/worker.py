@@ -81,8 +81,8 @@ class Worker(Actor):
         self._next_heartbeat_ms = 0
         self._checkpoint_count = 0  # The number of the last checkpoint
         self._checkpoints: list[Checkpoint] = []  # Recent checkpoints, for resending
-        self._steps = StepGenerator(self)
         self.waits = WaitGenerator(self)
+        self._steps = StepGenerator(self, self.waits, self.on_step_stored)
 
     @property
     def unconfirmed_count(self) -> int:

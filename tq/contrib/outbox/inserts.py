@@ -1,0 +1,60 @@
+"""Builds the rows of the outbox table, and inserts them through a database cursor."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import Any, Final
+
+from tq.client.operations.outbox import OutboxEntry
+from tq.contrib.outbox.destinations import join_type
+from tq.system import RealClock
+
+COLUMNS: Final = ("task", "type", "queue", "created_ms", "data")
+Rows = list[tuple[Any, ...]]
+
+
+def build_rows(submissions: list[OutboxEntry]) -> Rows:
+    """Return one row of the outbox table for each submission, with its values in the order of ``COLUMNS``.
+
+    The ``type`` column holds both the task type and the addresses of the brokers that should receive the task.
+    """
+    now_ms = RealClock().wall_ms()
+    return [
+        (submission.id, join_type(submission.type, submission.destination), submission.queue, now_ms, submission.data)
+        for submission in submissions
+    ]
+
+
+def build_insert(placeholders: Sequence[str]) -> str:
+    return f"INSERT INTO tq_outbox ({', '.join(COLUMNS)}) VALUES ({', '.join(placeholders)})"
+
+
+_FORMAT: Final = build_insert(["%s"] * len(COLUMNS))
+_NUMBERED: Final = build_insert([f"${number + 1}" for number in range(len(COLUMNS))])
+
+
+def insert_with_cursor(connection: Any, rows: Rows) -> None:
+    """Insert through a psycopg, psycopg2 or Django connection."""
+    with connection.cursor() as cursor:
+        cursor.executemany(_choose_statement(cursor), rows)
+
+
+async def insert_with_async_cursor(connection: Any, rows: Rows) -> None:
+    async with connection.cursor() as cursor:
+        await cursor.executemany(_choose_statement(cursor), rows)
+
+
+def _choose_statement(cursor: Any) -> str:
+    """Return the INSERT statement in the cursor's placeholder style: ``$1`` for raw cursors, or else ``%s``."""
+    return _NUMBERED if is_instance(cursor, "psycopg.RawCursor", "psycopg.AsyncRawCursor") else _FORMAT
+
+
+def is_instance(value: object, *class_paths: str) -> bool:
+    """Check ``value`` against classes of optional libraries without importing them.
+
+    Each path has the form ``module.Class``. If that module is not imported, ``value`` cannot be an instance, so it is
+    checked against the empty tuple, which matches nothing.
+    """
+    paths = (path.rpartition(".") for path in class_paths)
+    return any(isinstance(value, getattr(sys.modules.get(module), name, ())) for module, _, name in paths)
