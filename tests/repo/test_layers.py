@@ -151,6 +151,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("statemachine", "util"): {"tq.util.quantities", "tq.util.redact"},
     # tq.model.cron is missing on purpose: nodes may have different time zone data.
     ("statemachine", "model"): {
+        "tq.model.failure_facts", "tq.model.legacy_text",
         "tq.model.admin_options", "tq.model.cbor", "tq.model.cursors", "tq.model.enums", "tq.model.rates",
         "tq.model.signal_record", "tq.model.step_record", "tq.model.task_options", "tq.model.task_spec",
         "tq.model.divergence", "tq.model.explain_facts", "tq.model.positions", "tq.model.views",

@@ -73,16 +73,16 @@ class Message(NamedTuple):
 
     def to_error(self, error_class: type[ErrorT], retry_after: float | None = None, **detail: Any) -> ErrorT:
         """Return an exception with this message, from whose ``detail`` ``split_detail`` recovers the message."""
-        return error_class(self.render(), retry_after=retry_after, detail={**detail, _DETAIL_KEY: self._to_list()})
+        return error_class(self.render(), retry_after=retry_after, detail={**detail, _DETAIL_KEY: self.to_list()})
 
     def to_stored(self, state_format: int) -> Stored:
         if state_format >= RETENTION_FORMAT:
-            return self._to_list()
+            return self.to_list()
         cause = self.cause and self.cause.to_stored(state_format)
         return legacy_text.STORED_SENTENCES[self.code].format(**self.fields, cause=cause)
 
-    def _to_list(self) -> list[Any]:
-        return [self.code, self.fields] if self.cause is None else [self.code, self.fields, self.cause._to_list()]
+    def to_list(self) -> list[Any]:
+        return [self.code, self.fields] if self.cause is None else [self.code, self.fields, self.cause.to_list()]
 
 
 class BrokerError(NamedTuple):
@@ -143,7 +143,7 @@ def load_error(error: list[Any]) -> list[Any]:
     """Return the serialized error for the result of ``store_error``."""
     code, stored, *middle, detail = error
     message = decode(stored)
-    return error if message is None else [code, message.render(), *middle, {**detail, _DETAIL_KEY: message._to_list()}]
+    return error if message is None else [code, message.render(), *middle, {**detail, _DETAIL_KEY: message.to_list()}]
 
 
 # Many commands and queries return these two sentences, and saved responses contain them. They must never change.
