@@ -92,16 +92,22 @@ class InvalidRequest(TqError):
     fault = "caller"
 
     @classmethod
-    def of(cls, field: str, value: object, bound: str) -> InvalidRequest:
+    def of(cls, field: str, value: object, bound: str, **detail: object) -> InvalidRequest:
         """Create an error with the message "``field`` is ``value``: ``bound``".
 
         Args:
             field: The name of the invalid argument or field.
             value: The invalid value. The message shows at most 80 characters of it.
             bound: The rule that the value violates, such as ``"must be a number"``.
+            detail: Further entries for ``detail``.
         """
         shown = _format_value(value)
-        return cls(f"{field} is {shown}: {bound}", detail={"field": field, "value": shown, "bound": bound})
+        return cls(f"{field} is {shown}: {bound}", detail={"field": field, "value": shown, "bound": bound, **detail})
+
+    @classmethod
+    def out_of_range(cls, field: str, value: object, minimum: int, maximum: int) -> InvalidRequest:
+        """Create an error for an integer outside an inclusive range. ``detail["range"]`` has the two limits."""
+        return cls.of(field, value, f"must be between {minimum} and {maximum}", range=[minimum, maximum])
 
 
 _REPR = reprlib.Repr()  # Unlike repr(), it survives a __repr__ that raises.

@@ -146,7 +146,7 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("store", "util"): {"tq.util.redact"},
     ("store", "model"): {"tq.model.enums"},
     ("raft", "util"): {"tq.util.redact"},
-    ("raft", "model"): {"tq.model.cbor", "tq.model.enums", "tq.model.status"},
+    ("raft", "model"): {"tq.model.cbor", "tq.model.enums", "tq.model.legacy_text", "tq.model.status", "tq.model.verify_codes"},
     ("raft", "protocol"): {"tq.protocol.frames"},
     ("statemachine", "util"): {"tq.util.quantities", "tq.util.redact"},
     # tq.model.cron is missing on purpose: nodes may have different time zone data.
@@ -223,7 +223,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "auth.password_scheme": {"passlib", "warnings"},
     "auth.passwords": {"importlib.util.find_spec", "passlib.context.CryptContext"},
     "store": {"lmdb", "mmap", "os", "threading"},
-    "raft": {"socket", "ssl", "trio", "threading", "queue", "pysyncobj", "structlog.get_logger"},
+    "raft": {"os.strerror", "socket", "ssl", "trio", "threading", "queue", "pysyncobj", "structlog.get_logger"},
     "broker": {
         "builtins.print", "concurrent.futures", "faulthandler", "gc", "h11", "importlib.util.find_spec", "os", "resource", "shutil", "signal", "socket", "ssl", "structlog.get_logger", "subprocess", "sys",
         "trio",

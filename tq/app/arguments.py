@@ -181,10 +181,10 @@ class Parameters:
         """Convert arguments by name back to ``(args, kwargs)``. Raises ``InvalidRequest`` if they do not match."""
         if not bound.keys() <= self._name_set:
             names = ", ".join(repr(name) for name in bound if name not in self._name_set)
-            raise self._error(names, f"has no argument {names} ({self._describe()}): {_VERSION_HINT}")
+            raise self._mismatch_error(names, f"has no argument {names} ({self._describe()})")
         for name in self.required:
             if name not in bound:
-                raise self._error(name, f"is missing argument {name!r}: {_VERSION_HINT}")
+                raise self._mismatch_error(name, f"is missing argument {name!r}")
         if self._is_simple:
             return [], bound
         return self._unbind_general(bound)
@@ -219,6 +219,10 @@ class Parameters:
 
     def _error(self, argument: str | None, problem: str) -> InvalidRequest:
         return InvalidRequest(f"{self.name}() {problem}", detail={"field": argument or "arguments"})
+
+    def _mismatch_error(self, argument: str, problem: str) -> InvalidRequest:
+        problem = f"{self.name}() {problem}"
+        return InvalidRequest(f"{problem}: {_VERSION_HINT}", detail={"field": argument, "problem": problem})
 
 
 _METHOD_HINT: Final = (

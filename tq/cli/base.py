@@ -25,6 +25,7 @@ import typer
 from tq import errors, portability
 from tq.cli import times
 from tq.cli.console import close_output, print_message, sanitize
+from tq.model import legacy_text
 
 if TYPE_CHECKING:
     from tq.client.sync_client import Client
@@ -435,7 +436,6 @@ def hyphenate_ids(text: str) -> str:
     return _HEX_ID.sub(r"\1-\2-\3-\4-\5", text)
 
 
-_INTEGER = re.compile(r"(a whole number|an integer) ")
 FIELD_PARAMETERS = {
     "timeout": "attempt_timeout", "retry.max_attempts": "max_attempts", "unique.key": "unique", "tags": "tag", "headers": "header",
     "filter.id_prefix": "id", "finished_keep": "keep_finished", "dead_keep": "keep_dead", "to": "node",
@@ -464,17 +464,16 @@ def _format_rejection(error: errors.InvalidRequest, arguments: Mapping[str, Any]
     if not name:
         return error.message
     argument = arguments[name]
-    # The request uses milliseconds, but the user typed a duration such as "5s". Remove the words "an integer"
-    # (`_INTEGER`), and show the limits as durations too.
-    if str(error.detail["field"]).endswith("_ms"):
-        requirement = re.sub(
-            r"\d+", lambda number: times.format_duration(int(number[0]) / 1000), _INTEGER.sub("", requirement)
-        )
-    # The message names a Python type, which means nothing on the command line.
-    if "uuid.UUID" in requirement:
+    limits_ms = error.detail.get("range") or legacy_text.read_range(requirement)
+    # The request uses milliseconds, but the user typed a duration such as "5s".
+    if limits_ms and str(error.detail["field"]).endswith("_ms"):
+        minimum, maximum = (times.format_duration(limit_ms / 1000) for limit_ms in limits_ms)
+        requirement = f"must be between {minimum} and {maximum}"
+    # The client's message names Python types, which mean nothing on the command line.
+    if error.detail.get("type") == "uuid":
         requirement = "must be a UUID, such as the output of `uuidgen`"
     value = str(error.detail.get("value")) if isinstance(argument, list) else repr(argument)
-    return f"invalid {_get_parameter_label(name, arguments)} {value}: {requirement.replace(' .. ', ' to ')}"
+    return f"invalid {_get_parameter_label(name, arguments)} {value}: {requirement}"
 
 
 def _get_parameter_label(name: str, arguments: Mapping[str, Any]) -> str:

@@ -276,6 +276,7 @@ class ClientCore:
         self._has_received_reply = False  # Whether the current connection has replied to any request.
         self._unanswered_connections = 0  # Consecutive connections that were lost without any reply.
         self._last_failure = "no connection has been tried yet"
+        self._last_failure_has_advice = False
         self._wrong_broker: str | None = None  # Why a broker was last rejected since a connection was ready.
         self._has_peer_responded = False  # Whether `_last_failure` is a response from a broker.
         self._subscriptions: dict[int, Subscription] = {}  # By their request ID on this connection.
@@ -544,10 +545,10 @@ class ClientCore:
         features = [NODES, MOVES] if can_find_leader and self._has_multiple_brokers else [NODES]
         self._send(build_hello(self._name, auth, features))
 
-    def on_connect_failed(self, reason: str) -> None:
-        """Handle a failure to open the socket."""
+    def on_connect_failed(self, reason: str, *, has_advice: bool = False) -> None:
+        """Handle a failure to open the socket. ``has_advice`` means that ``reason`` tells the user what to check."""
         if self.state is not State.CLOSED:
-            self._fail_connection(f"{self.address}: {reason}")
+            self._fail_connection(f"{self.address}: {reason}", has_advice=has_advice)
 
     def on_rejected(self, error: TqError) -> None:
         """Handle an error from connection setup or from the HELLO handshake, and move on to another broker address.
@@ -596,7 +597,7 @@ class ClientCore:
         if self.state is State.GREETING:
             self._fail_connection(f"{self.address}: {reason}", has_responded=has_responded)
             return
-        self._last_failure = f"{self.address}: {reason}"
+        self._last_failure, self._last_failure_has_advice = f"{self.address}: {reason}", False
         self.state = State.IDLE
         self._move_target = None
         self._drop_connection()
@@ -925,13 +926,13 @@ class ClientCore:
 
     # ---- Connection failures -------------------------------------------------------------------------
 
-    def _fail_connection(self, reason: str, *, has_responded: bool = False) -> None:
+    def _fail_connection(self, reason: str, *, has_responded: bool = False, has_advice: bool = False) -> None:
         """Handle a connection attempt that failed before the handshake finished, and prepare to try the next address.
 
         The client tries the configured addresses in rounds. After the first full round, it backs off between attempts.
         ``has_responded`` is true if ``reason`` is an error message from a broker.
         """
-        self._last_failure = reason
+        self._last_failure, self._last_failure_has_advice = reason, has_advice
         self._has_peer_responded = has_responded
         self._move_target = None
         self._drop_connection()
@@ -1068,7 +1069,7 @@ class ClientCore:
             # A broker did respond, so advice to check that one is running would mislead.
             if self._has_peer_responded or self._wrong_broker is not None:
                 detail["is_answered"] = True
-            elif ". Check that " not in self._last_failure:  # A failed TLS handshake has more specific advice.
+            elif not self._last_failure_has_advice:
                 message += ". Check that a broker is running there"
         if call.sent:
             message = message.removesuffix(".") + OUTCOME_UNKNOWN_ADVICE

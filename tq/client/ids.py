@@ -116,7 +116,7 @@ def to_bytes(field: str, value: TaskId) -> bytes:
     elif isinstance(value, (bytes, bytearray, memoryview)) and len(value) == 16:
         return bytes(value)
     hint = ". Pass the object's `.id`" if hasattr(value, "id") else ""
-    raise InvalidRequest.of(field, value, f"must be a UUID: a string, 16 bytes or a uuid.UUID{hint}")
+    raise InvalidRequest.of(field, value, f"must be a UUID: a string, 16 bytes or a uuid.UUID{hint}", type="uuid")
 
 
 def to_text(raw: bytes) -> str:

@@ -35,9 +35,7 @@ PREVALIDATED: Final = frozenset(
     }
 )
 """The requests whose fields are all validated where they are built."""
-PYTHON_TYPE_NAMES: Final = {
-    "a boolean": "True or False", "a byte string": "bytes", "an array": "a list", "a map": "a dict",
-}  # fmt: skip
+PYTHON_TYPE_NAMES: Final = {"bool": "True or False", "bytes": "bytes", "list": "a list", "dict": "a dict"}
 _FIELD_PATTERN: Final = re.compile(r"[A-Z]\.(\w+)(?:\.(\w+))?")
 
 
@@ -104,7 +102,6 @@ def _raise_invalid_argument(message: m.Message, error: InvalidRequest | Protocol
     value = getattr(message, name)
     if key is not None and isinstance(value, dict):
         name, value = key, value.get(key)
-    # "bound" describes the requirement that the value failed.
-    constraint = str(error.detail.get("bound"))
-    constraint = PYTHON_TYPE_NAMES.get(constraint, constraint).replace("byte string", "bytes object")
-    raise InvalidRequest.of(name, value, f"must be {constraint}") from None
+    constraint = PYTHON_TYPE_NAMES.get(error.detail.get("type", ""), error.detail.get("bound"))
+    facts = {"range": error.detail["range"]} if "range" in error.detail else {}
+    raise InvalidRequest.of(name, value, f"must be {constraint}", **facts) from None

@@ -106,7 +106,7 @@ def check_integer(
                 if maximum < 1 << 53
                 else f"must be at least {minimum:,} and fit in 64 bits"
             )
-        raise InvalidRequest.of(field, value, range_message)
+        raise InvalidRequest.of(field, value, range_message, range=[minimum, maximum])
     return int(number)
 
 

@@ -6,7 +6,6 @@ The numbers are used on the wire, in the log and in the store, and must never ch
 from __future__ import annotations
 
 import enum
-import re
 from collections.abc import Sequence
 from typing import Final
 
@@ -52,8 +51,7 @@ SUSPENDED_REASONS: Final = frozenset({Reason.ASLEEP, Reason.DIVERGED})
 IMMEDIATE_UNDO_REASONS: Final = frozenset({Reason.PERMANENT, Reason.DEADLINE})
 """Reasons for which a dead task's compensations run immediately, as they do after a cancellation."""
 NOT_TRIED: Final = "not tried yet"
-"""The reason reported for an unreachable node until the first connection attempt has finished. Other code compares it.
-"""
+"""The reason for an unreachable node until the first connection attempt has finished. It is a value of the protocol."""
 
 
 class Outcome(enum.IntEnum):
@@ -167,14 +165,6 @@ FEATURES: Final = frozenset(Feature)
 def join_names(names: Sequence[str]) -> str:
     """Join names as in a sentence: ``n1, n2 and n3``."""
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
-
-
-def strip_errno(error: str) -> str:
-    """Remove the error number and the address from a connection error, because the caller shows the address."""
-    return _ERRNO.sub("", error)
-
-
-_ERRNO: Final = re.compile(r"^\[Errno -?\d+\] (Error connecting to \(.*?\): )?")
 
 
 def enum_names(kind: type[enum.IntEnum]) -> tuple[str, ...]:

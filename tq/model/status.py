@@ -55,6 +55,7 @@ class JoiningNode(TypedDict):
     version: str
     reachable: bool
     reason: str | None
+    is_untried: NotRequired[bool]  # A member has not finished its first attempt to connect.
 
 
 class ListenerStatus(TypedDict, total=False):
@@ -166,6 +167,7 @@ class NodeStatus(TypedDict, total=False):
     page: str | None
     certificate_ends_ms: int | None
     warnings: list[str]
+    public_warnings: list[str]  # The warnings that a restricted API key may see. Only nodes exchange this field.
     clients_without_key: int
     without_leader_ms: int | None
     peers: PeerStates

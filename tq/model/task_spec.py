@@ -369,11 +369,11 @@ def _too_large(field: str, size: int, bound: int) -> PayloadTooLarge:
 
 
 def _integer_checker(field: str, minimum: int, maximum: int) -> Callable[[Any], int]:
-    bound = f"must be between {minimum} and {maximum}"
-
     def check(value: Any) -> int:
-        if type(value) is not int or not minimum <= value <= maximum:
-            raise InvalidRequest.of(field, value, bound if type(value) is int else "must be an integer")
+        if type(value) is not int:
+            raise InvalidRequest.of(field, value, "must be an integer")
+        if not minimum <= value <= maximum:
+            raise InvalidRequest.out_of_range(field, value, minimum, maximum)
         return value
 
     return check

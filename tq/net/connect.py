@@ -26,6 +26,10 @@ from tq.system import RealClock
 ATTEMPT_DELAY_MS: Final = 250
 
 
+class HandshakeFailed(OSError):
+    """A TLS handshake failed, and a retry may succeed. The message includes advice."""
+
+
 class Wait(NamedTuple):
     """A request to wait until one of the sockets is ready, or until the timeout passes. None means no timeout."""
 
@@ -165,7 +169,9 @@ def _handshake(sock: Any, address: Address) -> Generator[Wait, list[socket.socke
             with suppress(OSError):
                 # Calling the base class's method bypasses TLS.
                 next_bytes = socket.socket.recv(sock, 3, socket.MSG_PEEK)
-            raise translate_handshake_error(error, address, next_bytes) from error
+            raise translate_handshake_error(error, address, next_bytes) or HandshakeFailed(
+                f"the TLS handshake failed ({error.reason or error}). Check that the broker accepts TLS connections"
+            ) from error
         else:
             return
 

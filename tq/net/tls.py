@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from tq.errors import ConfigError
+from tq.model import verify_codes
 from tq.protocol.addresses import Address, format_address
 from tq.protocol.frames import WEB_SERVER_MESSAGE
 from tq.util import user_files
@@ -19,15 +20,17 @@ MISSING_ISSUER: Final = (
     f"{UNTRUSTED_CA}. If you already did, append the missing intermediate certificate to the broker's certificate file"
 )
 CERTIFICATE_PROBLEMS: Final = {
-    "has expired": "has expired. Issue a new one, or correct this machine's clock",
-    "not yet valid": "is not valid yet. Check the clocks of this machine and of the machine that issued it",
-    "mismatch": "is for another host. Connect with a name or address that it covers, or issue a certificate for this host",
-    "issuer certificate": MISSING_ISSUER,
-    "self-signed": UNTRUSTED_CA,
-    "signature failure": UNTRUSTED_CA,
-    "purpose": "does not allow server authentication. Issue one that does",
+    verify_codes.EXPIRED: "has expired. Issue a new one, or correct this machine's clock",
+    verify_codes.NOT_YET_VALID: "is not valid yet. Check the clocks of this machine and of the machine that issued it",
+    **dict.fromkeys(
+        verify_codes.WRONG_HOST,
+        "is for another host. Connect with a name or address that it covers, or issue a certificate for this host",
+    ),
+    **dict.fromkeys(verify_codes.NO_ISSUER, MISSING_ISSUER),
+    **dict.fromkeys(verify_codes.UNTRUSTED, UNTRUSTED_CA),
+    verify_codes.WRONG_PURPOSE: "does not allow server authentication. Issue one that does",
 }
-"""Explanations for fragments of OpenSSL's certificate errors."""
+"""Explanations for OpenSSL's certificate errors, by ``verify_code``."""
 PLAINTEXT_REASONS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG")
 """OpenSSL's error reasons for a response that is not TLS."""
 HTTP_VERSIONS: Final = (b"1.0", b"1.1")
@@ -111,18 +114,14 @@ def _create_context(ca_file: str | None, ca_data: bytes | None) -> ssl.SSLContex
     return context
 
 
-def translate_handshake_error(error: ssl.SSLError, address: Address, next_bytes: bytes) -> ConfigError | OSError:
-    """Return a ConfigError that explains a failed handshake, or an OSError if a retry may succeed.
+def translate_handshake_error(error: ssl.SSLError, address: Address, next_bytes: bytes) -> ConfigError | None:
+    """Return a ConfigError that explains a failed handshake, or None if a retry may succeed.
 
     ``next_bytes`` are those after the five bytes that OpenSSL read as a record header. If the peer is a web server,
     those five were ``HTTP/``, so ``next_bytes`` is an HTTP version.
     """
     if isinstance(error, ssl.SSLCertVerificationError):
-        verify_message = error.verify_message
-        problem = next(
-            (text for fragment, text in CERTIFICATE_PROBLEMS.items() if fragment in verify_message),
-            f"cannot be used: {verify_message}",
-        )
+        problem = CERTIFICATE_PROBLEMS.get(error.verify_code, f"cannot be used: {error.verify_message}")
         return ConfigError(f"the certificate of {format_address(address)} {problem}")
     if next_bytes in HTTP_VERSIONS:
         return ConfigError(f"{format_address(address)}: {WEB_SERVER_MESSAGE}")
@@ -132,4 +131,4 @@ def translate_handshake_error(error: ssl.SSLError, address: Address, next_bytes:
             "true` in the broker's [tls] section. By default, a broker uses TLS only on addresses that other "
             "machines can reach"
         )
-    return OSError(f"the TLS handshake failed ({error.reason or error}). Check that the broker accepts TLS connections")
+    return None

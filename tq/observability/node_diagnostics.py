@@ -11,7 +11,8 @@ from typing import Final, Literal
 import attrs
 
 from tq import limits
-from tq.model.enums import RejectionKind, join_names, strip_errno
+from tq.model import legacy_text
+from tq.model.enums import RejectionKind, join_names
 from tq.model.status import ClusterStatus, JoiningNode, NodeStatus, PeerStates
 from tq.observability.progress import format_progress
 from tq.util.quantities import pluralize
@@ -118,7 +119,7 @@ def describe_tolerance(count: int) -> str:
 
 def format_reason(reason: object) -> str:
     """Format why a connection failed, without the error number that older nodes include."""
-    return strip_errno(str(reason))
+    return legacy_text.strip_errno(str(reason))
 
 
 def describe_membership(node: NodeStatus) -> str:
@@ -289,8 +290,7 @@ class _ClusterView:
         connection = self.connections.get(node["id"]) or {}
         if "refused_kind" in connection:
             return None if connection["refused_kind"] is None else str(connection["refused_kind"])
-        # Before 0.4.0, brokers report an empty data directory only in the text of the reason.
-        return RejectionKind.EMPTY if "run tq cluster add " + node["id"] + ";" in str(node.get("reason")) else None
+        return RejectionKind.EMPTY if legacy_text.is_empty_node(node["id"], str(node.get("reason"))) else None
 
 
 def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:

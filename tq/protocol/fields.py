@@ -20,7 +20,7 @@ from tq.errors import InvalidRequest, PayloadTooLarge, ProtocolError, TqError
 from tq.model.cbor import require_plain
 from tq.model.divergence import is_divergence
 from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT, Outcome
-from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT, ITEM_FENCE, ITEM_ID
+from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT
 from tq.protocol.diagnostic import diagnostic
 
 Check = Callable[[Any], None]
@@ -32,41 +32,43 @@ FLAT_ENTRIES_MAX = 64
 FLAT_TEXT_CHARS_MAX = 1_024
 RETRY_NUMBERS_MAX = 8
 FILTER_STATES_MAX = 16
-AN_ITEM = "an item of "
+TYPE_NAMES = {bool: "a boolean", bytes: "a byte string", list: "an array", dict: "a map"}
 
 
-def raise_wrong_type(field: str, value: object, expected: str) -> NoReturn:
-    """Raise ProtocolError for a field whose value has the wrong type. ``expected`` describes the right type."""
+def raise_wrong_type(field: str, value: object, expected: str | type) -> NoReturn:
+    """Raise ProtocolError for a field whose value has the wrong type. ``expected`` is or describes the right type."""
     shown = diagnostic(value)
-    detail = {"field": field, "value": shown, "bound": expected}
-    raise ProtocolError(f"{field} is {shown}: it must be {expected}", detail=detail)
+    detail = {"field": field, "value": shown}
+    if isinstance(expected, type):
+        detail["type"], expected = expected.__name__, TYPE_NAMES[expected]
+    raise ProtocolError(f"{field} is {shown}: it must be {expected}", detail={**detail, "bound": expected})
 
 
-def build_range_error(field: str, value: object, bound: str) -> InvalidRequest:
+def build_range_error(field: str, value: object, bound: str, **facts: object) -> InvalidRequest:
     shown = diagnostic(value)
-    detail = {"field": field, "value": shown, "bound": bound}
+    detail = {"field": field, "value": shown, "bound": bound, **facts}
     return InvalidRequest(f"{field} is {shown}: it must be {bound}", detail=detail)
 
 
-def with_item_index(check: Check) -> Check:
-    """Wrap an array's validator so that its error messages give the index of the invalid item.
+def _indexed_array(field: str, maximum: int, make_items_check: FieldType) -> Check:
+    """Return the validator for an array, whose errors give the index of the invalid item.
 
-    To keep its loop fast, the validator does not track indexes, and its errors only say "an item of FIELD". After a
-    failure, the wrapper searches for the invalid item and changes that text to "item N of FIELD".
+    ``make_items_check`` takes the name of an item and returns a check for a list of items. To keep its loop fast, that
+    check does not track indexes. After a failure, the invalid item is checked again under a name with its index.
     """
+    check_items = make_items_check(f"an item of {field}")
 
-    def check_with_index(value: Any) -> None:
+    def check(value: Any) -> None:
+        check_count(field, value, maximum)
         try:
-            check(value)
-        except (ProtocolError, InvalidRequest) as error:
-            position = _find_invalid_item(check, value) if type(value) is list and AN_ITEM in error.message else None
+            check_items(value)
+        except (ProtocolError, InvalidRequest):
+            position = _find_invalid_item(check_items, value)
             if position is not None:
-                error.message = error.message.replace(AN_ITEM, f"item {position} of ", 1)
-                error.args = (error.message,)
-                error.detail["field"] = str(error.detail["field"]).replace(AN_ITEM, f"item {position} of ", 1)
+                make_items_check(f"item {position} of {field}")([value[position]])
             raise
 
-    return check_with_index
+    return check
 
 
 def _find_invalid_item(check: Check, value: list[Any]) -> int | None:
@@ -87,7 +89,7 @@ def integer(minimum: int = 0, maximum: int = U63_MAX) -> FieldType:
             if type(value) is not int:
                 raise_wrong_type(field, value, "an integer")
             if not minimum <= value <= maximum:
-                raise build_range_error(field, value, f"from {minimum} to {maximum}")
+                raise build_range_error(field, value, f"from {minimum} to {maximum}", range=[minimum, maximum])
 
         return check
 
@@ -109,7 +111,7 @@ def flag(field: str) -> Check:
 
     def check(value: Any) -> None:
         if value is not True and value is not False:
-            raise_wrong_type(field, value, "a boolean")
+            raise_wrong_type(field, value, bool)
 
     return check
 
@@ -135,7 +137,7 @@ def byte_string(bytes_max: int) -> FieldType:
     def make_check(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not bytes:
-                raise_wrong_type(field, value, "a byte string")
+                raise_wrong_type(field, value, bytes)
             if len(value) > bytes_max:
                 raise build_range_error(field, value, f"a byte string of at most {bytes_max:,} bytes")
 
@@ -149,7 +151,7 @@ def id16(field: str) -> Check:
 
     def check(value: Any) -> None:
         if type(value) is not bytes:
-            raise_wrong_type(field, value, "a byte string")
+            raise_wrong_type(field, value, bytes)
         if len(value) != limits.ID_BYTES:
             raise build_range_error(field, value, f"a byte string of {limits.ID_BYTES} bytes")
 
@@ -174,18 +176,16 @@ def nullable(inner: FieldType) -> FieldType:
 def array(inner: FieldType, maximum: int) -> FieldType:
     """Return the field type for an array of at most ``maximum`` items of one type."""
 
-    def make_check(field: str) -> Check:
-        check_item = inner(f"an item of {field}")
+    def make_items_check(item_field: str) -> Check:
+        check_item = inner(item_field)
 
-        def check(value: Any) -> None:
-            check_count(field, value, maximum)
-            for item in value:
+        def check(items: Any) -> None:
+            for item in items:
                 check_item(item)
 
-        # The wrapper adds the index of the invalid item to error messages.
-        return with_item_index(check)
+        return check
 
-    return make_check
+    return lambda field: _indexed_array(field, maximum, make_items_check)
 
 
 def bytes_array(maximum: int, item_bytes: int | None = None) -> FieldType:
@@ -279,7 +279,7 @@ def plain_map(field: str) -> Check:
 
     def check(value: Any) -> None:
         if type(value) is not dict:
-            raise_wrong_type(field, value, "a map")
+            raise_wrong_type(field, value, dict)
         check_plain(value)
 
     return check
@@ -292,7 +292,7 @@ def flat_map(field: str) -> Check:
 
     def check(value: Any) -> None:
         if type(value) is not dict:
-            raise_wrong_type(field, value, "a map")
+            raise_wrong_type(field, value, dict)
         if not value:
             return
         check_plain(value)
@@ -357,7 +357,7 @@ def queue_changes(field: str) -> Check:
 def check_count(field: str, value: Any, maximum: int) -> None:
     """Raise an error unless the field's value is an array of at most ``maximum`` items."""
     if type(value) is not list:
-        raise_wrong_type(field, value, "an array")
+        raise_wrong_type(field, value, list)
     if len(value) > maximum:
         detail = {"field": field, "value": f"{len(value)} items", "bound": f"at most {maximum}"}
         raise InvalidRequest(f"{field} has {len(value):,} items, but the limit is {maximum:,}", detail=detail)
@@ -371,24 +371,21 @@ def leases(field: str) -> Check:
 
     The validator is written for speed, because a worker's heartbeat can list a thousand leases.
     """
+    return _indexed_array(field, limits.SESSION_TASKS_MAX, _lease_items)
 
-    def check(value: Any) -> None:
-        check_count(field, value, limits.SESSION_TASKS_MAX)
-        for item in value:
+
+def _lease_items(item_field: str) -> Check:
+    def check(items: Any) -> None:
+        for item in items:
             if type(item) is not list or len(item) != 2:
-                raise_wrong_type(f"an item of {field}", item, "[id, fence]")
-            check_lease(field, item[ITEM_ID], item[ITEM_FENCE])
+                raise_wrong_type(item_field, item, "[id, fence]")
+            id, fence = item
+            if type(id) is not bytes or type(fence) is not int:
+                raise_wrong_type(item_field, item, "an array that starts with id and fence")
+            if len(id) != limits.ID_BYTES or not 0 <= fence <= U63_MAX:
+                raise build_range_error(item_field, item, "a 16-byte id and a non-negative 63-bit fence")
 
-    # The wrapper adds the index of the invalid item to error messages.
-    return with_item_index(check)
-
-
-def check_lease(field: str, id: Any, fence: Any) -> None:
-    """Validate a task ID and a fencing token that identify a lease in the array ``field``."""
-    if type(id) is not bytes or type(fence) is not int:
-        raise_wrong_type(f"an item of {field}", [id, fence], "an array that starts with id and fence")
-    if len(id) != limits.ID_BYTES or not 0 <= fence <= U63_MAX:
-        raise build_range_error(f"an item of {field}", [id, fence], "a 16-byte id and a non-negative 63-bit fence")
+    return check
 
 
 input_rows = array(
@@ -421,13 +418,15 @@ def grants(field: str) -> Check:
     a checkpoint, the results of the task's dependencies, and its step history.
 
     Every task passes through this validator, so the common case is checked inline: seven items, with no timeout and no
-    deadline. ``check_row`` validates all other grants and produces the errors, to which ``with_item_index`` adds the
-    grant's position.
+    deadline. ``check_row`` validates all other grants and produces the errors.
     """
-    check_row = grant(f"an item of {field}")
+    return _indexed_array(field, limits.CLAIM_TASKS_MAX, _grant_items)
+
+
+def _grant_items(item_field: str) -> Check:
+    check_row = grant(item_field)
 
     def check(value: Any) -> None:
-        check_count(field, value, limits.CLAIM_TASKS_MAX)
         for item in value:
             if type(item) is list and len(item) == 7:
                 spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms = item
@@ -444,7 +443,7 @@ def grants(field: str) -> Check:
                     continue
             check_row(item)
 
-    return with_item_index(check)
+    return check
 
 
 error = row(text(64, 1), text(U32_MAX), flag, nullable(integer()), nullable(text(256)), text(64), plain_map)
@@ -460,7 +459,10 @@ def outcomes(field: str) -> Check:
     Each item is ``[task id, fencing token, outcome, body]``. The outcome is a code such as COMPLETE or FAIL, and
     determines the shape of the body.
     """
-    item_field = f"an item of {field}"
+    return _indexed_array(field, limits.BATCH_TASKS_MAX, _outcome_items)
+
+
+def _outcome_items(item_field: str) -> Check:
     check_failure = row(
         row(text(U32_MAX), text(U32_MAX), text(U32_MAX)),  # The error's type, message and traceback.
         flag,  # Whether the failure is permanent.
@@ -481,7 +483,6 @@ def outcomes(field: str) -> Check:
     check_snooze = integer(0, limits.DURATION_MS_MAX)(f"the delay in {item_field}")
 
     def check(value: Any) -> None:
-        check_count(field, value, limits.BATCH_TASKS_MAX)
         for item in value:
             if type(item) is not list or len(item) != 4:
                 raise_wrong_type(item_field, item, "[id, fence, outcome, body]")
@@ -508,7 +509,7 @@ def outcomes(field: str) -> Check:
             elif body is not None:
                 raise_wrong_type(f"the body in {item_field}", body, "null for this outcome")
 
-    return with_item_index(check)
+    return check
 
 
 def receiver(field: str) -> Check:

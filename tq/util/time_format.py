@@ -51,11 +51,11 @@ HOURS_WITH_MINUTES_MAX = 10
 DAYS_MIN = 2
 
 
-def format_age(epoch: float, now: float) -> str:
+def format_age(epoch: float, now: float, past_suffix: str = "") -> str:
     """Format how long ago ``epoch`` was (``7m2s``), or how far ahead it is (``in 5s``).
 
     A difference below one second may be clock skew, and is shown as ``0s``.
     """
     if epoch > now + 1:
         return f"in {format_duration(epoch - now)}"
-    return format_duration(float(max(0, round(now - epoch)))) if now - epoch >= 1 else "0s"
+    return (format_duration(float(max(0, round(now - epoch)))) if now - epoch >= 1 else "0s") + past_suffix

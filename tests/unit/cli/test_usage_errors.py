@@ -16,11 +16,11 @@ REFUSED = InvalidRequest.of
     [
         (
             ["submit", "-t", "a", "--id", "xyz"],
-            REFUSED("id", "xyz", "must be a UUID: a string, 16 bytes or a uuid.UUID"),
+            REFUSED("id", "xyz", "must be a UUID: a string, 16 bytes or a uuid.UUID", type="uuid"),
             "--id 'xyz': must be a UUID, such as the output of `uuidgen`",
         ),
         (["submit", "-t", "a", "--attempt-timeout", "0"], REFUSED("timeout", 0.0, "must be more"), "--attempt-timeout '0': must be more"),
-        (["submit", "-t", "a", "--tag", ""], REFUSED("tags", "", "text of 1 .. 128 characters"), "--tag '': text of 1 to 128 characters"),
+        (["submit", "-t", "a", "--tag", ""], REFUSED("tags", "", "text of 1 to 128 characters"), "--tag '': text of 1 to 128 characters"),
     ],
 )  # fmt: skip
 def test_rejected_field_is_named_as_its_option(args: list[str], error: InvalidRequest, expected: str) -> None:
@@ -51,10 +51,16 @@ def test_names_are_stripped_of_white_space() -> None:
     assert (args[0], fields["queue"], fields["tags"]) == ("echo", "mail", ["a b"])
 
 
-def test_millisecond_limits_are_shown_as_durations() -> None:
-    error = REFUSED("timeout_ms", 0, "must be a whole number 1 to 86400000")
+@pytest.mark.parametrize(
+    "error",
+    [
+        REFUSED("timeout_ms", 0, "any wording", range=[1, 86_400_000]),
+        REFUSED("timeout_ms", 0, "must be a whole number 1 to 86400000"),  # From an older node.
+    ],
+)
+def test_millisecond_limits_are_shown_as_durations(error: Exception) -> None:
     result = run(FakeClient(set_queue=error), "queues", "set", "mail", "--attempt-timeout", "0")
-    assert result.stderr == "tq: invalid --attempt-timeout '0': must be 1ms to 1d\n"
+    assert result.stderr == "tq: invalid --attempt-timeout '0': must be between 1ms and 1d\n"
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ssl
 from typing import Any
 
 import pytest
@@ -23,7 +22,6 @@ from tq.errors import (
     Unauthenticated,
     Unsupported,
 )
-from tq.net.tls import translate_handshake_error
 from tq.protocol import messages as m
 from tq.protocol.addresses import DISCOVERED_TIMEOUT_MS
 from tq.protocol.connection import BrokerConnection
@@ -241,13 +239,11 @@ def test_unsent_call_reports_that_it_was_not_sent() -> None:
 
 
 def test_timeout_after_a_failed_tls_handshake_gives_only_the_tls_advice() -> None:
-    error = ssl.SSLError()
-    error.reason = "UNEXPECTED_EOF_WHILE_READING"
-    reason = str(translate_handshake_error(error, ("a", 1), b""))
+    reason = "the TLS handshake failed, with advice in any wording"
     rig = CoreRig()
     call = submit(rig)
     assert isinstance(rig.step(), Connect)
-    rig.core.on_connect_failed(reason)
+    rig.core.on_connect_failed(reason, has_advice=True)
     assert rig.core.timeout_error(call).message.endswith(f"{reason})")
 
 

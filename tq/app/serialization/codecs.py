@@ -8,6 +8,7 @@ decoding, such as pickle.
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -329,7 +330,7 @@ def _locate_write_error(json_value: Any, error: Exception) -> ConversionError:
             return ConversionError("the value is nested too deeply")
         case _:
             return ConversionError(
-                f"the number has too many digits for JSON ({error.args[0].partition(' for ')[0]}). Send it as a "
+                f"the number has too many digits for JSON (the limit is {sys.get_int_max_str_digits()}). Send it as a "
                 "string, for example with `hex()`"
             )
 
@@ -357,7 +358,7 @@ def _extract_bytes(arguments: Mapping[str, Any], hints: Hints) -> bytes:
             "from an empty value. Pass it explicitly.",
             detail={"field": name},
         )
-    raise InvalidRequest.of(f"argument {name!r}", value, "must be bytes")
+    raise InvalidRequest.of(f"argument {name!r}", value, "must be bytes", label=f"argument {name!r}")
 
 
 def _check_content_type(content_type: str, label: str) -> None:
@@ -375,12 +376,9 @@ def _check_content_type(content_type: str, label: str) -> None:
 
 def invalid_result_message(function: str, error: InvalidRequest) -> str:
     """Describe a codec's rejection of the value that a task or step returned. ``function`` names that task or step."""
-    # The default codec reports the reason as "why", and the position as "field": `RESULT` followed by a location such
-    # as `[2]`.
-    field = str(error.detail.get("field"))
-    if "why" not in error.detail or not field.startswith(RESULT):  # The error comes from a custom codec.
+    if error.detail.get("label") != RESULT:  # The error comes from a custom codec.
         return f"{function} returned an invalid result: {error.message}"
-    location = field.removeprefix(RESULT)
+    location = error.detail["location"]
     return f"{function} returned an invalid result{location and f' at result{location}'}: {error.detail['why']}"
 
 
@@ -392,5 +390,6 @@ def _to_invalid_request(label: str, problem: Problem) -> InvalidRequest:
         else problem.location[:LOCATION_CHARS_MAX] + "..."
     )
     return InvalidRequest(
-        f"{label}{location}: {problem.reason}", detail={"field": label + location, "why": problem.reason}
+        f"{label}{location}: {problem.reason}",
+        detail={"field": label + location, "label": label, "location": location, "why": problem.reason},
     )

@@ -6,11 +6,10 @@ take a path that no replay repeats, or end in the middle of a replay and be paus
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NoReturn, TypeVar
 
-from tq.app.serialization.codecs import BYTES, JSON, RESULT, Codec, JsonCodec
+from tq.app.serialization.codecs import BYTES, JSON, Codec, JsonCodec
 from tq.errors import InvalidRequest
 from tq.verdicts import Stopped
 from tq.worker.context import CURRENT
@@ -18,7 +17,6 @@ from tq.worker.durable.step_log import StepLog
 
 T = TypeVar("T")
 TRIES_MAX: Final = 3
-_FIELD_START: Final = re.compile(rf"argument '\w+'|{RESULT}")
 _REDACTED_REASON: Final = "the value does not fit its declared type (details are omitted because the codec encrypts)"
 
 
@@ -77,12 +75,12 @@ class _GuardedCodec:
             try:
                 return method(*args)
             except InvalidRequest as error:
-                # The rest of the field's location can contain dict keys, and the reason can quote the value.
-                field = _FIELD_START.match(str(error.detail.get("field")))
-                if field is None or not encrypts(self._codec):
+                # The location can contain dict keys, and the reason can quote the value.
+                label = error.detail.get("label")
+                if label is None or not encrypts(self._codec):
                     raise
-                detail = {"field": field[0], "why": _REDACTED_REASON}
-                raise InvalidRequest(f"{field[0]}: {_REDACTED_REASON}", detail=detail) from None
+                detail = {"field": label, "label": label, "location": "", "why": _REDACTED_REASON}
+                raise InvalidRequest(f"{label}: {_REDACTED_REASON}", detail=detail) from None
             except Exception:
                 tries_left -= 1
                 if not tries_left:

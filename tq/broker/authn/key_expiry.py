@@ -8,15 +8,11 @@ from tq import limits
 from tq.broker.authn.authentication import Authenticator
 from tq.broker.core.context import NodeContext
 from tq.broker.replica.replica import Replica
+from tq.model.legacy_text import EXPIRY_WARNING_PREFIX
 from tq.statemachine.access.keyring import ApiKey
 
 CHECK_INTERVAL_MS: Final = 60_000
 NAMES_SHOWN: Final = 5
-EXPIRY_WARNING_PREFIX: Final = "keys in use expire within 14 days: "
-"""The start of the warning that lists key names.
-
-Nodes, including older versions, match it to hide that warning from restricted keys.
-"""
 
 
 class KeyExpiryMonitor:
@@ -59,13 +55,17 @@ class KeyExpiryMonitor:
             if key.ended_ms is None and key.expires_ms is not None and key.expires_ms <= horizon_ms
         ]
 
+    def public_warnings(self) -> list[str]:
+        """Return the warnings that name no API key."""
+        if not self._is_open_to_network:
+            return []
+        return [
+            "auth.required is false, so every machine that can reach this broker has full access without an API key"
+        ]
+
     def warnings(self) -> list[str]:
         """Return the current warnings, for the log and the cluster status."""
-        warnings = []
-        if self._is_open_to_network:
-            warnings.append(
-                "auth.required is false, so every machine that can reach this broker has full access without an API key"
-            )
+        warnings = self.public_warnings()
         expiring_names = sorted([key.name for key in self.expiring_keys()])
         if expiring_names:
             names = ", ".join(expiring_names[:NAMES_SHOWN]) + (", ..." if len(expiring_names) > NAMES_SHOWN else "")

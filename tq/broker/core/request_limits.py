@@ -23,7 +23,7 @@ VALUES_CHECK_MIN_BYTES: Final = 256 * limits.KIB
 def check_range(field: str, value: int, minimum: int, maximum: int) -> None:
     """Raise InvalidRequest unless ``value`` is within the inclusive range."""
     if not minimum <= value <= maximum:
-        raise InvalidRequest.of(field, value, f"must be between {minimum} and {maximum}")
+        raise InvalidRequest.out_of_range(field, value, minimum, maximum)
 
 
 def check_batch_bytes(field: str, size: int, item_name: str) -> None:

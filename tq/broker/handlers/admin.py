@@ -12,7 +12,6 @@ import attrs
 from tq import limits
 from tq.auth.permissions import QueueScope, names_of
 from tq.broker.authn.authentication import Authenticator
-from tq.broker.authn.key_expiry import EXPIRY_WARNING_PREFIX
 from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.queue_filter import is_task_visible
 from tq.broker.cluster.forwarding_notices import ForwardingNotices
@@ -26,7 +25,7 @@ from tq.broker.replica.replica import Replica
 from tq.broker.stats.counters import Statistics
 from tq.broker.stats.node_status import StatusReporter
 from tq.errors import InvalidRequest, TqError, Unsupported
-from tq.model import cbor
+from tq.model import cbor, legacy_text
 from tq.model.enums import FEATURES
 from tq.model.status import ClusterStatus
 from tq.model.views import WorkerView, count_in_state
@@ -200,10 +199,12 @@ class AdminHandlers:
         rid, sees_all = message.rid, requester.principal.queues.is_unrestricted
 
         def reply(status: ClusterStatus, _index: int) -> m.Message:
-            for node in () if sees_all else status["nodes"]:
-                node["warnings"] = [
-                    text for text in node["warnings"] or () if not text.startswith(EXPIRY_WARNING_PREFIX)
-                ]
+            for node in status["nodes"]:
+                public = node.pop("public_warnings", None)
+                if not sees_all:
+                    node["warnings"] = (
+                        legacy_text.find_public_warnings(node["warnings"] or ()) if public is None else public
+                    )
             return m.ClusterStatusReply(rid, dict(status))
 
         self._status.collect_cluster_status(make_responder(requester, rid, reply))

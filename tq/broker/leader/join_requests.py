@@ -166,6 +166,7 @@ class JoinRequests:
             "version": request.version,
             "reachable": unreachable_from is None,
             "reason": reason,
+            "is_untried": unreachable_from is not None and member_reason == NOT_TRIED,
         }
 
     def _unreachable_reason(self, name: str) -> str | None:

@@ -22,24 +22,14 @@ import structlog
 
 from tq.config import Config, TlsSection, describe_exposure, parse_address
 from tq.errors import ConfigError, Unsupported
+from tq.model import verify_codes
 from tq.util import user_files
 
 Warn = Callable[[str], object]
 
-OPENSSL_ERRORS: Final = {
-    "certificate has expired": "the certificate has expired. Issue a new one",
-    "certificate is not yet valid": "the certificate is not valid yet. Check its dates and this machine's clock",
-    "unable to get local issuer certificate": "the certificate in {cert} is not signed by a CA in ca_file",
-    "unable to get issuer certificate": "the certificate in {cert} is not signed by a CA in ca_file",
-    "self-signed certificate": "the certificate in {cert} is not signed by a CA in ca_file",
-    "certificate signature failure": "the certificate in {cert} is not signed by a CA in ca_file",
-    "KEY_VALUES_MISMATCH": "the private key in {key} does not match the certificate in {cert}",
-    "KEY_TYPE_MISMATCH": "the private key in {key} does not match the certificate in {cert}",
-    "cadata does not contain a certificate": "ca_file contains no certificate",
-    "PEM lib": "{key} contains no PEM private key",
-}
-"""Explanations for fragments of OpenSSL's error messages."""
-WRONG_PURPOSE: Final = "unsuitable certificate purpose"
+KEY_MISMATCH_REASONS: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH")
+UNPARSABLE_REASONS: Final = (None, "PEM_LIB", "NO_START_LINE")
+"""The reasons of an SSLError for a file without the expected content. They depend on the version of OpenSSL."""
 CLIENT_ALERTS: Final = {
     "UNKNOWN_CA": (
         "the client does not trust the CA that signed this broker's certificate. Set `ca_file=` or TQ_CA_FILE in the "
@@ -60,8 +50,6 @@ CLIENT_ALERTS: Final = {
     ),
 }
 """Explanations for the errors that a client causes during a handshake."""
-NO_ISSUER: Final = (2, 20, 21)
-"""X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT, ..._LOCALLY and ..._VERIFY_LEAF_SIGNATURE, which Python does not define."""
 NO_CHECK_TIME: Final = 0x20_0000
 """X509_V_FLAG_NO_CHECK_TIME, which Python does not define."""
 CURVE: Final = "prime256v1"
@@ -244,7 +232,7 @@ def _check_chain(server: ssl.SSLContext, tls: TlsSection) -> str | None:
     try:
         _handshake_in_memory(server, client)
     except ssl.SSLCertVerificationError as error:
-        if error.verify_code in NO_ISSUER:
+        if error.verify_code in verify_codes.NO_ISSUER:
             return (
                 f"the issuer of the last certificate in {tls.client_cert_file or tls.cert_file} is neither in that "
                 "file nor trusted by this machine. If the issuer is an intermediate CA, use the file with the full "
@@ -340,9 +328,23 @@ def _load_files(context: ssl.SSLContext, files: CertificateFiles) -> None:
     try:
         if files.ca:
             _trust_ca(context, files.ca)
+    except ssl.SSLError as error:
+        raise _unusable_files_error(files, error, "ca_file contains no certificate") from error
+    try:
         _load_cert_chain(context, files.cert, files.key, reject_passphrase)
     except ssl.SSLError as error:
-        raise ConfigError(f"cannot use the files in the [tls] section: {_describe_error(files, error)}") from error
+        # OpenSSL reports the same error for a bad key and a bad certificate.
+        missing = (
+            f"{files.key_setting} contains no PEM private key"
+            if _has_certificate(files.cert)
+            else f"{files.cert_setting} contains no PEM certificate"
+        )
+        raise _unusable_files_error(files, error, missing) from error
+
+
+def _unusable_files_error(files: CertificateFiles, error: ssl.SSLError, if_unparsable: str) -> ConfigError:
+    explanation = if_unparsable if error.reason in UNPARSABLE_REASONS else _explain_error(files, error, "")
+    return ConfigError(f"cannot use the files in the [tls] section: {explanation} ({_list_files(files)})")
 
 
 def _load_cert_chain(
@@ -375,18 +377,31 @@ def _handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext, host: s
     return dict(ends[0].getpeercert() or {})
 
 
-def _describe_error(files: CertificateFiles, error: ssl.SSLError, purpose_hint: str = "") -> str:
+def _describe_error(files: CertificateFiles, error: ssl.SSLError, purpose_hint: str) -> str:
     """Explain an OpenSSL error and list the files involved. ``purpose_hint`` explains a wrong Extended Key Usage."""
-    message = f"{getattr(error, 'verify_message', '')} {error.reason or ''} {error}"
-    explanation = next(
-        (text for marker, text in {**OPENSSL_ERRORS, WRONG_PURPOSE: purpose_hint}.items() if marker in message),
-        error.reason or str(error),
-    )
-    if "Hostname mismatch" in message or "IP address mismatch" in message:
-        explanation = f"{getattr(error, 'verify_message', '')} Issue it for the address that clients connect to"
-    # OpenSSL uses one message for a bad key and a bad certificate.
-    if "PEM lib" in message and not _has_certificate(files.cert):
-        explanation = "{cert} contains no PEM certificate"
-    explanation = explanation.replace("{cert}", files.cert_setting).replace("{key}", files.key_setting)
+    return f"{_explain_error(files, error, purpose_hint)} ({_list_files(files)})"
+
+
+def _explain_error(files: CertificateFiles, error: ssl.SSLError, purpose_hint: str) -> str:
+    if error.reason in KEY_MISMATCH_REASONS:
+        return f"the private key in {files.key_setting} does not match the certificate in {files.cert_setting}"
+    if not isinstance(error, ssl.SSLCertVerificationError):
+        return error.reason or str(error)
+    explanations = {
+        verify_codes.EXPIRED: "the certificate has expired. Issue a new one",
+        verify_codes.NOT_YET_VALID: "the certificate is not valid yet. Check its dates and this machine's clock",
+        verify_codes.WRONG_PURPOSE: purpose_hint,
+        **dict.fromkeys(
+            verify_codes.WRONG_HOST, f"{error.verify_message} Issue it for the address that clients connect to"
+        ),
+        **dict.fromkeys(
+            verify_codes.NO_ISSUER + verify_codes.UNTRUSTED,
+            f"the certificate in {files.cert_setting} is not signed by a CA in ca_file",
+        ),
+    }
+    return explanations.get(error.verify_code, error.verify_message)
+
+
+def _list_files(files: CertificateFiles) -> str:
     paths = {"ca_file": files.ca, files.cert_setting: files.cert, files.key_setting: files.key}
-    return f"{explanation} ({', '.join(f'{key} {path}' for key, path in paths.items() if path)})"
+    return ", ".join(f"{key} {path}" for key, path in paths.items() if path)

@@ -190,6 +190,7 @@ class StatusReporter:
             "page": listeners.get("page"),
             "certificate_ends_ms": _earliest_expiry_ms(listeners.get("certificate_ends_s", {})),
             "warnings": [*listeners.get("warnings", []), *self._key_expiry.warnings()],
+            "public_warnings": [*listeners.get("warnings", []), *self._key_expiry.public_warnings()],
             "clients_without_key": self._authenticator.keyless_client_count,
             "without_leader_ms": context.router.without_leader_ms,
             "peers": self.peer_statistics(),
@@ -306,7 +307,7 @@ def cluster_view(
     healthy_voters = 0
     for node in nodes:
         # A node that is connected but did not respond in time may only be busy receiving the data that it lacks.
-        is_disconnected = not node["reachable"] and node["reason"] != NO_RESPONSE
+        is_disconnected = not node["reachable"] and _find_disconnect_reason(peer_states.get(node["id"], {})) is not None
         node["copy"] = (
             None
             if is_disconnected
@@ -411,13 +412,13 @@ def _find_leader(nodes: Sequence[NodeStatus]) -> NodeStatus | None:
 
 
 def _unreachable_node(peer: PeerEntry, connection_state: PeerState, default_reason: str = NO_RESPONSE) -> NodeStatus:
-    """Return the status row of a node that sent no report, with the most specific reason available.
-
-    In the state of the connection to that node, ``refused`` is why this node rejects it, and ``reason`` is why the
-    connection is down.
-    """
-    reason = connection_state.get("refused") or connection_state.get("reason") or default_reason
+    """Return the status row of a node that sent no report, with the most specific reason available."""
+    reason = _find_disconnect_reason(connection_state) or default_reason
     return {"id": peer.id, "address": peer.client, "reachable": False, "reason": reason}
+
+
+def _find_disconnect_reason(connection_state: PeerState) -> str | None:
+    return connection_state.get("refused") or connection_state.get("reason") or None
 
 
 def _to_plain(values: dict[str, Any]) -> dict[str, Any]:

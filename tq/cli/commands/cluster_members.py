@@ -5,7 +5,7 @@ The commands only request a change and watch it. The leader completes the change
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, Final, cast
 
@@ -32,6 +32,7 @@ from tq.cli.output import render
 from tq.cli.output.progress import REPORT_INTERVAL_S
 from tq.cli.wait_ready import POLL_INTERVAL_S, normalize_status
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
+from tq.model import legacy_text
 from tq.model.enums import NOT_TRIED, MembershipStatus, join_names
 from tq.model.status import ClusterStatus, NodeStatus
 from tq.observability.node_diagnostics import (
@@ -192,7 +193,7 @@ class MembershipCommand:
             status = self._fetch_status()
             newcomers = cast(list[NodeStatus], list_newcomers(status))  # Their fields are a subset.
             nodes = [node for node in [*status["nodes"], *newcomers] if node["id"] in self.nodes]
-            all_were_tried = not any(str(node.get("reason")).startswith(NOT_TRIED) for node in nodes)
+            all_were_tried = not any(map(_is_untried, nodes))
             has_timed_out = self._env.now() >= started_at + (
                 NEW_NODE_TIMEOUT_S if all_were_tried else REACHABILITY_TIMEOUT_S
             )
@@ -409,3 +410,10 @@ def _count_tolerated_failures(voters: list[str], down: Collection[str]) -> int:
 def _format_role(names: list[str], noun: str) -> str:
     """Return "is a NOUN" or "are NOUNs", to follow a list of ``names``."""
     return f"is a {noun}" if len(names) == 1 else f"are {noun}s"
+
+
+def _is_untried(node: Mapping[str, Any]) -> bool:
+    """Return whether a member has yet to finish its first attempt to connect to the node."""
+    if "is_untried" in node:
+        return bool(node["is_untried"])
+    return node.get("reason") == NOT_TRIED or legacy_text.is_untried_from_member(str(node.get("reason")))

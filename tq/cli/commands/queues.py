@@ -151,7 +151,7 @@ def pause(
     """
     completion.check_name("QUEUE", queue)
     with connect(context, common) as client:
-        warning = completion.describe_unknown_queue(client, queue)
+        warning = completion.describe_unknown_queue(client, queue, "paused it anyway")
         settings = client.pause(queue, reason=reason)
     _print_change(
         get_env(context),
@@ -159,7 +159,8 @@ def pause(
         settings,
         f"paused queue {queue}. Resume it with `{command('tq queues resume {}', queue)}`",
     )
-    _warn_unknown_queue(warning, "paused it anyway")
+    if warning:
+        print_message(warning)
 
 
 @reports_errors
@@ -172,7 +173,7 @@ def resume(context: typer.Context, queue: Name, common: CommonOptions = DEFAULT_
     with connect(context, common) as client:
         before = next((info for info in client.queues() if info.name == queue), None)
         was_paused = before is not None and before.settings.paused is not None
-        warning = "" if was_paused else completion.describe_unknown_queue(client, queue)
+        warning = "" if was_paused else completion.describe_unknown_queue(client, queue, "nothing was changed")
         settings = client.resume(queue)
     _print_change(
         get_env(context),
@@ -180,7 +181,8 @@ def resume(context: typer.Context, queue: Name, common: CommonOptions = DEFAULT_
         settings,
         f"resumed queue {queue}" if was_paused else f"queue {queue} was not paused",
     )
-    _warn_unknown_queue(warning, "nothing was changed")
+    if warning:
+        print_message(warning)
 
 
 @reports_errors
@@ -213,13 +215,14 @@ def set_queue(
         )
     completion.check_name("QUEUE", queue)
     with connect(context, common) as client:
-        warning = completion.describe_unknown_queue(client, queue)
+        warning = completion.describe_unknown_queue(client, queue, "saved the settings anyway")
         updated = client.set_queue(queue, **settings)
     summary = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in _format_settings(updated).items())
     _print_change(
         get_env(context), common.output, updated, f"{queue}: {summary or 'all settings are at their defaults'}"
     )
-    _warn_unknown_queue(warning, "saved the settings anyway")
+    if warning:
+        print_message(warning)
     if settings.get("max_length") == 0:
         print_message(f"queue {queue} now rejects all new tasks. To remove the limit, use --max-length default")
 
@@ -244,16 +247,6 @@ def _parse_setting(field: Field, text: str) -> Any:
         raise typer.BadParameter(f"{error.message}, or {RESET_VALUE!r}", param_hint=format_flag(field)) from None
     # The ``--max-attempts`` option sets the queue's retry policy.
     return Retry(max_attempts=count) if field.name == "retry" else count
-
-
-def _warn_unknown_queue(warning: str, outcome: str) -> None:
-    """Print the warning about an unknown queue name, if there is one, because the name may be a typo.
-
-    ``outcome`` states what the command did anyway. It is inserted before the warning's "Did you mean" hint.
-    """
-    if warning:
-        head, separator, hint = warning.partition(". Did you mean")
-        print_message(f"{head} ({outcome}){separator}{hint}")
 
 
 def _print_change(env: CliEnv, output: Format, settings: Any, message: str) -> None:

@@ -311,7 +311,7 @@ def _validate_against_app(app: str, type: str, payload: bytes, content_type: str
         # Decode the payload and match it to the function's parameters, as a worker would. Only errors matter here.
         definition.parameters.unbind(definition.codec.decode(payload, content_type, definition.hints))
     except InvalidRequest as error:
-        # Drop the guess about the cause, which is meant for workers.
-        message = error.message.partition(": the task was submitted by")[0]
+        # "problem" omits the guess about the cause, which is meant for workers.
+        message = error.detail.get("problem", error.message)
         raise typer.BadParameter(message, param_hint="--payload") from error
     return str(task.queue)

@@ -59,8 +59,11 @@ def list_new_nodes(client: Any) -> Names:
 # ---- unknown names -------------------------------------------------------------------------------------
 
 
-def describe_unknown_queue(client: Any, queue: str) -> str:
-    """Return a warning if a queue has no tasks, settings or workers, and otherwise an empty string."""
+def describe_unknown_queue(client: Any, queue: str, outcome: str = "") -> str:
+    """Return a warning if a queue has no tasks, settings or workers, and otherwise an empty string.
+
+    ``outcome`` states what the command does anyway.
+    """
     known_names = {DEFAULT_QUEUE}
     for name in list_queues(client):
         if name == queue:
@@ -71,7 +74,7 @@ def describe_unknown_queue(client: Any, queue: str) -> str:
         return ""
     similar = find_closest(queue, known_names)
     hint = f". Did you mean {similar[0]!r}?" if similar else ""
-    return f"queue {queue!r} has no tasks, settings or workers{hint}"
+    return f"queue {queue!r} has no tasks, settings or workers{outcome and f' ({outcome})'}{hint}"
 
 
 def describe_unknown_type(client: Any, type: str) -> str:

@@ -141,8 +141,7 @@ def print_record(
 
 
 def _format_relative_time(epoch: float, env: CliEnv) -> str:
-    text = times.format_age(epoch, env.now())
-    return text if text.startswith("in ") else f"{text} ago"
+    return times.format_age(epoch, env.now(), past_suffix=" ago")
 
 
 def _truncate_value(text: str) -> str:

@@ -39,7 +39,15 @@ from tq.client.fork_safety import register_for_fork
 from tq.client.io.runner import AsyncRunner
 from tq.client.io.stream import READ_BYTES, SocketStream
 from tq.errors import InvalidState, TqError
-from tq.net.connect import ConnectedSocket, EventLoop, connect_steps, describe_error, resolve_unix, run_async
+from tq.net.connect import (
+    ConnectedSocket,
+    EventLoop,
+    HandshakeFailed,
+    connect_steps,
+    describe_error,
+    resolve_unix,
+    run_async,
+)
 from tq.net.find_leader import find_leader
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
@@ -289,7 +297,7 @@ class AsyncDriver(AsyncRunner):
         except TimeoutError:
             self._core.on_connect_failed(f"the connection attempt timed out after {within_ms} ms")
         except OSError as error:
-            self._core.on_connect_failed(describe_error(error))
+            self._core.on_connect_failed(describe_error(error), has_advice=isinstance(error, HandshakeFailed))
         except TqError as error:
             self._core.on_rejected(error)
         else:

@@ -58,7 +58,7 @@ from tq.client.io.fast_path import FAST_PATH_IDLE_MS, READ_EVENTS, FastPath
 from tq.client.io.runner import Runner
 from tq.client.io.stream import READ_BYTES, SocketStream
 from tq.errors import BrokerUnavailable, InvalidState, TqError
-from tq.net.connect import connect_steps, describe_error, resolve, run_blocking
+from tq.net.connect import HandshakeFailed, connect_steps, describe_error, resolve, run_blocking
 from tq.net.find_leader import find_leader
 from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
@@ -585,7 +585,7 @@ class SyncDriver(Runner):
             steps = connect_steps(self._connection_options, address, resolve(address))
             self._stream.open(run_blocking(steps, within_ms, (self._wake_descriptor, should_abort)))
         except OSError as error:
-            self._core.on_connect_failed(describe_error(error))
+            self._core.on_connect_failed(describe_error(error), has_advice=isinstance(error, HandshakeFailed))
         except TqError as error:
             self._core.on_rejected(error)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from tq.model import legacy_text
+
 REBUILD_COMMAND: Final = "`tq cluster rebuild`"
 """The command that recovers a cluster node after it has lost its data."""
 
@@ -19,10 +21,6 @@ KEEP_DIRECTORY_ADVICE: Final = (
     "that they lack"
 )
 """Advice for a node that is rejected or contradicted by the other nodes. It may hold the only copy of some tasks."""
-
-# These two phrases are part of the peer protocol; see ``is_other_cluster``.
-_OTHER_CLUSTER: Final = "belongs to another cluster than"
-_OTHER_DATA: Final = "has data of another cluster"
 
 
 def describe_corruption(path: str, offset: int, problem: str) -> str:
@@ -75,28 +73,15 @@ def describe_removed_node(node_id: str) -> str:
 
 
 def describe_cluster_mismatch(node_id: str, peer: str) -> str:
-    # ``_OTHER_CLUSTER`` is "belongs to another cluster than". The receiving node recognizes this case by that phrase.
-    return f"{node_id} {_OTHER_CLUSTER} {peer}. Check cluster.peers on both nodes, and keep both data directories"
+    return f"{node_id} {legacy_text.OTHER_CLUSTER} {peer}. Check cluster.peers on both nodes, and keep both data directories"
 
 
 def describe_foreign_data(node_id: str) -> str:
     """Return the error message for a node whose data directory belongs to a different cluster."""
-    # ``_OTHER_DATA`` is "has data of another cluster". The receiving node recognizes this case by that phrase.
     return (
-        f"{node_id} {_OTHER_DATA}. Do not delete its data directory: it may hold the only copy of that cluster's tasks. "
+        f"{node_id} {legacy_text.OTHER_DATA}. Do not delete its data directory: it may hold the only copy of that cluster's tasks. "
         "Run `tq cluster-status` and `tq stats` against each cluster to find out which one you need, and stop the other"
     )
-
-
-def is_other_cluster(node_id: str, peer: str, reason: str) -> bool:
-    """Return whether ``reason``, the text with which ``peer`` rejected the node, says that their clusters differ.
-
-    Other rejections are recognized by an error code, but released versions send none for this case. A code cannot be
-    added, because a single node of version 0.3.0 exits when it receives any code.
-    """
-    # The two constants are the fixed phrases with which such rejections start. The reason may end right after the
-    # peer's name, and the added ". " keeps "n1" from matching "n10".
-    return f"{reason}. ".startswith((f"{node_id} {_OTHER_CLUSTER} {peer}. ", f"{node_id} {_OTHER_DATA}"))
 
 
 def describe_peer_conflict(node_id: str, peers: Sequence[str]) -> str:

@@ -67,7 +67,7 @@ import attrs
 
 from tq import limits
 from tq.errors import ConfigError, DataDamaged, InternalError, StorageFailed
-from tq.model import cbor
+from tq.model import cbor, legacy_text
 from tq.raft.log import checksummed_file, damage_messages
 from tq.raft.log.damage_messages import (
     KEEP_DIRECTORY_ADVICE,
@@ -426,7 +426,7 @@ class Identity:
         Such a peer rejects this node before sending its own identity, so the rejection is the only evidence of its
         cluster.
         """
-        if damage_messages.is_other_cluster(self._record.node_id, peer, reason):
+        if legacy_text.is_other_cluster(self._record.node_id, peer, reason):
             self._record_peer(peer, is_foreign=True)
 
     def build_ident(self) -> Ident:

@@ -6,14 +6,15 @@ own copy, without a task switch in between. A task sends any remainder with ``se
 
 from __future__ import annotations
 
+import os
 import socket
-from ssl import SSLContext, SSLEOFError, SSLError, SSLZeroReturnError
+from ssl import SSLCertVerificationError, SSLContext, SSLEOFError, SSLError, SSLZeroReturnError
 from typing import Protocol
 
 import trio
 
 from tq import limits, portability
-from tq.model.enums import strip_errno
+from tq.model import verify_codes
 from tq.raft.transport.tls_socket import TlsSocket
 
 Address = tuple[str, int]
@@ -152,10 +153,12 @@ async def open_stream(sock: socket.socket, tls: SSLContext | None, host: str | N
 
 HANDSHAKE_CLOSED = "the connection closed during the TLS handshake"
 TLS_MISMATCH = "only one of the two nodes uses TLS. Configure the [tls] section on both"
+CERTIFICATE_PROBLEMS = {
+    verify_codes.EXPIRED: "the peer's certificate has expired. Issue a new one",
+    verify_codes.NOT_YET_VALID: "the peer's certificate is not valid yet. Check the clocks of both machines",
+    verify_codes.WRONG_PURPOSE: "the peer's certificate does not allow both server and client authentication",
+}
 TLS_ERROR_MESSAGES = {
-    "certificate has expired": "the peer's certificate has expired. Issue a new one",
-    "certificate is not yet valid": "the peer's certificate is not valid yet. Check the clocks of both machines",
-    "unsuitable certificate purpose": "the peer's certificate does not allow both server and client authentication",
     "CERTIFICATE_VERIFY_FAILED": "the peer's certificate is not signed by a CA in this node's tls.ca_file",
     "ALERT_UNKNOWN_CA": "this node's certificate is not signed by a CA in the peer's tls.ca_file",
     "ALERT_CERTIFICATE_EXPIRED": "the peer reports that this node's certificate has expired. Issue a new one",
@@ -163,12 +166,17 @@ TLS_ERROR_MESSAGES = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer presented no certificate",
     "WRONG_VERSION_NUMBER": TLS_MISMATCH,
 }
-"""Explanations for fragments of OpenSSL's error messages."""
+"""Explanations for OpenSSL's reason codes, without the protocol version with which some of them start."""
 
 
 def describe_error(error: BaseException) -> str:
     """Return a human-readable reason why a connection failed."""
-    text = str(error)
+    if isinstance(error, SSLCertVerificationError) and error.verify_code in CERTIFICATE_PROBLEMS:
+        return CERTIFICATE_PROBLEMS[error.verify_code]
     if isinstance(error, SSLError):
-        return next((message for fragment, message in TLS_ERROR_MESSAGES.items() if fragment in text), text)
-    return strip_errno(text) or type(error).__name__
+        reason = getattr(error, "reason", None) or ""
+        return next((message for code, message in TLS_ERROR_MESSAGES.items() if reason.endswith(code)), str(error))
+    if isinstance(error, OSError) and error.errno:
+        # trio adds the address to ``strerror``, but the caller shows it. The resolver has its own error numbers.
+        return str(error.strerror) if isinstance(error, socket.gaierror) else os.strerror(error.errno)
+    return str(error) or type(error).__name__

@@ -161,7 +161,7 @@ def _integer_check(minimum: int, maximum: int) -> Callable[[str, Any], int]:
         if value.__class__ is not int:
             raise InvalidRequest.of(name, value, "must be an integer")
         if not minimum <= value <= maximum:
-            raise InvalidRequest.of(name, value, f"must be between {minimum} and {maximum}")
+            raise InvalidRequest.out_of_range(name, value, minimum, maximum)
         return int(value)
 
     return check

@@ -105,7 +105,7 @@ def _integer_check(maximum: int) -> Callable[[str, object], None]:
         if type(value) is not int:
             raise InvalidRequest.of(name, value, "must be an integer")
         if not 0 <= value <= maximum:
-            raise InvalidRequest.of(name, value, f"must be between 0 and {maximum}")
+            raise InvalidRequest.out_of_range(name, value, 0, maximum)
 
     return check
 

@@ -19,6 +19,7 @@ from tq.client.operations.durable_tasks import Resolved
 from tq.errors import NotFound, PermissionDenied, TqError, Unauthenticated
 from tq.model.task_spec import JSON
 from tq.util.quantities import pluralize
+from tq.util.shell_quote import quote as shell_quote
 from tq.web.api import tasks
 from tq.web.api.http import read_form
 from tq.web.api.idempotency import deduplicate_form
@@ -29,7 +30,6 @@ from tq.web.ui.health_summary import (
     capitalize_first,
 )
 from tq.web.ui.parameters import convert_age_to_timestamp, expand_repeated_parameters
-from tq.web.ui.render import build_cli_command
 from tq.web.ui.resubmit import RESUBMITTED
 from tq.web.ui.site import FLASH_ERROR_PREFIX, FORM_TOKEN_FIELD, PageRequest, may_run, sanitize_redirect
 
@@ -85,9 +85,7 @@ async def preview_bulk_action(page: PageRequest) -> Response:
         **operation.parse_form({**expand_repeated_parameters(request, parameters), "dry_run": ["true"]}),
     )
     action, effect = BULK_ACTIONS[name]
-    options = " ".join(
-        f"--{CLI_OPTION_NAMES.get(key, key)} {quote_argument(value)}" for key, value in parameters.items()
-    )
+    options = " ".join(f"--{CLI_OPTION_NAMES.get(key, key)} {shell_quote(value)}" for key, value in parameters.items())
     return page.render(
         "bulk.html",
         preview=preview,
@@ -203,12 +201,6 @@ async def send_signal(page: PageRequest) -> Response:
     except TqError as error:
         return page.site.redirect_with_error(back, capitalize_first(error.message))
     return page.site.redirect_with_flash(back, f"Sent the signal {name}.")
-
-
-def quote_argument(value: str) -> str:
-    """Quote a value for a shell, in the same way as in the CLI commands that the web UI displays."""
-    # Build the command `tq status VALUE`, and keep only its quoted argument.
-    return build_cli_command("get_task", {"id": value}).removeprefix("tq status ")
 
 
 def _get_selection_action(page: PageRequest) -> selection.SelectionAction:

@@ -135,15 +135,14 @@ class Renderer:
 
     def _format_relative_time(self, timestamp: float) -> str:
         """Format a Unix timestamp as ``9 min ago``, ``in 5 s`` or ``just now``."""
-        text = self._format_age(timestamp)
-        return text if text == JUST_NOW or text.startswith("in ") else f"{text} ago"
+        return self._format_age(timestamp, past_suffix=" ago")
 
-    def _format_age(self, timestamp: float) -> str:
+    def _format_age(self, timestamp: float, past_suffix: str = "") -> str:
         """Format a Unix timestamp like ``_format_relative_time``, but without "ago"."""
         elapsed_s = self._clock.wall_ms() / 1000 - timestamp
         if elapsed_s <= -1:
             return f"in {format_rough_duration(-elapsed_s)}"
-        return format_rough_duration(float(round(elapsed_s))) if elapsed_s >= 1 else JUST_NOW
+        return format_rough_duration(float(round(elapsed_s))) + past_suffix if elapsed_s >= 1 else JUST_NOW
 
     def _format_clock_time(self, timestamp: float) -> Markup:
         """Render a time of day in UTC, which the page's script converts to local time. A distant time is shown as

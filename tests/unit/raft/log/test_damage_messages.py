@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from syrupy.assertion import SnapshotAssertion
 
+from tq.model import legacy_text
 from tq.raft.log import damage_messages
 
 
@@ -37,5 +38,5 @@ def test_only_an_empty_directory_gets_the_phrase_that_old_clients_search_for() -
 
 def test_a_cluster_mismatch_is_recognized_in_the_old_and_the_new_wording() -> None:
     for reason in ("n2 belongs to another cluster than n1", damage_messages.describe_cluster_mismatch("n2", "n1")):
-        assert damage_messages.is_other_cluster("n2", "n1", reason)
-    assert not damage_messages.is_other_cluster("n2", "n1", damage_messages.describe_cluster_mismatch("n2", "n10"))
+        assert legacy_text.is_other_cluster("n2", "n1", reason)
+    assert not legacy_text.is_other_cluster("n2", "n1", damage_messages.describe_cluster_mismatch("n2", "n10"))
