@@ -97,8 +97,8 @@ def expire(ctx: ApplyContext, command: NotesExpire) -> int:
         if ctx.state_format >= RETENTION_FORMAT and ctx.is_read_budget_spent:
             return count
         txn.delete(Table.KEYS, expiry_key)
-        # A key in the expiry index is a prefix, the 8-byte expiry time, and the hash under which the value is stored.
-        key = keys.KEY_VALUES + expiry_key[len(keys.KEY_VALUE_EXPIRIES) + keys.U64.size :]
+        _expiry_ms, key_hash = keys.unpack_key_value_expiry(expiry_key)
+        key = keys.KEY_VALUES + key_hash
         ctx.add_cost(len(txn.get(Table.KEYS, key) or b""))
         txn.delete(Table.KEYS, key)
     return len(expired)
@@ -116,9 +116,11 @@ def read(txn: ReadTxn, key: str) -> tuple[int, bytes] | None:
 
 def next_expiry_ms(txn: ReadTxn) -> int | None:
     """Return the log time at which the next key-value entry expires, or None if there are no entries."""
-    # The index is ordered by the expiry time, which follows the prefix in each key, so the first key has the answer.
     rows = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.prefix_end(keys.KEY_VALUE_EXPIRIES), 1)
-    return int(keys.U64.unpack_from(rows[0][0], len(keys.KEY_VALUE_EXPIRIES))[0]) if rows else None
+    if not rows:
+        return None
+    expiry_ms, _key_hash = keys.unpack_key_value_expiry(rows[0][0])
+    return expiry_ms
 
 
 def _read(txn: ReadTxn, key_hash: bytes) -> Row | None:

@@ -48,11 +48,11 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
     start, stop = keys.timers_until(kind, ctx.time_ms)
     rows = txn.scan(Table.TIMERS, start, stop, command.limit)
     if kind == Timer.KEPT:
-        return retention.expire_kept(ctx, [key[-limits.ID_BYTES :] for key, _ in rows])
+        return retention.expire_kept(ctx, [key[keys.TIMER_ID] for key, _ in rows])
     for fired, (key, _) in enumerate(rows):
         if ctx.is_read_budget_spent:
             return fired  # This log entry has read as much as it may. A later entry fires the remaining timers.
-        id = key[9:]
+        id = key[keys.TIMER_ID]
         # Only one-shot timers are deleted here. All other handlers delete or move their own timer.
         if kind in _ONE_SHOT_HANDLERS:
             txn.delete(Table.TIMERS, key)

@@ -51,6 +51,7 @@ machine's loops cannot afford a call for each row.
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 
@@ -90,6 +91,7 @@ LAST_CLAIM: Final = struct.Struct(">QQI")
 
 pack_u64 = U64.pack
 pack_ended = ENDED.pack
+STATE_COUNTS: Final = b"s"
 READY_COUNTS: Final = b"r"
 COUNT_FINISHED: Final = b"f"
 COUNT_FINISHED_BYTES: Final = b"b"
@@ -189,6 +191,9 @@ def tombstone_block(tag: bytes) -> bytes:
     return b"\xff" * 16 + tag
 
 
+TOMBSTONE_BLOCK_LAST_ID: Final = _LAST_ID
+
+
 def retired_queue(number: int) -> bytes:
     """Return the key that keeps the name of a reclaimed queue number for the tombstones that refer to it."""
     return b"k" + U32.pack(number)
@@ -196,7 +201,10 @@ def retired_queue(number: int) -> bytes:
 
 def counted(ended_key: bytes) -> bytes:
     """Return the key that lists a task as counting toward the size limit, given its key in ENDED. Oldest sort first."""
-    return COUNTED + ended_key[1:]
+    return COUNTED + ended_key[ENDED_POSITION]
+
+
+COUNTED_ID: Final = _LAST_ID
 
 
 def unique_prefix(key_hash: bytes) -> bytes:
@@ -207,6 +215,9 @@ def unique_prefix(key_hash: bytes) -> bytes:
 def unique(key_hash: bytes, id: bytes) -> bytes:
     """Return the key that records that task ``id`` holds the uniqueness key with this hash."""
     return b"u" + key_hash + id
+
+
+UNIQUE_HOLDER_ID: Final = _LAST_ID
 
 
 def unique_ttl(id: bytes = b"") -> bytes:
@@ -276,9 +287,15 @@ def copy_reader(source: bytes, successor: bytes = b"") -> bytes:
     return b"v\1" + source + successor
 
 
+COPY_READER_ID: Final = _LAST_ID
+
+
 def pause(id: bytes = b"") -> bytes:
     """Return the key that stores why a task is paused, or the prefix of all such keys."""
     return b"z" + id
+
+
+PAUSE_ID: Final = _LAST_ID
 
 
 def mailbox(id: bytes) -> bytes:
@@ -334,6 +351,9 @@ def reference(id: bytes, item: bytes = b"") -> bytes:
     return b"jr" + id + item
 
 
+REFERENCE_ITEM: Final = _LAST_ID
+
+
 def current_run(id: bytes) -> bytes:
     """Return the key that stores how often task ``id`` has continued as new."""
     return b"jn" + id
@@ -349,9 +369,15 @@ def listed_promise(position: bytes = b"") -> bytes:
     return b"jp" + position
 
 
+LISTED_PROMISE_POSITION: Final = slice(len(listed_promise()), None)
+
+
 def owned_promise(id: bytes, promise: bytes = b"") -> bytes:
     """Return the key that records that a promise is closed when task ``id`` finishes, or the prefix of all."""
     return b"jo" + id + promise
+
+
+OWNED_PROMISE_ID: Final = _LAST_ID
 
 
 def dependent(parent: bytes, id: bytes = b"") -> bytes:
@@ -359,9 +385,15 @@ def dependent(parent: bytes, id: bytes = b"") -> bytes:
     return b"j\3" + parent + id
 
 
+DEPENDENT_ID: Final = _LAST_ID
+
+
 def input_consumer(parent: bytes, id: bytes) -> bytes:
     """Return the key that records that task ``id`` takes the result of ``parent`` as an input."""
     return b"j\1" + parent + id
+
+
+INPUT_CONSUMER_ID: Final = _LAST_ID
 
 
 def key_limit(id: bytes) -> bytes:
@@ -406,6 +438,9 @@ def debounced(queue: str, type_: str, key: str) -> bytes:
 def replaced(id: bytes) -> bytes:
     """Return the key that links a debounced task to the chain of newer tasks that replaced it."""
     return b"ls" + id
+
+
+REPLACED_ID: Final = _LAST_ID
 
 
 def successor(run: bytes) -> bytes:
@@ -488,6 +523,9 @@ def propagation(position: bytes) -> bytes:
     return PROPAGATION_PREFIX + position
 
 
+PROPAGATION_POSITION: Final = slice(len(PROPAGATION_PREFIX), None)
+
+
 def cron_id(name: str) -> bytes:
     """Return the fixed-length id that identifies a schedule in keys."""
     return blake2b(name.encode(), digest_size=16).digest()
@@ -517,9 +555,15 @@ def group(id: bytes) -> bytes:
     return b"g" + id
 
 
+GROUP_ID: Final = _LAST_ID
+
+
 def members(group: bytes) -> bytes:
     """Return the prefix of the keys of a group's members."""
     return b"h" + group
+
+
+MEMBER_POSITION: Final = slice(len(members(bytes(16))), None)
 
 
 def group_work(position: bytes) -> bytes:
@@ -579,9 +623,36 @@ def timer(kind: int, time_ms: int, id: bytes) -> bytes:
     return TIMER.pack(kind, time_ms, id)
 
 
+TIMER_ID: Final = _LAST_ID
+
+
 def timers_until(kind: int, time_ms: int) -> tuple[bytes, bytes]:
     """Return the key range of the timers of ``kind`` that are due at ``time_ms``."""
     return bytes((kind,)), struct.pack(">BQ", kind, time_ms + 1)
+
+
+def ended_range(state: int, before_ms: int | None) -> tuple[bytes, bytes]:
+    """Return the range of the ENDED keys of the tasks that reached ``state``, optionally only before a time."""
+    return bytes((state,)), bytes((state + 1,)) if before_ms is None else bytes((state,)) + U64.pack(before_ms)
+
+
+# The parts of an ENDED key. Its position, which is the end time and the ID, orders tasks across states.
+ENDED_STATE: Final = 0
+ENDED_POSITION: Final = slice(1, None)
+ENDED_ID: Final = _LAST_ID
+ENDED_POSITION_TIME: Final = slice(U64.size)
+ENDED_POSITION_ID: Final = _LAST_ID
+RETAINED_STATE: Final = -1  # In a key that starts with RETAINED.
+
+
+def unpack_queue_settings(key: bytes) -> int:
+    """Return the queue number in a key that starts with QUEUE_SETTINGS."""
+    return int.from_bytes(key[len(QUEUE_SETTINGS) :])
+
+
+def unpack_audit(key: bytes) -> int:
+    """Return the sequence number in a key that starts with AUDIT."""
+    return int.from_bytes(key[len(AUDIT) :])
 
 
 def job_ended(time_ms: int, operation: bytes) -> bytes:
@@ -589,14 +660,26 @@ def job_ended(time_ms: int, operation: bytes) -> bytes:
     return JOB_ENDS + U64.pack(time_ms) + operation
 
 
+JOB_ENDED_ID: Final = _LAST_ID
+
+
 def key_value_expiry(time_ms: int, name: bytes) -> bytes:
     """Return the key that schedules the expiry of the key-value entry ``name`` at ``time_ms``."""
     return KEY_VALUE_EXPIRIES + U64.pack(time_ms) + name
 
 
+def unpack_key_value_expiry(key: bytes) -> tuple[int, bytes]:
+    """Return the time and the name in a key from ``key_value_expiry``."""
+    name_start = len(KEY_VALUE_EXPIRIES) + U64.size
+    return int.from_bytes(key[len(KEY_VALUE_EXPIRIES) : name_start]), key[name_start:]
+
+
 def history(id: bytes, number: int) -> bytes:
     """Return the key of row ``number`` in the attempt history of task ``id``."""
     return id + U32.pack(number)
+
+
+HISTORY_TASK_ID: Final = slice(16)  # This parses every key of the HISTORY table.
 
 
 def checkpoint(id: bytes) -> bytes:
@@ -651,7 +734,16 @@ SUSPENDED_BAND: Final = 3
 
 def count_state(queue: int, state: int, band: int) -> bytes:
     """Return the key of the counter of a queue's tasks in one state and priority range (``band``)."""
-    return COUNT_STATE.pack(b"s", queue, state, band)
+    return COUNT_STATE.pack(STATE_COUNTS, queue, state, band)
+
+
+COUNT_KIND: Final = slice(1)  # In any key of the COUNTS table.
+COUNT_STATE_STATE: Final = 1 + U32.size
+
+
+def unpack_count_queues(counter_keys: Iterable[bytes]) -> set[int]:
+    """Return the queue numbers in these keys of the COUNTS table. One-byte keys are totals, which have no queue."""
+    return {U32.unpack_from(key, 1)[0] for key in counter_keys if len(key) > 1}
 
 
 def count_paused(queue: int) -> bytes:

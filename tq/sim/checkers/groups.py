@@ -24,7 +24,7 @@ def check_groups(txn: ReadTxn) -> Iterator[Violation]:
     """
     prefix = keys.group(b"")
     for key, raw in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), SCAN_LIMIT):
-        record = group.Group.unpack(key[len(prefix) :], raw)
+        record = group.Group.unpack(key[keys.GROUP_ID], raw)
         # A task can appear in a group several times. Its later appearances (aliases) are not counted.
         members = [row for row in group.read_members(txn, record.id, b"", SCAN_LIMIT) if not row.is_alias]
         counted = Counter(

@@ -154,7 +154,7 @@ def find_leftover_limits(txn: ReadTxn) -> list[str]:
     ]
     prefix = keys.key_limit(b"")
     for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1_000):
-        limit = key_limits.read_limit(txn, key[len(prefix) :])
+        limit = key_limits.read_limit(txn, key[keys.KEY_LIMIT_ID])
         if limit.running:
             leftovers.append(f"limit {key!r} still counts {limit.running} running tasks")
     return leftovers

@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
-from tq import limits
 from tq.sim.checkers.history_records import Grant, History, StepWrite
 from tq.sim.checkers.tasks import TaskHistory, Violation
 from tq.statemachine.table_scan import scan
+from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
@@ -52,7 +52,7 @@ def check_steps(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vio
 
 def find_orphaned_history(txn: ReadTxn) -> list[str]:
     """Describe each task that no longer exists but still has history rows."""
-    ids = {key[: limits.ID_BYTES] for key, _ in scan(txn, Table.HISTORY)}
+    ids = {key[keys.HISTORY_TASK_ID] for key, _ in scan(txn, Table.HISTORY)}
     return [
         f"history rows remain for the deleted task {id.hex()}" for id in sorted(ids) if txn.get(Table.TASKS, id) is None
     ]

@@ -52,7 +52,7 @@ def write(ctx: ApplyContext, by: str, address: str, action: str, details: Facts,
     """
     txn = ctx.txn
     last_rows = txn.scan_back(Table.META, keys.AUDIT, _KEY_RANGE_END, 1)
-    number = _row_number(last_rows[0][0]) + 1 if last_rows else 0
+    number = keys.unpack_audit(last_rows[0][0]) + 1 if last_rows else 0
     size = len(cbor.dumps(details))
     if size > limits.AUDIT_DETAILS_BYTES_MAX:
         details = {"bytes": size}
@@ -60,7 +60,7 @@ def write(ctx: ApplyContext, by: str, address: str, action: str, details: Facts,
     txn.put(Table.META, keys.AUDIT + keys.pack_u64(number), row)
     for key, raw in txn.scan(Table.META, keys.AUDIT, _KEY_RANGE_END, PRUNED_PER_WRITE):
         if (
-            _row_number(key) + limits.AUDIT_ROWS_MAX > number
+            keys.unpack_audit(key) + limits.AUDIT_ROWS_MAX > number
             # A row starts with its time.
             and cbor.loads(raw)[0] + limits.AUDIT_KEEP_MS > ctx.time_ms
         ):
@@ -118,8 +118,8 @@ def read_page(
         if _is_replaced(row, amendments):
             continue
         if audit_filter.by in (None, row["by"]) and row["what"].startswith(audit_filter.what):
-            page.append({"number": _row_number(key), **row})
-    return page, _row_number(stored_rows[-1][0]) if len(stored_rows) == limits.AUDIT_PAGE_MAX else None
+            page.append({"number": keys.unpack_audit(key), **row})
+    return page, keys.unpack_audit(stored_rows[-1][0]) if len(stored_rows) == limits.AUDIT_PAGE_MAX else None
 
 
 _FIELDS: Final = ("time_ms", "by", "address", "what", "facts", "outcome")
@@ -149,10 +149,6 @@ def _is_replaced(row: Facts, amendments: list[Facts]) -> bool:
         amendments.remove(change)
         return True
     return False
-
-
-def _row_number(key: bytes) -> int:
-    return keys.unpack_u64(key[len(keys.AUDIT) :])
 
 
 def _describe_filter(fields: list[Any]) -> Facts:

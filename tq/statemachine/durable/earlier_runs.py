@@ -84,13 +84,12 @@ def _read_sweep(ctx: ApplyContext, task_id: bytes) -> _Sweep | None:
 def _sweep_slice(ctx: ApplyContext, task: Task, sweep: _Sweep) -> None:
     txn, prefix = ctx.txn, keys.reference(task.id)
     if not ctx.is_read_budget_spent:
-        rows = txn.scan(
-            Table.KEYS, prefix + sweep.after + b"\0" * bool(sweep.after), keys.prefix_end(prefix), _SLICE_ROWS
-        )
+        start = keys.after(prefix + sweep.after) if sweep.after else prefix
+        rows = txn.scan(Table.KEYS, start, keys.prefix_end(prefix), _SLICE_ROWS)
         ctx.read_bytes += len(rows) * _ROW_COST_BYTES
-        _visit(ctx, task, sweep.passed_hashes, [(key[len(prefix) :], value) for key, value in rows])
+        _visit(ctx, task, sweep.passed_hashes, [(key[keys.REFERENCE_ITEM], value) for key, value in rows])
         if len(rows) == _SLICE_ROWS:
-            sweep = sweep._replace(after=rows[-1][0][len(prefix) :])
+            sweep = sweep._replace(after=rows[-1][0][keys.REFERENCE_ITEM])
         elif sweep.is_repeated:
             sweep = _Sweep(sweep.passed_hashes)
         else:

@@ -55,7 +55,7 @@ def add(ctx: ApplyContext, task: Task) -> None:
         rows = txn.scan(Table.TASKS, start, IDS_END, _BACKFILL_ROWS)
         for id, raw in rows:
             _put_position(txn, t.unpack(id, raw))
-        txn.put(Table.META, keys.PROMISES_LISTED, rows[-1][0] + b"\0" if len(rows) == _BACKFILL_ROWS else IDS_END)
+        txn.put(Table.META, keys.PROMISES_LISTED, keys.after(rows[-1][0]) if len(rows) == _BACKFILL_ROWS else IDS_END)
 
 
 def remove(txn: Txn, task: Task) -> None:

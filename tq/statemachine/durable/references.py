@@ -239,7 +239,7 @@ def delete_slice(ctx: ApplyContext, task_id: bytes) -> None:
 
 def _delete_rows(ctx: ApplyContext, task_id: bytes, limit: int | None) -> None:
     rows = islice(scan(ctx.txn, Table.KEYS, keys.reference(task_id)), limit)
-    ids = [key[-limits.ID_BYTES :] for key, _ in rows]
+    ids = [key[keys.REFERENCE_ITEM] for key, _ in rows]
     ctx.read_bytes += len(ids) * _ROW_COST_BYTES
     for id in ids:
         remove(ctx.txn, task_id, id)
@@ -281,9 +281,8 @@ def was_awaited(txn: ReadTxn, id: bytes, *, was_open: bool) -> bool:
     promise, prefix = t.unpack(id, raw), keys.dependent(id)
     if not was_open and promise.created_ms == promise.ended_ms:
         return False  # The outcome created the promise.
-    # Each task that refers to the promise has a row whose key is the prefix followed by the task's ID.
     rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), READERS_SCANNED_MAX)
-    headers = txn.get_many(Table.TASKS, [key[len(prefix) :] for key, _ in rows])
+    headers = txn.get_many(Table.TASKS, [key[keys.DEPENDENT_ID] for key, _ in rows])
     referring_tasks = [t.unpack(task_id, header) for task_id, header in headers.items()]
     is_unknown = not rows or len(rows) == READERS_SCANNED_MAX
     return is_unknown or any(
@@ -299,4 +298,4 @@ def _owned_promises(ctx: ApplyContext, task: Task) -> Iterator[tuple[bytes, byte
     # Each row counts toward ``read_bytes``, which limits how much work one log entry does.
     for key, value in scan(ctx.txn, Table.KEYS, keys.owned_promise(task.id)):
         ctx.read_bytes += _ROW_COST_BYTES
-        yield key[-limits.ID_BYTES :], value
+        yield key[keys.OWNED_PROMISE_ID], value

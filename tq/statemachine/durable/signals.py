@@ -117,7 +117,7 @@ def find_receiver(txn: ReadTxn, address: bytes | str, now_ms: int) -> bytes | No
     rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1)
     if rows:
         key, _value = rows[0]
-        return key[len(prefix) :]  # The row's key ends with the task's ID.
+        return key[keys.UNIQUE_HOLDER_ID]
     # Keys that are reserved for a fixed time, rather than while their task is unfinished, are stored separately.
     return unique_ttl.find_holder(txn, address, now_ms)
 

@@ -81,9 +81,8 @@ def release(ctx: ApplyContext, task: t.Task) -> None:
     if ctx.state_format < DURABLE_FORMAT or not task.flags & t.HAS_CHECKPOINT_OR_STEPS:
         return
     _pop_pending_copy(ctx, task.id)
-    # Each unfinished copy from this task has a ``copy_reader`` row, whose key ends with the rerun's ID.
     for key, _value in list(scan(ctx.txn, Table.KEYS, keys.copy_reader(task.id))):
-        _copy_remaining(ctx, key[-limits.ID_BYTES :])
+        _copy_remaining(ctx, key[keys.COPY_READER_ID])
 
 
 def _copy_remaining(ctx: ApplyContext, successor: bytes) -> None:

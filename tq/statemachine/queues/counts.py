@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
-
 from tq.model.enums import State
 from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
-
-_STATE_PREFIX: Final = ord("s")  # The first byte of a ``keys.count_state`` key.
-_STATE_OFFSET: Final = 5
 
 
 class TaskCounts:
@@ -26,9 +20,8 @@ class TaskCounts:
         # The counters that changed since the last `take_changed_queues`, whose first call must report every queue.
         self._changed_keys = set(self._values)
         for key, value in self._values.items():
-            # Only the counters by queue and state contribute to the totals. One byte of their key is the state.
-            if key[0] == _STATE_PREFIX:
-                self.by_state[key[_STATE_OFFSET]] += value
+            if key[keys.COUNT_KIND] == keys.STATE_COUNTS:
+                self.by_state[key[keys.COUNT_STATE_STATE]] += value
 
     def add(self, key: bytes, delta: int) -> None:
         """Add to a counter. ``key`` comes from one of the ``keys.count_*`` functions."""
@@ -50,14 +43,14 @@ class TaskCounts:
     def queues_changed_in_entry(self) -> set[int]:
         """Return the numbers of the queues whose counters have changed in the current entry."""
         # `_previous` has the earlier value of each counter that this log entry has changed.
-        return _queue_numbers(self._previous)
+        return keys.unpack_count_queues(self._previous)
 
     def take_changed_queues(self) -> set[int]:
         """Return the numbers of the queues whose counters have changed since the last call.
 
         The first call returns every queue that has tasks.
         """
-        queues = _queue_numbers(self._changed_keys)
+        queues = keys.unpack_count_queues(self._changed_keys)
         self._changed_keys.clear()
         return queues
 
@@ -73,17 +66,11 @@ class TaskCounts:
         self._changed_keys.update(self._previous)
         for key, previous in self._previous.items():
             value = values[key]
-            # Only the counters by queue and state contribute to the totals. One byte of their key is the state.
-            if key[0] == _STATE_PREFIX:
-                self.by_state[key[_STATE_OFFSET]] += value - previous
+            if key[keys.COUNT_KIND] == keys.STATE_COUNTS:
+                self.by_state[key[keys.COUNT_STATE_STATE]] += value - previous
             if value:
                 txn.put(Table.COUNTS, key, keys.pack_u64(value))
             else:
                 txn.delete(Table.COUNTS, key)
                 del values[key]
         self._previous.clear()
-
-
-def _queue_numbers(counter_keys: Iterable[bytes]) -> set[int]:
-    """Return the queue numbers in these counter keys. One-byte keys are global counters, which have no queue."""
-    return {keys.U32.unpack_from(key, 1)[0] for key in counter_keys if len(key) > 1}

@@ -84,8 +84,7 @@ def _mark_task_names(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
 
     Tasks store these names as numbers from a shared table. A later phase deletes the names that are not marked.
     """
-    # Appending a zero byte makes the scan start just after the last key of the previous call.
-    rows = ctx.txn.scan(Table.TASKS, sweep.last_key + b"\0", None, limit)
+    rows = ctx.txn.scan(Table.TASKS, keys.after(sweep.last_key), None, limit)
     # The 4-byte queue and type numbers are adjacent in a header, so they are sliced out and deduplicated together.
     assert TYPE_OFFSET == QUEUE_OFFSET + 4
     for packed_numbers in sorted({raw[QUEUE_OFFSET : QUEUE_OFFSET + 8] for _, raw in rows}):
@@ -107,8 +106,7 @@ def _delete_unmarked(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
     """
     kind = keys.KIND_QUEUE if sweep.phase == _QUEUES else keys.KIND_TYPE
     names: NameTable = ctx.queues if sweep.phase == _QUEUES else ctx.types
-    # Appending a zero byte makes the scan start just after the last key of the previous call.
-    rows = ctx.txn.scan(Table.NAMES, (sweep.last_key or kind) + b"\0", keys.prefix_end(kind), limit)
+    rows = ctx.txn.scan(Table.NAMES, keys.after(sweep.last_key or kind), keys.prefix_end(kind), limit)
     for key, name in rows:
         number = keys.unpack_name_number(key)
         if number in names.marked:

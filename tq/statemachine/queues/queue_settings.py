@@ -228,10 +228,7 @@ def _decode(raw: bytes) -> QueueSettings:
 
 def read_all(txn: ReadTxn) -> dict[int, QueueSettings]:
     """Return the settings of every queue that has any, by queue number."""
-    prefix_length = len(keys.QUEUE_SETTINGS)
-    return {
-        keys.U32.unpack(key[prefix_length:])[0]: _decode(raw) for key, raw in scan(txn, Table.META, keys.QUEUE_SETTINGS)
-    }
+    return {keys.unpack_queue_settings(key): _decode(raw) for key, raw in scan(txn, Table.META, keys.QUEUE_SETTINGS)}
 
 
 def read(txn: ReadTxn, number: int) -> QueueSettings:

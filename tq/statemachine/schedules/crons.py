@@ -157,7 +157,7 @@ def list_due(txn: ReadTxn, now_ms: int, max_count: int) -> list[Schedule]:
     """Return up to ``max_count`` schedules that are due, or whose next run time must be computed."""
     schedules = []
     for key, _ in txn.scan(Table.TIMERS, *keys.timers_until(Timer.CRON, now_ms), max_count):
-        id = key[9:]  # The ID follows the timer's kind (1 byte) and time (8 bytes).
+        id = key[keys.TIMER_ID]
         schedule = find_by_id(txn, id)
         assert schedule is not None, f"schedule {id.hex()} has a timer but is missing from the store"
         schedules.append(schedule)

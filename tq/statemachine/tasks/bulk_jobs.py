@@ -103,8 +103,8 @@ class BulkJob:
         first of ``states_left``. The range starts just after the last scanned key: appending a zero byte gives the next
         possible key. It stops after the end time ``until_ms``.
         """
-        state = bytes((self.states_left[0],))
-        return self.last_key + b"\x00" if self.last_key else state, state + (self.until_ms + 1).to_bytes(8, "big")
+        start, stop = keys.ended_range(self.states_left[0], self.until_ms + 1)
+        return keys.after(self.last_key) if self.last_key else start, stop
 
     def interrupt(self, previous_key: bytes, position: SearchPosition) -> None:
         """Make the next slice continue inside the payload of the task that was scanned last."""
@@ -261,9 +261,9 @@ def list_page(txn: ReadTxn, limit: int, cursor: bytes | None) -> tuple[list[Stat
     The first page starts with all running jobs. Each page then has up to ``limit`` finished jobs, newest first.
     """
     statuses = [] if cursor else [find(txn, job_id) for job_id in reversed(list_unfinished(txn))]
-    # This index orders the finished jobs by end time. Each key ends with the job's ID.
+    # This index orders the finished jobs by end time.
     rows = txn.scan_back(Table.KEYS, keys.JOB_ENDS, cursor or keys.prefix_end(keys.JOB_ENDS), limit)
-    statuses += [find(txn, key[-limits.ID_BYTES :]) for key, _ in rows]
+    statuses += [find(txn, key[keys.JOB_ENDED_ID]) for key, _ in rows]
     return statuses, rows[-1][0] if len(rows) == limit else None
 
 
@@ -355,7 +355,7 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
                 return None
             previous_key, job.last_key = job.last_key, key
             job.scanned += 1
-            id = key[9:]  # The ID follows the state (1 byte) and the end time (8 bytes).
+            id = key[keys.ENDED_ID]
             raw = ctx.txn.get(Table.TASKS, id)
             assert raw is not None, f"finished task {id.hex()} is missing from the store"
             task = unpack(id, raw)

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from tq import limits
 from tq.model.enums import FINAL_STATES
 from tq.model.task_spec import Spec, parse
 from tq.statemachine.apply_context import ApplyContext
@@ -84,8 +83,7 @@ def find_replacements(txn: ReadTxn, ids: Iterable[bytes]) -> dict[bytes, bytes]:
     Tasks that replaced each other form a *chain*. A replaced task points to its chain, which points to its latest task.
     """
     chains = txn.get_many(Table.KEYS, list(map(keys.replaced, ids)))
-    # Each key ends with the ID of the replaced task.
-    return {key[-limits.ID_BYTES :]: _latest_task(txn, chain) for key, chain in chains.items()}
+    return {key[keys.REPLACED_ID]: _latest_task(txn, chain) for key, chain in chains.items()}
 
 
 def find_finished_replacement(txn: ReadTxn, id: bytes) -> bytes:

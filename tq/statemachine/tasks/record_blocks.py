@@ -68,7 +68,7 @@ class RecordBlocks:
             if block is None:
                 break
             key, value = block
-            end = bisect_right(sorted_ids, key[-ID_BYTES:], position)
+            end = bisect_right(sorted_ids, key[keys.TOMBSTONE_BLOCK_LAST_ID], position)
             if end - position <= _SPLICED_MAX:
                 if any(self._search(value, id) for id in sorted_ids[position:end]):
                     return True
@@ -90,7 +90,7 @@ class RecordBlocks:
             if block is None:
                 self._append(txn, new[position:])
                 return
-            end = bisect_right(new, block[0][-ID_BYTES:], position)
+            end = bisect_right(new, block[0][keys.TOMBSTONE_BLOCK_LAST_ID], position)
             assert end > position, f"{new[position][:ID_BYTES].hex()} already has a tombstone"
             self._replace(txn, block, *self._merge(block[1], new[position:end]))
             position = end
@@ -152,7 +152,9 @@ class RecordBlocks:
         if count > self._capacity or (has_shrunk and 0 < count < self._capacity // 2):
             self._delete(txn, block)
             self._put_all(txn, self._share_with_neighbours(txn, key, joined))
-        elif count and joined.startswith(key[-ID_BYTES:], len(joined) - self._size):  # The block keeps its key.
+        elif count and joined.startswith(
+            key[keys.TOMBSTONE_BLOCK_LAST_ID], len(joined) - self._size
+        ):  # The block keeps its key.
             txn.put(Table.TOMBSTONES, key, due + joined)
             if due != value[:TIME_BYTES]:
                 txn.delete(Table.TIMERS, _timer(key, value))
@@ -188,7 +190,7 @@ class RecordBlocks:
 
 def _timer(key: bytes, block: bytes) -> bytes:
     """Return the key of a block's timer. Only the expiry time at the start of ``block`` is needed."""
-    return keys.timer(Timer.TOMBSTONE, int.from_bytes(block[:TIME_BYTES]), key[-ID_BYTES:])
+    return keys.timer(Timer.TOMBSTONE, int.from_bytes(block[:TIME_BYTES]), key[keys.TOMBSTONE_BLOCK_LAST_ID])
 
 
 @cache  # There are at most about a hundred record counts for each field.

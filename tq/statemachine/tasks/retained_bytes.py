@@ -89,7 +89,7 @@ def release(ctx: ApplyContext, ended_keys: Sequence[bytes]) -> None:
     for ended_key, value in txn.get_many(Table.ENDED, ended_keys).items():
         if len(value) == _SET_ASIDE.size:
             _size, recount_ms = _SET_ASIDE.unpack(value)
-            txn.delete(Table.TIMERS, keys.timer(Timer.RECOUNT, recount_ms, ended_key[-limits.ID_BYTES :]))
+            txn.delete(Table.TIMERS, keys.timer(Timer.RECOUNT, recount_ms, ended_key[keys.ENDED_ID]))
         elif value:
             counted_keys.append(keys.counted(ended_key))
             size += int.from_bytes(value)
@@ -134,13 +134,13 @@ def measure_existing(ctx: ApplyContext, limit: int) -> int:
         return 0
     before, start = progress[: keys.U64.size], progress[keys.U64.size :]
     sizes, examined = [], 0
-    while start[0] in t.FINISHED_STATES and examined < limit and not ctx.is_read_budget_spent:
-        row = txn.first(Table.ENDED, start, start[:1] + before)
+    while start[keys.ENDED_STATE] in t.FINISHED_STATES and examined < limit and not ctx.is_read_budget_spent:
+        row = txn.first(Table.ENDED, start, bytes((start[keys.ENDED_STATE],)) + before)
         if row is None:
-            start = bytes((start[0] + 1,))
+            start = bytes((start[keys.ENDED_STATE] + 1,))
             continue
         ended_key, size = row
-        start, id = ended_key + b"\0", ended_key[-limits.ID_BYTES :]
+        start, id = keys.after(ended_key), ended_key[keys.ENDED_ID]
         examined += 1
         task = t.unpack(id, txn.get(Table.TASKS, id) or b"")
         if not size and not is_exempt(ctx, task):
@@ -148,7 +148,7 @@ def measure_existing(ctx: ApplyContext, limit: int) -> int:
             ctx.read_bytes += result_bytes
             sizes.append((ended_key, measure(ctx, task, result_bytes)))
     count(ctx, sizes)
-    if start[0] in t.FINISHED_STATES:
+    if start[keys.ENDED_STATE] in t.FINISHED_STATES:
         txn.put(Table.META, keys.MEASURED, before + start)
     else:
         txn.delete(Table.META, keys.MEASURED)
@@ -186,7 +186,7 @@ def list_excess(ctx: ApplyContext, limit: int) -> list[bytes]:
     ids = []
     rows_max = min(limit, excess // limits.FINISHED_TASK_OVERHEAD_BYTES + 1)
     for key, size in ctx.txn.scan(Table.KEYS, keys.COUNTED, _COUNTED_END, rows_max):
-        ids.append(key[-limits.ID_BYTES :])
+        ids.append(key[keys.COUNTED_ID])
         excess -= int.from_bytes(size)
         if excess <= 0:
             break

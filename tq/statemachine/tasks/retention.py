@@ -381,7 +381,7 @@ def _list_expired(ctx: ApplyContext, scan_positions: dict[int, bytes], limit: in
     if not positions:
         before_ms = max(0, ctx.time_ms - settings.dead_keep_ms + 1)
         positions = _scan_ended(txn, scan_positions, [State.DEAD], limit, before_ms)
-    return [position[-limits.ID_BYTES :] for position in positions]
+    return [position[keys.ENDED_POSITION_ID] for position in positions]
 
 
 def next_due_ms(txn: ReadTxn, settings: Settings, finished: int) -> int | None:
@@ -395,7 +395,7 @@ def next_due_ms(txn: ReadTxn, settings: Settings, finished: int) -> int | None:
     scan_positions = _read_scan_positions(txn)
     finished_keep_ms = 0 if finished > settings.finished_keep_tasks else settings.finished_keep_ms
     times = [
-        int.from_bytes(position[: keys.U64.size]) + keep_ms
+        int.from_bytes(position[keys.ENDED_POSITION_TIME]) + keep_ms
         for states, keep_ms in ((FINISHED_STATES, finished_keep_ms), ([State.DEAD], settings.dead_keep_ms))
         for position in _scan_ended(txn, scan_positions, states, 1)
     ]
@@ -404,8 +404,7 @@ def next_due_ms(txn: ReadTxn, settings: Settings, finished: int) -> int | None:
 
 def _read_scan_positions(txn: ReadTxn) -> dict[int, bytes]:
     """Return, for each final state, the key in the ENDED index after which the search for expired tasks resumes."""
-    # Each position is stored under the prefix RETAINED, followed by one byte for the state.
-    return {key[-1]: position for key, position in scan(txn, Table.META, keys.RETAINED)}
+    return {key[keys.RETAINED_STATE]: position for key, position in scan(txn, Table.META, keys.RETAINED)}
 
 
 def _scan_ended(
@@ -418,9 +417,8 @@ def _scan_ended(
     """
     positions = []
     for state in states:
-        prefix = bytes((state,))
-        # Appending a zero byte gives the first possible key after the position.
-        start = scan_positions.get(state, prefix) + b"\0"
-        stop = bytes((state + 1,)) if before_ms is None else prefix + keys.pack_u64(before_ms)
-        positions += [key[1:] for key, _ in txn.scan(Table.ENDED, start, stop, limit)]
+        start, stop = keys.ended_range(state, before_ms)
+        if state in scan_positions:
+            start = keys.after(scan_positions[state])
+        positions += [key[keys.ENDED_POSITION] for key, _ in txn.scan(Table.ENDED, start, stop, limit)]
     return sorted(positions)[:limit]

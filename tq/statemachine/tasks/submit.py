@@ -216,7 +216,7 @@ def _create_plain(ctx: ApplyContext, ids: list[bytes], kinds: list[Kind], raws: 
     for (_, _, priority), (_, _, ready_prefix, queue, type_, first_ordinal, count) in templates.items():
         pair = (queue, type_)
         # The in-memory index of ready tasks needs their number and the sort position of the first one.
-        ctx.ready_index.add(pair, count, ready_prefix[keys.READY_PAIR.size :] + pack_position(index, first_ordinal))
+        ctx.ready_index.add(pair, count, ready_prefix[keys.READY_KEY_POSITION] + pack_position(index, first_ordinal))
         # Pending tasks are counted per queue and priority range (low, normal or high).
         ctx.counts.add(keys.count_state(queue, State.PENDING, BAND_BY_PRIORITY[priority]), count)
         newly_ready[pair] = newly_ready.get(pair, 0) + count
@@ -610,7 +610,7 @@ def _find_unique_holder(txn: ReadTxn, batch: _AcceptedBatch, key: str) -> bytes 
     if not held:
         return batch.ids_by_unique_key.get(key)
     row_key, _value = held[0]
-    return row_key[len(prefix) :]  # The row's key ends with the holder's ID.
+    return row_key[keys.UNIQUE_HOLDER_ID]
 
 
 def _has_same_content(txn: ReadTxn, batch: _AcceptedBatch, id: bytes, spec: Spec, raw: bytes) -> bool:

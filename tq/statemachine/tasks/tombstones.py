@@ -166,7 +166,7 @@ def expire(ctx: ApplyContext, limit: int) -> int:
     # Expiring one block can move the timers of its neighbours, so the timers are read one at a time.
     while count < limit and not ctx.is_read_budget_spent and (timer := txn.first(Table.TIMERS, start, stop)):
         timer_key, tag = timer
-        id = timer_key[-ID_BYTES:]
+        id = timer_key[keys.TIMER_ID]
         if tag:
             records = BLOCKS_BY_TAG[tag].expire(txn, id, ctx.time_ms, limit - count)
             if tag == _WITH_KEY.tag:

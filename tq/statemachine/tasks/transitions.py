@@ -190,7 +190,7 @@ def to_running(ctx: ApplyContext, task: Task, session: bytes, worker: str, fence
         task.expires_ms = 0
     if task.timeout_ms:
         ctx.txn.put(Table.TIMERS, keys.timer(Timer.TIMEOUT, task.started_ms + task.timeout_ms, task.id), b"")
-    ctx.txn.put(Table.HELD, session + task.id, keys.pack_u64(fence))
+    ctx.txn.put(Table.HELD, keys.held(session, task.id), keys.pack_u64(fence))
     save(ctx, task)
     emit(ctx, EventKind.STARTED, task)
 
@@ -534,7 +534,7 @@ def _leave_state(ctx: ApplyContext, task: Task, *, is_granted: bool = False) -> 
 def _end_lease(ctx: ApplyContext, task: Task) -> None:
     """Release the lease, timers and concurrency slot of a running task."""
     txn = ctx.txn
-    existed = txn.delete(Table.HELD, task.session + task.id)
+    existed = txn.delete(Table.HELD, keys.held(task.session, task.id))
     assert existed, f"running task {task.id.hex()} is not held by its session"
     ctx.sessions[task.session].held_count -= 1
     # The ended leases are reported to the broker with the result of this log entry.

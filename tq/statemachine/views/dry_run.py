@@ -11,6 +11,7 @@ from tq.model.enums import JOB_CANCEL, State
 from tq.statemachine.tasks.bulk_jobs import is_cancel_candidate, is_protected, target_states
 from tq.statemachine.tasks.task import Task, unpack
 from tq.statemachine.views.filters import Filter, Matcher
+from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import Pair, ReadTxn
 
@@ -52,20 +53,19 @@ def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_
         candidates = [(id, raw) for id, raw in rows if is_cancel_candidate(raw, states, until_ms)]
         page, checked_count = _match(matcher, candidates)
         # If matching stopped early because it read too much, the next page starts with the first unchecked task.
-        last = rows[-1][0] if checked_count == len(candidates) else candidates[checked_count][0] + b"\x00"
+        last = rows[-1][0] if checked_count == len(candidates) else keys.after(candidates[checked_count][0])
         yield page
 
 
 def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> Iterator[list[Task]]:
     """Yield pages of the matching tasks that reached this final state by ``until_ms``, oldest first."""
-    start = bytes((state,))
-    stop = bytes((state,)) + (until_ms + 1).to_bytes(8, "big")
+    start, stop = keys.ended_range(state, until_ms + 1)
     while rows := txn.scan(Table.ENDED, start, stop, ENDED_PAGE):
-        ids = [key[9:] for key, _ in rows]  # The ID follows the state (1 byte) and the end time (8 bytes).
+        ids = [key[keys.ENDED_ID] for key, _ in rows]
         headers = txn.get_many(Table.TASKS, ids)
         page, checked_count = _match(matcher, [(id, headers[id]) for id in ids])
         # `_match` may stop early. Continue with the first task that it has not checked.
-        start = rows[-1][0] + b"\x00" if checked_count == len(rows) else rows[checked_count][0]
+        start = keys.after(rows[-1][0]) if checked_count == len(rows) else rows[checked_count][0]
         yield page
 
 

@@ -98,16 +98,15 @@ def _read_candidates(txn: ReadTxn, before: bytes | None) -> tuple[list[bytes], b
     Return their IDs, and the ``before`` of the next chunk (None at the end). ``CHECKPOINT_BIT`` is set for a task with
     a checkpoint or a step history, so the caller must still check which of the two it has.
     """
-    rows = txn.scan_back(Table.TASKS, b"\x00", before, _CHUNK_ROWS)
+    rows = txn.scan_back(Table.TASKS, keys.LOWEST, before, _CHUNK_ROWS)
     ids = [id for id, raw in rows if raw[t.FLAGS_OFFSET] & t.CHECKPOINT_BIT and t.state_of(raw) not in FINAL_STATES]
     return ids, rows[-1][0] if len(rows) == _CHUNK_ROWS else None
 
 
 def _read_paused_ids(txn: ReadTxn, before: bytes | None) -> tuple[list[bytes], bytes | None]:
     """Return one chunk of paused tasks' IDs below ``before``, and where the next chunk starts (None at the end)."""
-    # Each paused task has a row whose key is the prefix `keys.pause()` followed by its ID.
     stop = keys.prefix_end(keys.pause()) if before is None else keys.pause(before)
-    ids = [key[-limits.ID_BYTES :] for key, _raw in txn.scan_back(Table.KEYS, keys.pause(), stop, _CHUNK_ROWS)]
+    ids = [key[keys.PAUSE_ID] for key, _raw in txn.scan_back(Table.KEYS, keys.pause(), stop, _CHUNK_ROWS)]
     return ids, ids[-1] if len(ids) == _CHUNK_ROWS else None
 
 

@@ -153,7 +153,7 @@ class FailureSearch:
                 if key in self.cache and (failure is None or not failure.may_change):
                     cost += CACHED_COST
                 else:
-                    failure = _read_failure(txn, key[9:])  # In both tables, the task ID follows a 9-byte prefix.
+                    failure = _read_failure(txn, key[keys.ENDED_ID])  # A timer's key has the same layout.
                     cost += 1 + (0 if failure is None else failure.bytes_searched / TASK_COST_BYTES)
                 self.next_cache[key] = failure
                 if failure is not None:

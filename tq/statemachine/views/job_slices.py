@@ -12,6 +12,7 @@ from tq.model.enums import JOB_CANCEL
 from tq.statemachine.tasks.bulk_jobs import CANCEL_SCAN_FACTOR, BulkJob, is_cancel_candidate
 from tq.statemachine.tasks.task import unpack
 from tq.statemachine.views.filters import Filter
+from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
@@ -39,8 +40,7 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
         )
     else:
         rows_per_task = 1
-        # A retry or purge scans the index of finished tasks, in whose keys the ID follows the state and the end time.
-        ids = [key[9:] for key, _ in txn.scan(Table.ENDED, *job.ended_range, limits.JOB_SLICE_TASKS)]
+        ids = [key[keys.ENDED_ID] for key, _ in txn.scan(Table.ENDED, *job.ended_range, limits.JOB_SLICE_TASKS)]
         headers = txn.get_many(Table.TASKS, ids)
         sizes = (unpack(id, headers[id]).spec_bytes for id in ids)
     fitting = len(list(takewhile(lambda total: total <= limits.LIST_READ_BYTES_MAX, accumulate(sizes))))

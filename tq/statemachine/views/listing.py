@@ -105,8 +105,7 @@ class _Cursor:
             return start, stop
         key = prefix + self.position
         if self.is_oldest_first:
-            # Appending a zero byte gives the smallest key that follows ``key``.
-            return max(start, key + b"\x00"), stop
+            return max(start, keys.after(key)), stop
         return start, key if stop is None else min(stop, key)
 
     def scan(self, txn: ReadTxn, table: Table, prefix: bytes, start: bytes, stop: bytes | None) -> Iterator[Pair]:
@@ -287,7 +286,7 @@ def _scan_id_prefix(txn: ReadTxn, prefix: str, scan_cursor: _Cursor) -> Iterator
 
 def _scan_ordinary_tasks(txn: ReadTxn, scan_cursor: _Cursor) -> Iterator[_Row]:
     """Yield the rows after the cursor, except those whose IDs have the prefix of promises with a key."""
-    ranges = [(b"\0", PROMISE_ID_PREFIX), (IDS_END, None)]
+    ranges = [(keys.LOWEST, PROMISE_ID_PREFIX), (IDS_END, None)]
     for start, stop in ranges if scan_cursor.is_oldest_first else reversed(ranges):
         for id, raw in scan_cursor.scan(txn, Table.TASKS, b"", start, stop):
             yield id, id, raw
@@ -296,7 +295,7 @@ def _scan_ordinary_tasks(txn: ReadTxn, scan_cursor: _Cursor) -> Iterator[_Row]:
 def _scan_listed_promises(txn: ReadTxn, scan_cursor: _Cursor) -> Iterator[_Row]:
     prefix = keys.listed_promise()
     for key, id in scan_cursor.scan(txn, Table.KEYS, prefix, prefix, keys.prefix_end(prefix)):
-        yield key[len(prefix) :], id, txn.get(Table.TASKS, id) or b""
+        yield key[keys.LISTED_PROMISE_POSITION], id, txn.get(Table.TASKS, id) or b""
 
 
 def _scan_unlisted_promises(txn: ReadTxn, scan_cursor: _Cursor) -> Iterator[_Row]:
@@ -318,17 +317,15 @@ def _scan_ended(txn: ReadTxn, task_filter: Filter, states: Iterable[State], scan
     since, before = task_filter.ended_since_ms, task_filter.ended_before_ms
     ranges = []
     for state in states:
-        prefix = bytes((state,))
+        prefix, stop = keys.ended_range(state, before)
         start = prefix if since is None else prefix + keys.pack_u64(since)
-        stop = bytes((state + 1,)) if before is None else prefix + keys.pack_u64(before)
         ranges.append(scan_cursor.scan(txn, Table.ENDED, prefix, start, stop))
-    # Without the state byte, a key is a position: the end time (8 bytes) and the task ID.
-    positions = [(key[1:] for key, _ in pages) for pages in ranges]
+    positions = [(key[keys.ENDED_POSITION] for key, _ in pages) for pages in ranges]
     merged = positions[0] if len(positions) == 1 else heapq.merge(*positions, reverse=not scan_cursor.is_oldest_first)
     while chunk := list(islice(merged, _CHUNK)):
-        headers = txn.get_many(Table.TASKS, [position[8:] for position in chunk])
+        headers = txn.get_many(Table.TASKS, [position[keys.ENDED_POSITION_ID] for position in chunk])
         for position in chunk:
-            yield position, position[8:], headers[position[8:]]
+            yield position, position[keys.ENDED_POSITION_ID], headers[position[keys.ENDED_POSITION_ID]]
 
 
 def _scan_ids(txn: ReadTxn, ids: set[bytes], scan_cursor: _Cursor) -> Iterator[_Row]:
@@ -378,12 +375,11 @@ def _gather_ids(txn: ReadTxn, task_filter: Filter, states: tuple[State, ...], ma
             return None
         ids.update(limited)
     if State.SCHEDULED in states:
-        # A timer's key is its kind (1 byte), its time (8 bytes) and the task ID.
-        ids.update(key[9:] for key, _ in scan(txn, Table.TIMERS, bytes((Timer.DUE,))))
+        ids.update(key[keys.TIMER_ID] for key, _ in scan(txn, Table.TIMERS, bytes((Timer.DUE,))))
     if State.RUNNING in states:
-        # A lease's key is the 16-byte session ID and the task ID. The empty prefix selects all sessions.
+        # The empty prefix selects all sessions.
         for session in [b""] if sessions is None else sessions:
-            ids.update(key[16:] for key, _ in scan(txn, Table.HELD, session))
+            ids.update(key[keys.HELD_ID] for key, _ in scan(txn, Table.HELD, session))
     return ids
 
 
@@ -395,12 +391,11 @@ def _find_sessions(txn: ReadTxn, worker: str) -> list[bytes] | None:
     many tasks to sort in memory.
     """
     sessions = []
-    rows = txn.scan(Table.SESSIONS, b"\x00", None, COUNTS_MAX)
+    rows = txn.scan(Table.SESSIONS, keys.LOWEST, None, COUNTS_MAX)
     if len(rows) == COUNTS_MAX:
         return None
     for key, _ in rows:
-        # Longer keys hold a session's additional data.
-        if len(key) == limits.ID_BYTES and worker in (key.hex(), read_worker_name(txn, key)):
+        if not key[keys.SESSION_MARK] and worker in (key.hex(), read_worker_name(txn, key)):
             sessions.append(key)
     return sessions if len(sessions) * limits.SESSION_TASKS_MAX <= GATHERED_MAX else None
 

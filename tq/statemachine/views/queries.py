@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, cast
 
-from tq import limits
 from tq.model import cbor
 from tq.model.enums import STATE_NAMES, State
 from tq.model.positions import GRANT_SPEC
@@ -114,7 +113,7 @@ def unique_holder(txn: ReadTxn, spec: Spec, now_ms: int) -> bytes | None:
     if not held:
         return None
     row_key, _value = held[0]
-    return row_key[len(prefix) :]  # The row's key ends with the holder's ID.
+    return row_key[keys.UNIQUE_HOLDER_ID]
 
 
 def id_of_spec(spec: bytes) -> bytes:
@@ -176,7 +175,7 @@ SessionRecord = tuple[str, list[str], list[str], str | None]
 def iter_sessions(txn: ReadTxn) -> Iterator[tuple[bytes, SessionRecord]]:
     """Yield the open sessions in ID order."""
     for key, value in scan(txn, Table.SESSIONS):
-        if len(key) == limits.ID_BYTES:  # Longer keys hold a session's drain request or last claim.
+        if not key[keys.SESSION_MARK]:
             yield key, _decode_session(value)
 
 
@@ -197,7 +196,7 @@ def last_seq(txn: ReadTxn, session: bytes) -> int:
 
     A claim is a request for tasks. Workers number their claims, so that the broker can recognize a resent one.
     """
-    raw = txn.get(Table.SESSIONS, session + keys.LAST_CLAIM_MARK)
+    raw = txn.get(Table.SESSIONS, keys.last_claim(session))
     return -1 if raw is None else int(keys.LAST_CLAIM.unpack(raw)[0])
 
 
@@ -206,7 +205,7 @@ def leases_of_claim(txn: ReadTxn, session: bytes, seq: int) -> list[tuple[bytes,
 
     Only the session's last successful claim is stored, so the result is empty for any other claim.
     """
-    raw = txn.get(Table.SESSIONS, session + keys.LAST_CLAIM_MARK)
+    raw = txn.get(Table.SESSIONS, keys.last_claim(session))
     last_claim_seq, first_fence, lease_count = (-1, 0, 0) if raw is None else keys.LAST_CLAIM.unpack(raw)
     if last_claim_seq != seq:
         return []
@@ -221,8 +220,7 @@ def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
     """
     now_ms = log_time_ms(txn)
     for key, value in scan(txn, Table.HELD):
-        # The key is the 16-byte session ID followed by the task ID.
-        id = key[16:]
+        id = key[keys.HELD_ID]
         raw = txn.get(Table.TASKS, id)
         assert raw is not None, f"leased task {id.hex()} is missing from the store"
         grace_ms = None
@@ -230,7 +228,7 @@ def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
         # ``state_value`` is the end of its grace period.
         if int.from_bytes(raw[2:4], "big") & t.CANCELLING:
             grace_ms = max(0, t.unpack(id, raw).state_value - now_ms)
-        yield key[:16], id, keys.unpack_u64(value), grace_ms
+        yield key[keys.HELD_SESSION], id, keys.unpack_u64(value), grace_ms
 
 
 # ---- Statistics ----
@@ -239,7 +237,7 @@ def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
 def count_tasks(txn: ReadTxn) -> dict[str, int]:
     """Count the tasks in every state. A state machine has these counts in memory, which is faster."""
     counts = {state.name.lower(): 0 for state in State}
-    for key, value in scan(txn, Table.COUNTS, b"s"):  # The prefix of the counters by queue and state.
+    for key, value in scan(txn, Table.COUNTS, keys.STATE_COUNTS):
         _prefix, _queue, state, _priority_range = keys.COUNT_STATE.unpack(key)
         counts[State(state).name.lower()] += keys.unpack_u64(value)
     return counts
@@ -311,7 +309,7 @@ def _next_queue(txn: ReadTxn, start: int) -> int | None:
         _prefix, queue, _state, _band = keys.COUNT_STATE.unpack(count_row[0])
         candidates.append(queue)
     if settings_row is not None:
-        candidates.append(keys.U32.unpack(settings_row[0][len(keys.QUEUE_SETTINGS) :])[0])
+        candidates.append(keys.unpack_queue_settings(settings_row[0]))
     return min(candidates, default=None)
 
 
@@ -352,8 +350,7 @@ def _read_first_ready(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | No
     assert raw is not None, f"ready task {id.hex()} is missing from the store"
     _queue, lane = keys.READY_PAIR.unpack_from(key)
     type_ = feature_queues.type_of(lane)
-    # In the key, one byte for the priority follows the queue and the lane.
-    same_priority_prefix = key[: keys.READY_PAIR.size + 1]
+    same_priority_prefix = key[keys.READY_KEY_LANE_AND_PRIORITY]
     # A pending task's `due_ms` is when it became ready. Reading only that field avoids unpacking the task.
     return keys.U64.unpack_from(raw, t.DUE_OFFSET)[0], type_, keys.prefix_end(same_priority_prefix)
 

@@ -267,8 +267,8 @@ def notification_range(key: bytes, notification: list[Any]) -> tuple[bytes, byte
     kind, parent, _state, _reason, until, *_replacement = notification
     prefix = keys.children(parent, kind)
     # ``until`` is the position at which the range ends. If it is not set, the range ends where the notification was
-    # queued. That position is the last part of ``key``.
-    return prefix, prefix + (until or key[len(keys.PROPAGATION_PREFIX) :])
+    # queued.
+    return prefix, prefix + (until or key[keys.PROPAGATION_POSITION])
 
 
 def has_open_dependencies(txn: ReadTxn, task: Task) -> bool:

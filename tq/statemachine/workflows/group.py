@@ -205,10 +205,9 @@ def read_members(txn: ReadTxn, group: bytes, after: bytes, max_count: int) -> li
     Rows of purged members are included.
     """
     prefix = keys.members(group)
-    # Appending a zero byte gives the first key after the position `after`.
-    rows = txn.scan(Table.KEYS, prefix + after + b"\x00", keys.prefix_end(prefix), max_count)
+    rows = txn.scan(Table.KEYS, keys.after(prefix + after), keys.prefix_end(prefix), max_count)
     return [
-        MemberRow(key[len(prefix) :], raw[:ID_BYTES], bool(raw[ID_BYTES] & STEP), bool(raw[ID_BYTES] & ALIAS))
+        MemberRow(key[keys.MEMBER_POSITION], raw[:ID_BYTES], bool(raw[ID_BYTES] & STEP), bool(raw[ID_BYTES] & ALIAS))
         for key, raw in rows
     ]
 

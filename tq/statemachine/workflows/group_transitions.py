@@ -179,8 +179,7 @@ def _evict_groups(ctx: ApplyContext) -> None:
     for key, _ in txn.scan(
         Table.TIMERS, bytes((Timer.GROUP_KEPT,)), bytes((Timer.GROUP_KEPT + 1,)), EVICTED_GROUPS_MAX
     ):
-        # A timer's key ends with the ID of its group.
-        candidate = group.load(ctx, key[-limits.ID_BYTES :])
+        candidate = group.load(ctx, key[keys.TIMER_ID])
         is_finished_outermost = (
             candidate is not None
             and candidate.state in FINISHED_STATES

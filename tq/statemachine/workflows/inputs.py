@@ -143,10 +143,12 @@ def find_consumer(txn: ReadTxn, parent: bytes) -> bytes | None:
 
 def list_consumers(txn: ReadTxn, parent: bytes, max_count: int) -> list[bytes]:
     """Return up to ``max_count`` tasks that may still need this parent's result."""
-    # Each such task (a consumer) has a row whose key is this prefix plus its ID. The row at the bare prefix stores when
-    # the result stopped being needed, so the scan starts after it.
+    # The row at the bare prefix is not a consumer, so the scan starts after it.
     start = keys.freed(parent)
-    return [key[len(start) :] for key, _ in txn.scan(Table.KEYS, start + b"\0", keys.prefix_end(start), max_count)]
+    return [
+        key[keys.INPUT_CONSUMER_ID]
+        for key, _ in txn.scan(Table.KEYS, keys.after(start), keys.prefix_end(start), max_count)
+    ]
 
 
 def has_consumer(txn: ReadTxn, task: Task) -> bool:
@@ -202,10 +204,9 @@ def _find_durable_owner(txn: ReadTxn, id: bytes) -> bytes | None:
     """
     current = id
     for _ in range(limits.GROUP_DEPTH_MAX):
-        # Each task that refers to the item has a row whose key is this prefix followed by the task's ID.
         prefix = keys.dependent(current)
         for key, value in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), SCANNED_MAX):
-            owner = key[len(prefix) :]
+            owner = key[keys.DEPENDENT_ID]
             raw = txn.get(Table.TASKS, owner)
             if raw is None or t.state_of(raw) in FINAL_STATES:
                 continue

@@ -137,7 +137,7 @@ def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
     # An earlier run does not retain a promise that ended without a value, so that a later run can use its key again.
     ignored = keys.EARLIER_RUN if item.state in (State.EXPIRED, State.CANCELLED) else None
     rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISITS_MAX)
-    referrers = [key[len(prefix) :] for key, value in rows if value != ignored]
+    referrers = [key[keys.DEPENDENT_ID] for key, value in rows if value != ignored]
     referrers += inputs.list_consumers(txn, item.id, VISITS_MAX)
     if item.member is not None:
         referrers.append(item.member.group)
