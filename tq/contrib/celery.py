@@ -49,7 +49,7 @@ from tq.errors import (
     WaitTimeout,
 )
 from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES
-from tq.model.positions import ERROR_TRACEBACK
+from tq.model.views import AttemptError
 from tq.verdicts import RetryAfter
 from tq.worker.context import Context, current
 from tq.worker.handlers import Handlers
@@ -622,7 +622,7 @@ class AsyncResult(CeleryEmulation):
     def traceback(self) -> str | None:
         """The traceback of the last failed attempt, or None."""
         info = self._fetch_info()
-        return None if info is None or not info.error else info.error[ERROR_TRACEBACK]
+        return None if info is None or not info.error else AttemptError.decode(info.error).traceback
 
     def revoke(self, terminate: bool = False, wait: bool = False, timeout: float | None = None) -> None:
         """Cancel the task.

@@ -17,9 +17,9 @@ GRANT_DEADLINE_MS: Final = 6
 GRANT_CHECKPOINT: Final = 7
 """The first optional field. A grant ends after the last optional field that its task needs."""
 GRANT_INPUTS: Final = 8
-"""The state machine puts the task's parents here. The broker sends ``[parameters, rows, cursor | None]``."""
+"""An encoded ``protocol.grants.InputsPage``."""
 GRANT_STEP_LOG: Final = 9
-"""The state machine puts the log time here. The broker sends ``[log time, rows, cursor | None]``."""
+"""An encoded ``protocol.grants.StepLogPage``."""
 
 # Every item that a worker sends about an attempt starts with [id, fence].
 ITEM_ID: Final = 0

@@ -23,6 +23,11 @@ class AttemptError(NamedTuple):
         """Decode an error from any version. Missing fields are empty, and unknown fields are ignored."""
         return cls(*row[: len(cls._fields)])
 
+    @property
+    def summary(self) -> str:
+        """The type and the message, as in ``ValueError: bad input``."""
+        return f"{self.type}: {self.message}"
+
 
 class AttemptView(TypedDict):
     """One row of a task's attempt history."""

@@ -11,9 +11,7 @@ ReportItem (also for checkpoints and step records)
     ``0`` for applied, ``1`` for already applied, or ``[2, state | None]`` for stale. The state is the task's current
     state, or None for an unknown ID. A completion that beats a cancellation is applied normally.
 Grant
-    ``[spec, attempt, crashes, fence, lease_ms, timeout_ms | None, deadline_ms | None]``, where the deadline is in log
-    time. Up to three fields follow if the task needs them: its checkpoint, its inputs as ``(parent, parameter)``
-    pairs (``workflows/inputs.py``), and the current log time if it has a step log.
+    The fields of a ``ClaimedTask``, up to the last one that the task needs.
 CancelItem, RetryItem, PurgeItem
     ``[state | None, error | None]``, with the state after the command. For a purged task, this is its final state.
 JobStatus
@@ -24,11 +22,12 @@ JobStatus
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 import attrs
 
 from tq.model.enums import EventKind
+from tq.model.task_spec import Inputs
 from tq.statemachine.event_batch import EventBatch
 
 QUEUE_EVENTS: Final = frozenset({EventKind.QUEUE_PAUSED, EventKind.QUEUE_RESUMED, EventKind.QUEUE_SET})
@@ -38,6 +37,30 @@ GROUP_EVENTS: Final = frozenset(
 NO_TASK: Final = bytes(16)
 NO_TYPE: Final = -1
 NO_QUEUE: Final = -1
+
+
+class ClaimedTask(NamedTuple):
+    """A grant as the state machine returns it.
+
+    Before the leader sends it as a ``protocol.grants.GrantRow``, ``attach_inputs`` replaces ``parents`` with their
+    results and ``log_ms`` with the step history. Those reads are not part of applying the entry on every node.
+    """
+
+    spec: bytes
+    attempt: int
+    crashes: int
+    fence: int
+    lease_ms: int
+    timeout_ms: int | None
+    deadline_ms: int | None  # In log time.
+    checkpoint: bytes | None = None
+    parents: Inputs | None = None  # The tasks whose results this task takes.
+    log_ms: int | None = None  # The time of the claim, if the task has a step history.
+
+    @classmethod
+    def decode(cls, row: Sequence[Any]) -> ClaimedTask:
+        """Decode a grant, ignoring any later fields, which go to the worker unchanged."""
+        return cls(*row[: len(cls._fields)])
 
 
 @attrs.frozen

@@ -54,6 +54,7 @@ from tq.broker.replica.applier import Applier
 from tq.broker.replica.leader_check import ConfirmLeader
 from tq.errors import InvalidRequest, TqError
 from tq.model.enums import FEATURES
+from tq.protocol.grants import decode_grants
 from tq.statemachine.commands import Claim, ClaimAhead
 from tq.statemachine.views import queries
 
@@ -261,9 +262,8 @@ class ClaimManager:
             for request in self._proposed.get(session, ())
         )
         if not is_repeated:
-            self._lease_holders.release(
-                session, [(queries.id_of_spec(spec), fence) for spec, _, _, fence, *_ in grants]
-            )
+            leases = [(queries.id_of_spec(grant.spec), grant.fence) for grant in decode_grants(grants)]
+            self._lease_holders.release(session, leases)
 
     def __len__(self) -> int:
         """Return the number of claims that are waiting for a task."""

@@ -15,7 +15,7 @@ from tq.cli.output import groups, render
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.model.divergence import Cause
 from tq.model.explain_facts import AttemptFacts, ExplainFacts
-from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
+from tq.model.views import AttemptError
 from tq.observability.task_advice import suggest_fixes
 
 
@@ -102,7 +102,7 @@ def _describe_attempt(row: AttemptFacts) -> str:
     """Describe one past attempt for the task's timeline, as in ``attempt 2 failed on w1 after 3s: Error: message``."""
     if not row["attempt"] and row["outcome"] in ("completed", "failed"):  # A promise has an outcome but no attempt.
         return f"{row['outcome']} by {row['worker']}" + (
-            f": {row['error'][ERROR_MESSAGE]}"[:200] if row["error"] else ""
+            f": {AttemptError.decode(row['error']).message}"[:200] if row["error"] else ""
         )
     outcome = row["outcome"].replace("_", " ")
     on_worker = f" on {row['worker']}" if row["worker"] else ""
@@ -110,7 +110,7 @@ def _describe_attempt(row: AttemptFacts) -> str:
     duration = (
         "" if started_at is None or ended_at is None else f" after {times.format_duration(ended_at - started_at)}"
     )
-    error = f": {row['error'][ERROR_TYPE]}: {row['error'][ERROR_MESSAGE]}" if row["error"] else ""
+    error = f": {AttemptError.decode(row['error']).summary}" if row["error"] else ""
     if row["outcome"] == "paused":
         return f"paused{on_worker}, because the code does not match the step history or a value cannot be decoded"
     if row["outcome"] == "stale":

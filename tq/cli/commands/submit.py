@@ -29,8 +29,8 @@ from tq.cli.options.filters import strip_id
 from tq.cli.options.from_records import parse_fields, with_fields
 from tq.cli.output import render
 from tq.errors import InvalidRequest, WaitTimeout
-from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.model.task_options import FIELDS
+from tq.model.views import AttemptError
 from tq.util.suggest import find_closest
 
 if TYPE_CHECKING:
@@ -284,7 +284,7 @@ def _print_outcome(context: typer.Context, output: Format, info: Any) -> None:
             echo_bytes(info.result + (b"\n" if info.result_content_type == payloads.JSON else b""))
     if info.state != "completed":
         reason = f" ({info.reason})" if info.reason else ""
-        message = f": {info.error[ERROR_TYPE]}: {info.error[ERROR_MESSAGE]}" if info.error else ""
+        message = f": {AttemptError.decode(info.error).summary}" if info.error else ""
         fail(f"task {info.id} is {info.state}{reason}{message}\nFor details, run `tq explain {info.id}`", EXIT_FAILED)
 
 

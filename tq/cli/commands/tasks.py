@@ -25,8 +25,8 @@ from tq.cli.options import filters
 from tq.cli.output import groups, render, steps
 from tq.cli.output.watch import IDLE_CHECK_S, fetch_and_print, follow_events
 from tq.errors import BrokerUnavailable, NotFound, NotLeader
-from tq.model.positions import ERROR_MESSAGE, ERROR_TRACEBACK, ERROR_TYPE
 from tq.model.task_options import DISPLAYED_FIELDS
+from tq.model.views import AttemptError
 
 LIST_PIPE_COLUMNS = (
     "id",
@@ -147,7 +147,7 @@ def _print_state_change(env: CliEnv, output: Format, info: Any) -> None:
         return
     changed_at = info.ended_at or info.started_at or info.created_at
     timestamp = "" if changed_at is None else times.format_timestamp(changed_at)
-    error = f"{info.error[ERROR_TYPE]}: {info.error[ERROR_MESSAGE]}" if info.error and info.state != "completed" else ""
+    error = AttemptError.decode(info.error).summary if info.error and info.state != "completed" else ""
     state = render.colourize(env, f"{info.state:<9}", render.STATE_COLOURS.get(info.state))
     progress = f"attempt {info.attempt}" if info.members is None else groups.format_members(info.members)
     parts = [timestamp, state, progress, *map(escape_line, (info.reason or "", info.worker or "", error))]
@@ -230,8 +230,8 @@ def _print_errors(info: Any, verbose: bool) -> None:
     for attempt in info.history:
         if attempt.error:
             echo_line(f"  {_format_error(attempt)}")
-            if verbose and len(attempt.error) > ERROR_TRACEBACK:  # An error is (type, message, traceback).
-                for line in attempt.error[ERROR_TRACEBACK].splitlines():
+            if verbose:
+                for line in AttemptError.decode(attempt.error).traceback.splitlines():
                     echo_line(f"  | {line}")
 
 
@@ -256,10 +256,8 @@ def _print_for_terminal(env: CliEnv, info: Any, row: dict[str, Any], verbose: bo
     ]
     render.print_rows(env, Format.TABLE, attempt_rows, ATTEMPT_COLUMNS if verbose else ATTEMPT_COLUMNS[:-1])
     for attempt in info.history:
-        if verbose and attempt.error and len(attempt.error) > ERROR_TRACEBACK and attempt.error[ERROR_TRACEBACK]:
-            render.print_styled(
-                env, f"\nattempt {attempt.attempt}:\n{sanitize(attempt.error[ERROR_TRACEBACK].rstrip())}"
-            )
+        if verbose and attempt.error and (trace := AttemptError.decode(attempt.error).traceback):
+            render.print_styled(env, f"\nattempt {attempt.attempt}:\n{sanitize(trace.rstrip())}")
 
 
 def _format_duration(attempt: Any) -> str:

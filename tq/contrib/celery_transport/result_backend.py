@@ -40,6 +40,7 @@ from tq.contrib.celery_transport.messages import CURRENT_CHORD, RUN_BITS, decode
 from tq.contrib.celery_transport.parent_checks import batch_parent_checks
 from tq.contrib.celery_transport.worker_hooks import is_in_task
 from tq.errors import Backpressure, BrokerUnavailable, NotFound, NotLeader, PayloadTooLarge
+from tq.model.views import AttemptError
 
 MAX_TTL_S: Final = limits.DURATION_MS_MAX / 1000
 FIRST_CHECK_S: Final = 0.5
@@ -558,7 +559,7 @@ class Results(KeyValueStoreBackend):
         if was_reported or task.state not in CELERY_OUTCOMES or _is_ignored(task):
             return None
         status, error = CELERY_OUTCOMES[task.state]
-        message = task.error[1] if task.error else task.state
+        message = AttemptError.decode(task.error).message if task.error else task.state
         return {"status": status, "result": error(message), "traceback": None, "children": [], "task_id": task_id}
 
 

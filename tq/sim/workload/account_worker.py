@@ -11,15 +11,17 @@ from typing import Any, Final
 
 import attrs
 
+from tq.errors import from_wire
 from tq.model import signal_record, step_record
 from tq.model.divergence import Cause, Divergence
 from tq.model.enums import RUN_HEADER, Feature, Outcome, ReportOutcome
 from tq.model.task_spec import parse
 from tq.protocol import messages as m
+from tq.protocol.grants import StepLogPage, decode_grants
 from tq.sim.checkers.ledgers import RESOLUTION, RUN, Attempt
 from tq.sim.workload.accounts import QUEUE, SIGNAL_NAME, TYPE
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import ERROR_CODE, ERROR_IS_RETRYABLE, Workload
+from tq.sim.workload.shared import Workload
 
 ROWS_PER_RUN: Final = 3
 SLOTS: Final = 2
@@ -77,7 +79,7 @@ class AccountWorker(Actor):
         self._is_registered = isinstance(reply, m.RegisterReply)
 
     def _check_session(self, reply: Any) -> None:
-        if self._is_registered and isinstance(reply, m.ErrorReply) and reply.error[ERROR_CODE] == "SESSION_LOST":
+        if self._is_registered and isinstance(reply, m.ErrorReply) and from_wire(reply.error).code == "SESSION_LOST":
             self._session, self._is_registered = self.random.bytes(16), False
 
     def _on_claim(self, reply: Any) -> None:
@@ -86,9 +88,11 @@ class AccountWorker(Actor):
         if not isinstance(reply, m.ClaimReply):
             return
         self._claim_number += 1
-        for raw, _attempt, _crashes, fence, _lease_ms, _timeout_ms, _deadline_ms, *optional in reply.grants:
-            spec, (log_ms, rows, cursor) = parse(raw), optional[2][:3] if len(optional) > 2 else (None, [], None)
-            assert cursor is None, "an account's step history fits into its grant"
+        for grant in decode_grants(reply.grants):
+            spec, fence = parse(grant.spec), grant.fence
+            page = None if grant.step_log is None else StepLogPage.decode(grant.step_log)
+            log_ms, rows = (None, []) if page is None else (page.log_ms, page.rows)
+            assert page is None or page.cursor is None, "an account's step history fits into its grant"
             attempt = Attempt(spec.id, fence, self.workload.accounts.tick(), log_ms)
             self.workload.accounts.attempts.append(attempt)
             number = int(dict(spec.headers).get(RUN_HEADER, 1))
@@ -161,7 +165,7 @@ class AccountWorker(Actor):
             run.is_in_flight = False
             if not isinstance(reply, m.ErrorReply):
                 on_success(reply)
-            elif not reply.error[ERROR_IS_RETRYABLE]:
+            elif not from_wire(reply.error).retryable:
                 del self._runs[run.attempt.fence]
 
         run.is_in_flight = True

@@ -10,13 +10,14 @@ import json
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from tq.errors import from_wire
 from tq.model.divergence import ACTIONS, Action
 from tq.model.enums import State
 from tq.model.task_spec import UNIQUE_RUNNING, Retry, Spec, encode
 from tq.protocol import messages as m
 from tq.sim.checkers.ledgers import RESOLUTION, SIGNAL, AccountHistory, FinalAccount, Intervention, Request, SentSignal
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import ERROR_CODE, ERROR_IS_RETRYABLE, Workload
+from tq.sim.workload.shared import Workload
 from tq.statemachine.durable import mailbox
 from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
@@ -57,9 +58,9 @@ class _Requester(Actor):
             if not isinstance(reply, m.ErrorReply):
                 record.verdict, record.index = "applied", reply.index
                 on_success(reply)
-            elif reply.error[ERROR_IS_RETRYABLE]:
+            elif from_wire(reply.error).retryable:
                 return
-            elif reply.error[ERROR_CODE] != "UNSUPPORTED" and attempt_count == 1:
+            elif from_wire(reply.error).code != "UNSUPPORTED" and attempt_count == 1:
                 record.verdict = "rejected"  # After a resend, the first copy may still be on its way.
             record.end, self._resend = self.history.tick(), None
 

@@ -6,10 +6,11 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from tq.errors import from_wire
 from tq.protocol import messages as m
 from tq.protocol.connection import State
 from tq.sim.client import SimClient
-from tq.sim.workload.shared import ERROR_CODE, WAIT_MS_MAX, Workload
+from tq.sim.workload.shared import WAIT_MS_MAX, Workload
 
 TIMEOUT_MS = 5_000  # Added to the time that a request asks the broker to wait
 CLOSING_STATES = (State.LEAVING, State.CLOSED, State.BROKEN)
@@ -80,10 +81,10 @@ class Actor:
             self.highest_index = max(self.highest_index, getattr(reply, "index", 0))
             self.reply_count += 1
             if isinstance(reply, m.ErrorReply):
-                self.errors[reply.error[ERROR_CODE]] += 1
+                self.errors[from_wire(reply.error).code] += 1
                 # Reconnect after 30% of such errors.
                 self._should_disconnect = self._should_disconnect or (
-                    reply.error[ERROR_CODE] in RECONNECT_CODES and self.chance(30)
+                    from_wire(reply.error).code in RECONNECT_CODES and self.chance(30)
                 )
             self._reply_handlers.pop(rid)(reply)
         for push in self.client.pushes:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any, Final
 
 from tq.auth import api_keys
+from tq.errors import from_wire
 from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import ERROR_CODE, QUEUES, TYPES, Workload, submission_answers, submission_row
+from tq.sim.workload.shared import QUEUES, TYPES, Workload, submission_answers, submission_row
 
 REVOKED_CLIENT: Final = "x1"  # Its key is revoked during the run.
 READ_ONLY_CLIENT: Final = "x2"
@@ -109,7 +110,7 @@ class RestrictedClient(Actor):
                 answers = submission_answers(reply)
                 self.workload.recorder.answered(history_key, index=reply.index, answers=answers)
             else:
-                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
+                self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
 
         # The last argument says that the submission need not be atomic.
         self.request(on_reply, m.SubmitTask, [encode(spec)], False)

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from tq.errors import from_wire
 from tq.model.enums import COMPLETE, FAIL
 from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import ACCEPTED_ANSWERS, ERROR_CODE, SCHEDULE_QUEUE, TYPES, Workload, submission_row
+from tq.sim.workload.shared import ACCEPTED_ANSWERS, SCHEDULE_QUEUE, TYPES, Workload, submission_row
 
 REJECTION_CODES = ("CONFLICT", "INVALID_STATE", "NOT_FOUND")
 WAIT_MS_MAX = 3_000
@@ -122,10 +123,10 @@ class PromiseCompleter(Actor):
                 self.workload.recorder.answered(
                     history_key, index=reply.index, answers=[ACCEPTED_ANSWERS[reply.outcome]]
                 )
-            elif reply.error[ERROR_CODE] in REJECTION_CODES:
+            elif from_wire(reply.error).code in REJECTION_CODES:
                 self.workload.recorder.answered(history_key, answers=["stale"])
             else:
-                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
+                self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
                 return
             # Several requests for one promise can be in flight, and only the first reply may advance the position.
             promises = self.workload.promises

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from tq.errors import from_wire
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import ERROR_CODE, ERROR_IS_RETRYABLE, QUEUES, Workload
+from tq.sim.workload.shared import QUEUES, Workload
 
 LIMITS: Final[dict[str, tuple[Any, Any, Any]]] = {
     "concurrency": (1, 4, None),
@@ -93,8 +94,8 @@ class QueueOperator(Actor):
                 self.workload.recorder.answered(history_key, index=reply.index)
             if isinstance(reply, m.ErrorReply):
                 # Some nodes have not yet announced support for limits.
-                is_unsupported = reply.error[ERROR_CODE] == "UNSUPPORTED"
-                assert reply.error[ERROR_IS_RETRYABLE] or is_unsupported, (
+                is_unsupported = from_wire(reply.error).code == "UNSUPPORTED"
+                assert from_wire(reply.error).retryable or is_unsupported, (
                     f"the queue change {change} was rejected: {reply.error}"
                 )
                 # An unsupported change can be dropped, except for the final reset, without which tasks cannot finish.

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from tq.errors import from_wire
 from tq.model.task_spec import Spec
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import ERROR_CODE, ERROR_IS_RETRYABLE, UNFINISHED_STATES, Workload, submission_row
+from tq.sim.workload.shared import UNFINISHED_STATES, Workload, submission_row
 
 RECENT: Final = 100
 PAYLOAD_PART: Final = 1  # The bit that makes a task lookup include the payload
@@ -67,8 +68,8 @@ class Rerunner(Actor):
             if isinstance(reply, m.RunAgainReply):
                 self.workload.recorder.answered(history_key, index=reply.index, answers=["created"])
                 self._pending = None
-            elif not reply.error[ERROR_IS_RETRYABLE]:  # The error is not retryable, so the request had no effect.
-                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
+            elif not from_wire(reply.error).retryable:  # The error is not retryable, so the request had no effect.
+                self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
                 self._pending = None
 
         self.request(on_reply, m.RunAgain, new_id, old_id, [])

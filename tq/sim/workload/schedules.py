@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from tq.errors import from_wire
 from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import ERROR_CODE, ERROR_IS_RETRYABLE, SCHEDULE_QUEUE, Workload
+from tq.sim.workload.shared import SCHEDULE_QUEUE, Workload
 
 PERIOD_MS: Final = 1_000
 TASK: Final = Spec(bytes(16), "work", b"tick", SCHEDULE_QUEUE)
@@ -51,15 +52,15 @@ class ScheduleAdmin(Actor):
             """Record a confirmed change. After a retryable error, the request stays pending and is
             repeated.
             """
-            is_gone = isinstance(reply, m.ErrorReply) and reply.error[ERROR_CODE] == "NOT_FOUND"
+            is_gone = isinstance(reply, m.ErrorReply) and from_wire(reply.error).code == "NOT_FOUND"
             if isinstance(reply, m.SetCronReply) or is_gone:
                 self._pending = None
                 self._is_created = action == "set"
                 self._is_removed = action == "remove"
             else:
                 # Some nodes have not yet announced support for schedules.
-                is_unsupported = reply.error[ERROR_CODE] == "UNSUPPORTED"
-                assert reply.error[ERROR_IS_RETRYABLE] or is_unsupported, (
+                is_unsupported = from_wire(reply.error).code == "UNSUPPORTED"
+                assert from_wire(reply.error).retryable or is_unsupported, (
                     f"the schedule change {action!r} was rejected: {reply.error}"
                 )
                 # The request had no effect, so drop it. ``act`` sends a new one later.

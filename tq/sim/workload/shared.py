@@ -24,8 +24,6 @@ SCHEDULE_QUEUE = "clock"
 """The queue for periodic tasks and promises. It is never paused or limited."""
 ACCEPTED_ANSWERS = {0: "applied", 1: "already"}
 """The history's name for each code with which the broker accepts an outcome, checkpoint or step."""
-ERROR_CODE = 0  # Positions in the error of an ErrorReply
-ERROR_IS_RETRYABLE = 2
 WAIT_MS_MAX = 4_000  # The longest wait that a claim or wait request specifies
 UNFINISHED_STATES = frozenset(
     state.name.lower() for state in (State.WAITING, State.SCHEDULED, State.PENDING, State.RUNNING)

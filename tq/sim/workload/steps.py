@@ -7,12 +7,14 @@ from typing import Any
 
 import attrs
 
+from tq.errors import from_wire
 from tq.model.task_spec import Retry, Spec, encode
 from tq.protocol import messages as m
+from tq.protocol.grants import StepLogPage
 from tq.sim.checkers.history_records import RECEIVE_STEPS, STORE_STEP
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.promises import WaitGenerator
-from tq.sim.workload.shared import ACCEPTED_ANSWERS, ERROR_CODE, QUEUES, TYPES, submission_row
+from tq.sim.workload.shared import ACCEPTED_ANSWERS, QUEUES, TYPES, submission_row
 
 LARGE_BYTES = 150_000  # Some steps are so large that two do not fit into one grant.
 RESEND_MAX = 20
@@ -46,17 +48,16 @@ class StepGenerator:
         self._latest_steps: dict[int, Step] = {}  # The latest step by fencing token. It is resent until acknowledged.
         self._recent_steps: list[Step] = []
 
-    def on_grant(self, session: bytes, id: bytes, fence: int, index: int, step_page: list[Any] | None) -> None:
+    def on_grant(self, session: bytes, id: bytes, fence: int, index: int, step_page: StepLogPage | None) -> None:
         """Load the steps that earlier attempts of task ``id`` stored, now that the worker has been leased the task.
 
-        ``fence`` is the lease's fencing token, and ``index`` is the log index of the claim. ``step_page`` arrives with
-        the lease. It ends with the first page of steps and the cursor for the next page, and is None if the task has no
-        steps.
+        ``fence`` is the lease's fencing token, and ``index`` is the log index of the claim. ``step_page`` is None if
+        the task has no steps.
         """
         if step_page is None:
             self._begin_attempt(id, fence, 0)
         else:
-            self._fetch_steps(session, id, fence, index, [], *step_page[1:])
+            self._fetch_steps(session, id, fence, index, [], step_page.rows, step_page.cursor)
 
     def _begin_attempt(self, id: bytes, fence: int, earlier_step_count: int) -> None:
         """Start tracking the attempt with the fencing token ``fence``, whose task already has some stored steps.
@@ -161,7 +162,7 @@ class StepGenerator:
             ended.
             """
             if not isinstance(reply, m.RememberReply):
-                recorder.answered(history_key, error=reply.error[ERROR_CODE])
+                recorder.answered(history_key, error=from_wire(reply.error).code)
                 return
             # Remember the latest log time, from which the simulated worker computes the deadlines of its waits.
             self._waits.log_ms = max(self._waits.log_ms, reply.time_ms)

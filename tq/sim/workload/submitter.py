@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from tq.errors import from_wire
 from tq.model.enums import State
 from tq.model.task_spec import FIELD_OF, ON_DONE, ON_FAILURE, ON_SUCCESS, Option, Retry, Spec, encode
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.shared import (
-    ERROR_CODE,
-    ERROR_IS_RETRYABLE,
     QUEUES,
     TYPES,
     Workload,
@@ -171,8 +170,8 @@ class Submitter(Actor):
                 answers = submission_answers(reply)
                 self.workload.recorder.answered(history_key, index=reply.index, answers=answers)
             else:
-                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
-                if reply.error[ERROR_IS_RETRYABLE]:
+                self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
+                if from_wire(reply.error).retryable:
                     self._to_resend.append(specs)
 
         self.request(on_reply, m.SubmitTask, [encode(spec) for spec in specs], atomic, *optional_fields)
@@ -248,10 +247,10 @@ class Submitter(Actor):
                 self.workload.recorder.answered(
                     history_key, index=reply.index, state=task["state"], fence=task["fence"]
                 )
-            elif reply.error[ERROR_CODE] == "NOT_FOUND":
+            elif from_wire(reply.error).code == "NOT_FOUND":
                 self.workload.recorder.answered(history_key, index=min_index, state=None)
             else:
-                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
+                self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
 
         self.request(on_reply, kind, *fields)
 
@@ -272,12 +271,12 @@ class Submitter(Actor):
         def on_reply(reply: Any) -> None:
             """Record the task's new state or the rejection. Nothing is recorded if the outcome is unknown."""
             if isinstance(reply, m.ErrorReply):
-                if reply.error[ERROR_CODE] != "UNAVAILABLE":  # After UNAVAILABLE, the outcome is unknown.
-                    self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
+                if from_wire(reply.error).code != "UNAVAILABLE":  # After UNAVAILABLE, the outcome is unknown.
+                    self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
                 return
             state, error = reply.items[0]  # The request had one ID.
             if error is not None:
-                self.workload.recorder.answered(history_key, index=reply.index, error=error[ERROR_CODE])
+                self.workload.recorder.answered(history_key, index=reply.index, error=from_wire(error).code)
             else:
                 self.workload.recorder.answered(history_key, index=reply.index, states=[State(state).name.lower()])
 
@@ -330,7 +329,7 @@ class Submitter(Actor):
             meantime.
             """
             if isinstance(reply, m.ErrorReply):
-                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
+                self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
             else:
                 rows = [[bytes(task["id"]).hex(), task["state"], task["fence"] or 0] for task in reply.tasks]
                 self.workload.recorder.answered(history_key, index=reply.index, rows=rows)

@@ -6,15 +6,16 @@ from typing import Any
 
 import attrs
 
+from tq.errors import from_wire
 from tq.model.enums import Feature, Outcome
+from tq.model.task_spec import parse
 from tq.protocol import messages as m
+from tq.protocol.grants import InputsPage, StepLogPage, decode_grants
 from tq.sim.checkers.history_records import RECEIVE_INPUTS, STORE_CHECKPOINT
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.promises import WaitGenerator
 from tq.sim.workload.shared import (
     ACCEPTED_ANSWERS,
-    ERROR_CODE,
-    ERROR_IS_RETRYABLE,
     QUEUES,
     SCHEDULE_QUEUE,
     TYPES,
@@ -165,7 +166,7 @@ class Worker(Actor):
         """Return whether the reply is a success. Forget the session if the broker reports that it was lost."""
         if not isinstance(reply, m.ErrorReply):
             return True
-        if reply.error[ERROR_CODE] == "SESSION_LOST" and self._session == session:
+        if from_wire(reply.error).code == "SESSION_LOST" and self._session == session:
             self._session = self._claim = None
             self._is_claim_in_flight = False
         return False
@@ -243,16 +244,15 @@ class Worker(Actor):
                 self._claim = None
             rows = []
             slots = claim.n if claim.slots is None or self.workload.is_draining else claim.slots
-            for position, grant in enumerate(reply.grants):
-                spec, attempt, crashes, fence, _lease_ms, _timeout_ms, _deadline_ms, *optional = grant
-                id = bytes(spec[2:18])
-                checkpoint, inputs, step_page = (*optional, None, None, None)[:3]  # Omitted fields are None.
+            for position, grant in enumerate(decode_grants(reply.grants)):
+                id, fence, checkpoint = parse(grant.spec).id, grant.fence, grant.checkpoint
+                inputs = None if grant.inputs is None else InputsPage.decode(grant.inputs)
+                step_page = None if grant.step_log is None else StepLogPage.decode(grant.step_log)
                 received_state = (checkpoint and checkpoint.decode(), inputs is not None, step_page is not None)
-                rows.append([id.hex(), fence, attempt, crashes, *received_state])
+                rows.append([id.hex(), fence, grant.attempt, grant.crashes, *received_state])
                 self._steps.on_grant(session, id, fence, reply.index, step_page)
                 if inputs is not None:
-                    _parameters, input_rows, cursor = inputs
-                    self._fetch_inputs(session, id, fence, [], input_rows, cursor)
+                    self._fetch_inputs(session, id, fence, [], inputs.rows, inputs.cursor)
                 held_attempt = self._held[fence] = self._plan_attempt(id, fence)
                 if position >= slots and self.chance(30):
                     held_attempt.outcome, held_attempt.due_ms = (
@@ -353,7 +353,7 @@ class Worker(Actor):
                 answer = ACCEPTED_ANSWERS[item] if isinstance(item, int) else "stale"
                 self.workload.recorder.answered(history_key, index=reply.index, answer=answer)
             else:
-                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
+                self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
 
         raw = None if data is None else data.encode()
         self.request(on_reply, m.Checkpoint, session, [[id, fence, number, raw]])
@@ -422,8 +422,8 @@ class Worker(Actor):
                 answers = [ACCEPTED_ANSWERS[item] if isinstance(item, int) else "stale" for item in reply.items]
                 self.workload.recorder.answered(history_key, index=reply.index, answers=answers)
             else:
-                self.workload.recorder.answered(history_key, error=reply.error[ERROR_CODE])
-                if reply.error[ERROR_IS_RETRYABLE]:
+                self.workload.recorder.answered(history_key, error=from_wire(reply.error).code)
+                if from_wire(reply.error).retryable:
                     self._to_resend.append(rows)
 
         self.request(on_reply, m.TaskResult, session, items)

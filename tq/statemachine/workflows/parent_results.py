@@ -20,9 +20,10 @@ from typing import Any, Final
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import GROUP, PURGED, STATE_NAMES, Reason, State, final_error
-from tq.model.positions import GRANT_INPUTS, GRANT_SPEC, GRANT_STEP_LOG
+from tq.model.positions import GRANT_INPUTS, GRANT_STEP_LOG
 from tq.model.task_spec import ON_SUCCESS, Inputs, parse
 from tq.statemachine.durable import pause_record, step_log
+from tq.statemachine.results import ClaimedTask
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.task_view import task_error
@@ -50,19 +51,19 @@ def attach_inputs(txn: ReadTxn, grants: list[Any]) -> list[Any]:
     budget = limits.GRANT_INPUTS_BYTES_MAX
     reader = _ResultReader(txn)
     for number in grants_with_extras:
+        claimed = ClaimedTask.decode(grants[number])
         grant = grants[number] = list(grants[number])
-        task_inputs = grant[GRANT_INPUTS]
-        if task_inputs is not None:
-            rows, cursor = reader.read_rows(task_inputs, 0, min(budget, limits.TASK_INPUTS_BYTES_MAX))
+        if claimed.parents is not None:
+            rows, cursor = reader.read_rows(claimed.parents, 0, min(budget, limits.TASK_INPUTS_BYTES_MAX))
             budget -= sum(map(_row_bytes, rows))
-            grant[GRANT_INPUTS] = [_parameter_names(txn, grant[GRANT_SPEC], task_inputs), rows, cursor]
-        if len(grant) > GRANT_STEP_LOG:
+            grant[GRANT_INPUTS] = [_parameter_names(txn, claimed.spec, claimed.parents), rows, cursor]
+        if claimed.log_ms is not None:
             max_bytes = min(budget, limits.GRANT_STEP_LOG_BYTES_MAX)
-            id = parse(grant[GRANT_SPEC]).id
+            id = parse(claimed.spec).id
             # With `rows_min=0`, no record is attached if the first one does not fit.
             records, cursor, read_bytes = step_log.read_page(txn, id, b"", max_bytes, rows_min=0)
             budget -= read_bytes
-            grant[GRANT_STEP_LOG] = [grant[GRANT_STEP_LOG], records, cursor]
+            grant[GRANT_STEP_LOG] = [claimed.log_ms, records, cursor]
             # The task was paused because its code did not match its history. Tell the worker how many runs in a row had
             # that problem.
             if (pause := pause_record.read(txn, id)) is not None:

@@ -31,6 +31,7 @@ from tq.errors import (
 from tq.model.enums import EVENT_KINDS, STATE_GROUPS, STATE_NAMES
 from tq.model.task_options import FIELDS
 from tq.model.task_spec import JSON
+from tq.model.views import AttemptError
 from tq.web.api.operations import endpoint
 from tq.web.api.schemas import (
     AnyJson,
@@ -375,7 +376,7 @@ async def get_result(context: RequestContext, id: Id, wait: Wait = 0) -> RawCont
     if info.state == "completed" and not info.result:
         info = await client.get(id)
     if info.state in ERRORS_BY_STATE:
-        cause = ": ".join(info.error[:2]) if info.error else info.reason or ""
+        cause = AttemptError.decode(info.error).summary if info.error else info.reason or ""
         raise ERRORS_BY_STATE[info.state](f"task {id} is {info.state}{f': {cause}' if cause else ''}")
     if info.result is None:
         raise NotFound(f"the result of task {id} is no longer stored. To keep results longer, raise result_ttl")

@@ -17,8 +17,8 @@ from markupsafe import Markup
 
 from tq.client.models import Progress, TaskInfo, WorkerInfo
 from tq.client.operations.api_keys import Change
-from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.model.task_options import DISPLAYED_FIELDS
+from tq.model.views import AttemptError
 from tq.observability.node_diagnostics import (
     CONDITIONAL_FIX_CODES,
     STATUS_COMMAND,
@@ -350,7 +350,7 @@ def strip_port(address: str) -> str:
 def summarize_task(task: TaskInfo) -> str:
     """Return a few words for a task list: the task's error, worker, run time or the reason for its state."""
     if task.error:
-        return f"{task.error[ERROR_TYPE]}: {task.error[ERROR_MESSAGE]}"[:120]
+        return AttemptError.decode(task.error).summary[:120]
     if task.durable_status == "sleeping" and task.due_at:
         return f"sleeping until {format_moment(task.due_at)}"
     if task.durable_status == "approval":
