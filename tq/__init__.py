@@ -44,9 +44,9 @@ if TYPE_CHECKING:
         Explanation,
         FailureGroup,
         Grant,
-        Heard,
         History,
         Job,
+        MessageBatch,
         Page,
         Progress,
         QueueInfo,
@@ -151,7 +151,6 @@ __all__ = [
     "GroupInfo",
     "GroupSpec",
     "Handlers",
-    "Heard",
     "History",
     "HistorySize",
     "InvalidRequest",
@@ -159,6 +158,7 @@ __all__ = [
     "Job",
     "JsonCodec",
     "KeyInfo",
+    "MessageBatch",
     "Middleware",
     "NotDone",
     "NotFound",
@@ -265,7 +265,7 @@ _NAMES_BY_MODULE = {
         "Explanation",
         "FailureGroup",
         "Grant",
-        "Heard",
+        "MessageBatch",
         "History",
         "Job",
         "Page",
@@ -333,9 +333,14 @@ _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() fo
 
 sys.meta_path.append(_compat.OldPathFinder())
 
+_RENAMED = {"Heard": "MessageBatch"}
+
 
 def __getattr__(name: str) -> Any:
     """Import a public name, such as ``tq.App``, when it is first used, so that ``import tq`` stays fast."""
+    if name in _RENAMED:
+        _compat.warn_renamed(f"tq.{name}", f"tq.{_RENAMED[name]}")
+        name = _RENAMED[name]
     module = _MODULE_BY_NAME.get(name)
     if module is None:
         raise AttributeError(f"module 'tq' has no attribute {name!r}")

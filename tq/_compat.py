@@ -1,4 +1,4 @@
-"""Import paths of earlier releases, which keep working after their modules have moved.
+"""Import paths and public names of earlier releases, which keep working after they have changed.
 
 ``_old_paths.txt`` maps each old module path to the current one. Python consults ``OldPathFinder`` only after its own
 finders have failed, so imports of current paths cost nothing, and the file is read only when it is needed.
@@ -11,12 +11,16 @@ from __future__ import annotations
 import os
 import sys
 import warnings
-from collections.abc import Sequence
-from functools import cache
+from collections.abc import Callable, Sequence
+from functools import cache, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
+
+if TYPE_CHECKING:
+    P = ParamSpec("P")
+    T = TypeVar("T")
 
 PERMANENT: Final = (
     # The documentation of a release named these modules.
@@ -110,3 +114,45 @@ def _package_attribute(package: str, name: str) -> Any:
         # After this error, `from package import name` tries to import `name` as a submodule, which finds its new path.
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
     return getattr(import_module(current_path(package)), name)
+
+
+# ---- Renamed public names ----------------------------------------------------------------------------
+
+
+def warn_renamed(old: str, new: str, *, depth: int = 1) -> None:
+    """Warn that ``old`` is deprecated. The warning points at the code ``depth`` calls above this function's caller."""
+    warnings.warn(f"`{old}` is deprecated. Use `{new}` instead.", DeprecationWarning, stacklevel=depth + 2)
+
+
+def renamed_attribute(old: str, new: str) -> Any:
+    """Return a property for the attribute or method ``old``, which warns and forwards to ``new``."""
+
+    def read(self: object) -> Any:
+        warn_renamed(old, new)
+        return getattr(self, new)
+
+    def write(self: object, value: object) -> None:
+        warn_renamed(old, new)
+        setattr(self, new, value)
+
+    return property(read, write, doc=f"Deprecated. Use ``{new}`` instead.")
+
+
+def renamed_parameters(**new_by_old: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Return a decorator that accepts keyword arguments under their old names too, with a warning."""
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        @wraps(function)
+        def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            for old, new in new_by_old.items():
+                if old in kwargs:
+                    if new in kwargs:
+                        raise TypeError(f"`{old}=` is the old name of `{new}=`. Pass only `{new}=`.")
+                    warn_renamed(f"{old}=", f"{new}=")
+                    kwargs[new] = kwargs.pop(old)
+            return function(*args, **kwargs)
+
+        vars(call)["renamed_parameters"] = new_by_old
+        return call
+
+    return decorate

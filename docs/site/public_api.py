@@ -13,16 +13,17 @@ from typing import Any
 import griffe
 
 INTERNAL_MEMBERS = {
-    "App": "acall access ask begin_anew cron_plans decode has_stand_in pins",
-    "AsyncClient": "peek_signal pins tls_settings",
+    "App": "acall access ask begin_anew cron_plans decode has_client_override has_stand_in pins stream_publisher teller",
+    "AsyncClient": "change_notes hear notes peek_signal tell pins tls_settings",
     "AttemptState": "cancel has_submitted side_state use_cancel_event",
     "BoundTask": "call check decode",
     "CancelRequest": "of",
     "Changed": "of",
-    "Client": "peek_signal pins tls_settings",
+    "Client": "change_notes hear notes peek_signal tell pins tls_settings",
     "Connections": "after around before",
     "Context": """abandon aside cancel channel codec compensated_steps continue_request early_submissions
-        ensure_step_log function_branch gives_up has_submitted id_bytes id_seed inputs latest_progress
+        ensure_step_log function_branch gives_up has_submitted give_up_on
+        id_bytes id_seed inputs latest_progress
         log_capture logged remembering side_state step_log stream_publisher take_early_submissions
         take_submitted task_waits teller timeout_ms undone use_cancel_event wait_by word""",
     "Fatal": "may_fit_elsewhere",
@@ -34,6 +35,7 @@ INTERNAL_MEMBERS = {
     "Inline": "begin",
     "Job": "of",
     "JsonCodec": "check",
+    "MessageBatch": "words",
     "Promise": "encoded question",
     "Signal": "check_raw contend",
     "Submitted": "of",
@@ -42,7 +44,7 @@ INTERNAL_MEMBERS = {
     "TaskHandle": "aresult_here definition name_and_result_hint result_from result_here submitted_as",
     "TracingClient": "after_submit around before_submit",
     "TracingWorker": "around around_async",
-    "Worker": "close could_take has_leases pump",
+    "Worker": "close could_take has_leases notes pump",
     "Workflow": """app asubmit_as asubmit_by handle_for has_own_id is_empty known_as last new_ids result_hint_for
         submit_as submit_by""",
 }

@@ -61,7 +61,7 @@ LAYERS: dict[str, set[str]] = {
     "worker": BASE | {"_compat", "runtime", "portability", "verdicts", "version", "revision", "system", "observability", "protocol", "net"},
     "app": BASE | {"runtime", "verdicts", "_compat", "system", "net", "client", "worker"},
     "tq": {"verdicts", "_compat", "errors", "client", "worker", "app"},
-    "contrib": BASE | {"portability", "verdicts", "version", "system", "observability", "protocol", "net", "client", "worker", "app"},
+    "contrib": BASE | {"_compat", "portability", "verdicts", "version", "system", "observability", "protocol", "net", "client", "worker", "app"},
     "web": BASE | {"version", "system", "auth", "observability", "protocol", "net", "client"},
     "sim": BASE | {"verdicts", "system", "config", "auth", "protocol", "store", "raft", "statemachine", "broker", "client", "worker"},
     "testing": BASE | {"_compat", "runtime", "verdicts", "system", "config", "observability", "protocol", "store", "statemachine", "broker", "client", "worker", "sim"},

@@ -10,6 +10,7 @@ from functools import partial
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
+from tq._compat import renamed_attribute, warn_renamed
 from tq.app.async_bridge import SHORT_METHODS, AsyncClients, call_in_thread, call_inline
 from tq.app.crons import CronOptions, CronRegistry
 from tq.app.crons import T as AnyTask
@@ -153,9 +154,12 @@ class App(CopiedByReference):
         # The name of the module-level variable that holds this app. It is looked up when the app is first pickled.
         self.stands_as = ""
         self._async_clients = AsyncClients()
-        self.teller = PartPublisher(self)  # Publishes the partial results that tasks stream.
+        self.stream_publisher = PartPublisher(self)
         # A forked child process must not use this process's lock or clients, so the app is reset there.
         register_for_fork(self)
+
+    teller = renamed_attribute("teller", "stream_publisher")
+    has_stand_in = renamed_attribute("has_stand_in", "has_client_override")
 
     def __repr__(self) -> str:
         return f"<App {self._brokers or brokers_default()} with {len(self._tasks)} tasks>"
@@ -333,13 +337,12 @@ class App(CopiedByReference):
         definition.check_declared()  # Validate the argument and result types.
         self._handlers.register(
             name,
-            make_handler(definition, self, self.teller, is_durable=is_durable),
+            make_handler(definition, self, self.stream_publisher, is_durable=is_durable),
             executor=_choose_executor(definition, options),
             # The codec chooses the content type of each result.
             content_type="",
-            # This predicate decides whether an exception fails the task permanently.
-            gives_up=make_permanence_check(options.get("retry_on"), options.get("give_up_on")),
-            asks=definition.resources,  # The resources to inject, by parameter name.
+            give_up_on=make_permanence_check(options.get("retry_on"), options.get("give_up_on")),
+            resources=definition.resources,
             reads_pages=True,  # The handler fetches the results of parent tasks itself.
         )
         if is_durable:
@@ -547,7 +550,7 @@ class App(CopiedByReference):
 
         Use it to list tasks, manage queues, or submit task types that this app does not declare.
         """
-        if self.has_stand_in:
+        if self.has_client_override:
             override: Client = self._client_overrides[-1]
             return override
         client = self._client
@@ -585,7 +588,7 @@ class App(CopiedByReference):
             self._client_overrides.remove(client)
 
     @property
-    def has_stand_in(self) -> bool:
+    def has_client_override(self) -> bool:
         """Whether ``use`` has temporarily replaced the app's client, as tests do."""
         for redirect in REDIRECT_HOOKS:
             if not self._client_overrides:
@@ -613,7 +616,8 @@ class App(CopiedByReference):
         return result
 
     async def ask(self, verb: str, *args: Any, **kwargs: Any) -> Any:
-        """Call the client method named ``verb``, like ``acall``."""
+        """Deprecated. Use ``acall`` instead."""
+        warn_renamed("ask", "acall")
         return await self.acall(getattr(Client, verb), *args, **kwargs)
 
     @property
@@ -630,7 +634,7 @@ class App(CopiedByReference):
 
     def _current_async_client(self) -> AsyncClient | None:
         """Return the ``AsyncClient`` for this event loop, or None. A client installed with ``use`` takes precedence."""
-        if self.has_stand_in:
+        if self.has_client_override:
             override: AsyncClient | None = getattr(self._client_overrides[-1], "async_client", None)
             return override
         return self._async_clients.current()

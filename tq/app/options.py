@@ -11,7 +11,7 @@ from tq.client.specs import TaskSpec
 from tq.client.task_records import Debounce, DeclarableOptions, SubmissionOptions, Unique
 from tq.errors import ConfigError, InvalidRequest
 from tq.verdicts import parts_of
-from tq.worker.handlers import GivesUp
+from tq.worker.handlers import PermanenceCheck
 from tq.worker.middleware import MiddlewareFailed
 
 UniqueKey = Unique | Debounce | str | Callable[..., Unique | Debounce | str]
@@ -164,7 +164,7 @@ def check_tags(tags: Any) -> tuple[str, ...]:
     return tuple(tags)
 
 
-def make_permanence_check(retry_on: Any, give_up_on: Any) -> GivesUp | None:
+def make_permanence_check(retry_on: Any, give_up_on: Any) -> PermanenceCheck | None:
     """Return a function that decides whether an exception fails the task permanently, or None if neither option is set.
 
     Raises ``ConfigError`` if an option contains something other than exception classes and predicates.

@@ -124,8 +124,8 @@ class PartPublisher:
         """Send batches of buffered partial results on the background thread, until none arrive for a while."""
         while messages := self._take_batch():
             try:
-                # `tell` publishes. `_with_sources` adds messages that identify the attempt and step of the parts.
-                self._app.client.tell(_with_sources(messages))
+                # `_with_sources` adds messages that identify the attempt and step of the parts.
+                self._app.client.publish(_with_sources(messages))
             except TqError:
                 pass  # Streaming is best effort, so these parts are lost.
 
@@ -192,9 +192,9 @@ def _simulated_client(app: AppInterface) -> _SimulatedClient | None:
 
     A background thread would make a simulation non-deterministic, so that client stores partial results directly with
     its ``hand_out`` method. It is recognized by that method, and by having been installed with ``App.use``
-    (``has_stand_in``).
+    (``has_client_override``).
     """
-    return cast("_SimulatedClient", app.client) if app.has_stand_in and hasattr(app.client, "hand_out") else None
+    return cast("_SimulatedClient", app.client) if app.has_client_override and hasattr(app.client, "hand_out") else None
 
 
 def _message_size(message: Message) -> int:

@@ -35,6 +35,9 @@ def main(arguments: list[str]) -> int:
     for variable in ACCESS_VARIABLES:
         os.environ.pop(variable, None)  # These credentials are for the user's cluster, not the benchmark's.
     names = options.scenarios or [name for name in SCENARIOS if options.nodes == 1 or name not in ONE_NODE_ONLY]
+    if "strangers" in names:
+        print("warning: the scenario `strangers` is deprecated. Use `flood` instead.", file=sys.stderr)
+        names = ["flood" if name == "strangers" else name for name in names]
     unknown = [name for name in names if name not in SCENARIOS]
     if unknown:
         print(f"tq bench: unknown scenario {', '.join(unknown)}. Choose from {', '.join(SCENARIOS)}", file=sys.stderr)

@@ -44,7 +44,7 @@ ALTERNATIONS = 3
 BROWSERS = 10
 BROWSED_QUEUES = 1_000
 BROWSERS_SECONDS_MAX = 10.0
-ONE_NODE_ONLY = ("apply", "features", "strangers")
+ONE_NODE_ONLY = ("apply", "features", "flood")
 """Scenarios whose results do not depend on the cluster size."""
 SEPARATE_TABLES = ("features", "steady")
 """Scenarios that have their own table in docs/performance.md."""
@@ -494,7 +494,7 @@ def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
     """Measure an authenticated client's throughput while its broker is flooded with unauthenticated connections.
 
     There is one measurement for each kind of flood, such as silent connections or guessed keys. The scenario's name on
-    the command line is ``strangers``.
+    the command line is ``flood``.
 
     Generating the flood takes CPU time on the same machine, which would distort a comparison with an idle machine. The
     baseline therefore sends the same flood to a listener that only accepts and closes connections. Runs against the
@@ -503,7 +503,7 @@ def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
     prefix = "Batches of 100 during a connection flood"
     if not can_make_certificates():
         yield Measurement(
-            "strangers", prefix, None, "/s", None, "higher", "requires certificates: run `pip install cryptography`"
+            "flood", prefix, None, "/s", None, "higher", "requires certificates: run `pip install cryptography`"
         )
         return
     count = int(FLOOD_PER_SECOND * scale.seconds)
@@ -522,7 +522,7 @@ def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
             flood_us_per_second = per_second * (broker_us - baseline_us)
             flood_cpu_percent = 100 * flood_us_per_second / 1e6
             yield Measurement(
-                "strangers", f"{prefix} ({count:,} connections, {kind})", per_second, "/s", None, "higher",
+                "flood", f"{prefix} ({count:,} connections, {kind})", per_second, "/s", None, "higher",
                 f"broker {broker_us:.1f} µs per task, baseline {baseline_us:.1f}; the flood uses {flood_cpu_percent:.0f} % of a core", without=baseline,
             )  # fmt: skip
 
@@ -583,7 +583,7 @@ def _submit_during_flood(
     loads = cluster.prepare_load("many", seconds, batch=100, type=UNHANDLED)
     argv = [sys.executable, "-m", "tq.bench.preauth_load", kind, "--address", address]
     argv += ["--count", str(count), "--seconds", str(seconds + FLOOD_STARTUP_SECONDS)]
-    flood = cluster.sandbox.process("strangers", argv)
+    flood = cluster.sandbox.process("flood", argv)
     flood.start()
     result = run_submissions(cluster, "many", seconds, loads=loads)
     if flood.wait(seconds + FLOOD_EXIT_SECONDS_MAX):
@@ -615,5 +615,5 @@ def sum_rates(loads: Sequence[LoadResult]) -> float:
 
 SCENARIOS: dict[str, Scenario] = {
     "S1": measure_single_client, "S1c": measure_many_connections, "S2": measure_batches, "S3": measure_drain, "S4": measure_latency, "S5": measure_throughput, "S6": measure_memory, "S7": measure_failover, "S9": measure_backlog, "steady": measure_steady_state,
-    "tls": measure_tls, "strangers": measure_connection_flood, "browsers": measure_web_ui_load, "apply": measure_apply, "features": measure_features, "idle": measure_idle,
+    "tls": measure_tls, "flood": measure_connection_flood, "browsers": measure_web_ui_load, "apply": measure_apply, "features": measure_features, "idle": measure_idle,
 }  # fmt: skip

@@ -28,8 +28,8 @@ class TlsBenchCluster(BenchCluster):
 
     def __init__(self, nodes: int, folder: Path) -> None:
         """Create the certificates in ``folder`` and configure the brokers. Raises ``ProcessFailed``."""
-        _run_certs("ca", "--folder", str(folder))
-        _run_certs("issue", NODE, "--host", HOST, "--folder", str(folder))
+        _run_certs("ca", "--directory", str(folder))
+        _run_certs("issue", NODE, "--host", HOST, "--directory", str(folder))
         self._ca_file = folder / "ca.pem"
         files = {"ca_file": self._ca_file, "cert_file": folder / f"{NODE}.pem", "key_file": folder / f"{NODE}.key"}
         super().__init__(

@@ -253,6 +253,16 @@ def is_on_command_line(context: typer.Context, option: str) -> bool:
     return source is not None and source.name == "COMMANDLINE"
 
 
+def choose_renamed(context: typer.Context, value: T, old_value: T, *, old: str, new: str) -> T:
+    """Return the value of the option ``--new``, or warn and return that of ``--old`` if the user passed that name."""
+    if not is_on_command_line(context, old):
+        return value
+    if is_on_command_line(context, new.replace("-", "_")):
+        fail(f"--{old} is the old name of --{new}. Pass only --{new}.", EXIT_USAGE)
+    print_message(f"warning: --{old} is deprecated. Use --{new} instead.")
+    return old_value
+
+
 def has_no_subcommand(context: typer.Context) -> bool:
     """Return whether a command group was run without a subcommand, in which case the group lists its items.
 

@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 import attrs
 
+from tq._compat import renamed_attribute, renamed_parameters
 from tq.client.ids import to_text
 from tq.client.task_records import Attempt as Attempt
 from tq.client.task_records import Progress as Progress
@@ -376,17 +377,23 @@ class CancelRequest:
 
 
 @attrs.frozen
-class Heard:
-    """The publish/subscribe messages returned by ``Client.hear``.
+class MessageBatch:
+    """The publish/subscribe messages returned by ``Client.subscribe``.
 
     Attributes:
         last: The sequence number of the last message. Pass it as ``after`` in the next call. Messages are numbered
-            consecutively, so some were lost if ``last`` advanced by more than ``len(words)``.
-        words: The messages, as ``(topic, key, data)`` tuples.
+            consecutively, so some were lost if ``last`` advanced by more than ``len(messages)``.
+        messages: The messages, as ``(topic, key, data)`` tuples.
     """
 
     last: int
-    words: tuple[tuple[str, str, bytes], ...]
+    messages: tuple[tuple[str, str, bytes], ...]
+
+    words = renamed_attribute("words", "messages")
+
+
+MessageBatch.__init__ = renamed_parameters(words="messages")(MessageBatch.__init__)  # type: ignore[method-assign]
+Heard = MessageBatch  # Pickles of earlier releases contain this name.
 
 
 @attrs.frozen

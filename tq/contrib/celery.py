@@ -28,6 +28,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
+from tq._compat import renamed_attribute
 from tq.app.app import App
 from tq.app.handle import TaskHandle
 from tq.app.import_paths import CopiedByReference, find_import_path, qualified_name
@@ -246,9 +247,11 @@ class Celery(CeleryEmulation, CopiedByReference):
         return self.tq.use(client)
 
     @property
-    def has_stand_in(self) -> bool:
+    def has_client_override(self) -> bool:
         """Whether ``use`` has replaced the app's client with another, such as that of an in-memory broker in a test."""
-        return self.tq.has_stand_in
+        return self.tq.has_client_override
+
+    has_stand_in = renamed_attribute("has_stand_in", "has_client_override")
 
     # ---- Celery's interface --------------------------------------------------------------------------
 

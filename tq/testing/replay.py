@@ -8,14 +8,16 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from tq._compat import renamed_parameters
 from tq.model.exported_history import ExportedHistory
 from tq.runtime.trio_order import fifo_scheduling
 from tq.worker.durable.dry_run import PATIENCE_S_DEFAULT, ReplayStatus, read_only, replay_history
 from tq.worker.handlers import LoadedApp
 
 
+@renamed_parameters(patience="call_timeout")
 def assert_replays(
-    app: Any, history: str | os.PathLike[str] | Mapping[str, Any], *, patience: float = PATIENCE_S_DEFAULT
+    app: Any, history: str | os.PathLike[str] | Mapping[str, Any], *, call_timeout: float = PATIENCE_S_DEFAULT
 ) -> None:
     """Check that an app's current code matches a task's exported step history.
 
@@ -26,8 +28,8 @@ def assert_replays(
         app: The ``App`` that defines the task.
         history: The path of a file from ``tq replay APP --export DIRECTORY``, or the result of
             ``Client.export_history``.
-        patience: How many seconds to wait for the function to make the next recorded call. After that time, the check
-            fails. Defaults to 2.
+        call_timeout: How many seconds to wait for the function to make the next recorded call. After that time, the
+            check fails. Defaults to 2.
 
     Raises:
         AssertionError: The code diverges from the history, fails, or does not define the task.
@@ -44,7 +46,7 @@ def assert_replays(
     loaded = LoadedApp(app.handlers, app.worker_middleware, app.resources, app)
     # Make trio schedule coroutines first in, first out, as it does in a worker.
     with read_only(loaded), fifo_scheduling():
-        report = replay_history(loaded, ExportedHistory.from_json(document), patience)
+        report = replay_history(loaded, ExportedHistory.from_json(document), call_timeout)
     if report.status is not ReplayStatus.OK:
         # Held calls are those that the code made but the history lacks. They were not started.
         held = "".join([f"\n  held: {call}" for call in report.held_calls])

@@ -221,9 +221,9 @@ class Simulation:
         name = name or f"worker-{len(self._workers) + 1}"
         if name in self._runtime.hosts or name == "client" or any(name == other.name for other in self._workers):
             raise ConfigError(f"the name {name!r} is already in use. Give the worker another name.")
-        # Redirect an app whose client has not been replaced yet (`has_stand_in`). Otherwise its tasks would send their
-        # submissions and waits to a real broker.
-        if hasattr(app, "use") and not getattr(app, "has_stand_in", True):
+        # Redirect an app whose client has not been replaced yet (`has_client_override`). Otherwise its tasks would send
+        # their submissions and waits to a real broker.
+        if hasattr(app, "use") and not getattr(app, "has_client_override", True):
             self.use(app)
         worker = Worker(
             self._runtime, self._history, app, queues=default_queues(app) if queues is None else queues,

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal
 
 import attrs
 
+from tq._compat import renamed_attribute
 from tq.errors import ConfigError, NotLeader, SessionLost, from_wire
 from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW
 from tq.protocol import messages as m
@@ -79,10 +80,13 @@ class Worker:
     Attributes:
         name: The worker's name, which ``Cluster.partition`` also accepts.
         is_up: False after the worker has been killed or stopped.
-        notes: The last 1,000 events that a real worker would have logged, as ``(event, fields)`` pairs, oldest first.
+        log_events: The last 1,000 events that a real worker would have logged, as ``(event, fields)`` pairs, oldest
+            first.
     """
 
     # The parameter names are part of the released interface.
+    notes = renamed_attribute("notes", "log_events")
+
     def __init__(
         self,
         world: SimRuntime,
@@ -100,7 +104,7 @@ class Worker:
         self.name = name
         self.is_up = True
         # The events that a real worker would have logged.
-        self.notes: deque[tuple[str, dict[str, Any]]] = deque(maxlen=LOG_EVENTS_MAX)
+        self.log_events: deque[tuple[str, dict[str, Any]]] = deque(maxlen=LOG_EVENTS_MAX)
         self._runtime = world
         self._history = history
         self._is_frozen = False
@@ -308,7 +312,7 @@ class Worker:
         return self._pump_heartbeats() or is_active
 
     def _dispatch_attempts(self) -> None:
-        """Start and stop the task functions that ``WorkerCore`` has queued, and move its log events to ``notes``."""
+        """Start and stop the task functions that ``WorkerCore`` has queued, and collect its log events."""
         attempts = self.core.attempts
         while attempts.to_start:
             attempt = attempts.to_start.pop(0)
@@ -322,7 +326,7 @@ class Worker:
         while attempts.to_stop:
             self._stop_attempt(attempts.to_stop.pop(0))
         attempts.to_kill.clear()  # Simulated handlers cannot be killed, so they keep their slots.
-        self.notes.extend(self.core.log_events)
+        self.log_events.extend(self.core.log_events)
         self.core.log_events.clear()
 
     def _stop_attempt(self, attempt: RunningAttempt) -> None:

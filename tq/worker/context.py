@@ -28,7 +28,7 @@ from tq.worker.attempts.state import LAZY_INIT_LOCK, AttemptState
 from tq.worker.durable.branches import CURRENT_STEP
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import cluster_too_old
-from tq.worker.handlers import GivesUp
+from tq.worker.handlers import PermanenceCheck
 from tq.worker.process_state import forks
 
 __all__ = [
@@ -84,7 +84,7 @@ class Context(AttemptState):
         inputs: Inputs | None = None,
         order_key: str | None = None,
         max_attempts: int = limits.ATTEMPTS_DEFAULT,
-        gives_up: GivesUp | None = None,
+        gives_up: PermanenceCheck | None = None,
         remembered: list[Any] | None = None,
     ) -> None:
         """Create the context of one attempt.
@@ -184,7 +184,7 @@ class Context(AttemptState):
         Args:
             error: The exception that the task raised.
         """
-        kind, body = outcome_of_error(error, self.gives_up)
+        kind, body = outcome_of_error(error, self.give_up_on)
         # A task that is being suspended or paused runs again later, whatever it raises.
         if self.step_log is not None and self.step_log.is_stopping:
             return True

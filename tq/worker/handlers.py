@@ -13,6 +13,7 @@ from typing import Any, Literal, TypeVar, get_args
 import attrs
 
 from tq import limits
+from tq._compat import renamed_attribute, renamed_parameters
 from tq.errors import ConfigError
 from tq.protocol.outcomes import CONTENT_TYPE_RULE, is_valid_content_type
 from tq.worker.process_state.green_threads import reject_green_patches
@@ -22,7 +23,7 @@ Executor = Literal["thread", "process", "async", "asyncio"]
 Function = Callable[..., Any]
 F = TypeVar("F", bound=Function)
 
-GivesUp = Callable[[BaseException], bool | str]
+PermanenceCheck = Callable[[BaseException], bool | str]
 """Decides whether a handler's exception is permanent. It returns True or a reason if so, and False otherwise."""
 
 EXECUTORS: tuple[str, ...] = get_args(Executor)
@@ -37,8 +38,8 @@ class Handler:
     Attributes:
         function: Called with the payload, the context, and the requested resources as keyword arguments.
         content_type: The content type of its result.
-        gives_up: Decides whether its exception is permanent, so that the task is not retried.
-        asks: The resources to inject, as a mapping from parameter name to resource name.
+        give_up_on: Decides whether its exception is permanent, so that the task is not retried.
+        resources: The resources to inject, as a mapping from parameter name to resource name.
         reads_pages: Whether it fetches dependency results itself. Otherwise they are all fetched before it starts.
         is_durable: Whether it starts step histories that only brokers from 0.4.0 on can handle.
     """
@@ -47,14 +48,20 @@ class Handler:
     function: Function
     executor: Executor
     content_type: str
-    gives_up: GivesUp | None = None
-    asks: Mapping[str, str] = attrs.field(factory=dict)
+    give_up_on: PermanenceCheck | None = None
+    resources: Mapping[str, str] = attrs.field(factory=dict)
     reads_pages: bool = False
     is_durable: bool = False
+
+    gives_up = renamed_attribute("gives_up", "give_up_on")
+    asks = renamed_attribute("asks", "resources")
 
     @property
     def is_async(self) -> bool:
         return self.executor in EXECUTORS_ASYNC
+
+
+Handler.__init__ = renamed_parameters(gives_up="give_up_on", asks="resources")(Handler.__init__)  # type: ignore[method-assign]
 
 
 class Handlers:
@@ -87,6 +94,7 @@ class Handlers:
         self.resources = dict(resources or {})
         self._by_type: dict[str, Handler] = {}
 
+    @renamed_parameters(gives_up="give_up_on", asks="resources")
     def register(
         self,
         type: str,
@@ -94,8 +102,8 @@ class Handlers:
         *,
         executor: Executor | None = None,
         content_type: str = "application/octet-stream",
-        gives_up: GivesUp | None = None,
-        asks: Mapping[str, str] | None = None,
+        give_up_on: PermanenceCheck | None = None,
+        resources: Mapping[str, str] | None = None,
         reads_pages: bool = False,
     ) -> None:
         """Register the handler for a task type.
@@ -107,10 +115,10 @@ class Handlers:
                 an ``async def`` function, ``"async"`` (the default) or ``"asyncio"``. ``"async"`` uses the worker's own
                 trio loop, which the handler must not block. ``"asyncio"`` uses a loop in a separate thread.
             content_type: The content type of the handler's result.
-            gives_up: A function that receives the handler's exception. It returns True, or a reason as a string, to
+            give_up_on: A function that receives the handler's exception. It returns True, or a reason as a string, to
                 fail the task permanently instead of retrying it.
-            asks: The resources to inject, as a mapping from parameter name to resource name. By default, it is derived
-                from the parameters whose default is ``resource(...)``.
+            resources: The resources to inject, as a mapping from parameter name to resource name. By default, it is
+                derived from the parameters whose default is ``resource(...)``.
             reads_pages: Whether the handler fetches its parent tasks' results itself, page by page. By default, the
                 worker fetches all of them before it calls the handler.
 
@@ -138,8 +146,8 @@ class Handlers:
             raise ConfigError(
                 f"executor={executor!r} cannot run the `{kind}` handler of task type {type!r}. Use {suitable}."
             )
-        asks = requested_resources(function) if asks is None else dict(asks)
-        self.add(Handler(type, function, executor, content_type, gives_up, asks, reads_pages))
+        resources = requested_resources(function) if resources is None else dict(resources)
+        self.add(Handler(type, function, executor, content_type, give_up_on, resources, reads_pages))
 
     def add(self, handler: Handler) -> None:
         """Add a handler that has already been validated."""
@@ -149,13 +157,14 @@ class Handlers:
         """Record that the registered handler for this type is that of an ``@app.durable_task``."""
         self.add(attrs.evolve(self._by_type[type], is_durable=True))
 
+    @renamed_parameters(gives_up="give_up_on")
     def handler(
         self,
         type: str,
         *,
         executor: Executor | None = None,
         content_type: str = "application/octet-stream",
-        gives_up: GivesUp | None = None,
+        give_up_on: PermanenceCheck | None = None,
     ) -> Callable[[F], F]:
         """Return a decorator that registers a function as the handler for a task type and leaves it unchanged.
 
@@ -163,7 +172,7 @@ class Handlers:
         """
 
         def add(function: F) -> F:
-            self.register(type, function, executor=executor, content_type=content_type, gives_up=gives_up)
+            self.register(type, function, executor=executor, content_type=content_type, give_up_on=give_up_on)
             return function
 
         return add
@@ -311,6 +320,7 @@ def _format_choices(names: Iterable[str]) -> str:
 
 
 # Releases up to 0.3.0 exposed these names.
+GivesUp = PermanenceCheck
 Loaded = LoadedApp
 adding = resource_decorator
 returns_coroutine = is_async_callable

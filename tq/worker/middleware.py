@@ -204,7 +204,8 @@ def prepare_handlers(
 ) -> Handlers:
     """Return a copy of the handler registry with dependencies injected and middleware applied.
 
-    ``resources`` holds the objects to inject by name, and ``handler.asks`` maps a handler's parameters to those names.
+    ``resources`` holds the objects to inject by name, and ``handler.resources`` maps a handler's parameters to those
+    names.
 
     Only the handlers that run in this process are changed. A child process (``child``) runs the handlers with
     ``executor="process"``, and the main process runs the others.
@@ -213,8 +214,10 @@ def prepare_handlers(
     for handler in handlers:
         function = handler.function
         if (handler.executor == "process") == child:
-            if handler.asks:
-                function = partial(function, **{name: resources[resource] for name, resource in handler.asks.items()})
+            if handler.resources:
+                function = partial(
+                    function, **{name: resources[resource] for name, resource in handler.resources.items()}
+                )
             function = apply_middleware(function, layers, is_async=handler.is_async)
         prepared.add(attrs.evolve(handler, function=function))
     return prepared

@@ -71,7 +71,7 @@ def plan_resources(handlers: Handlers, factories: Mapping[str, Factory]) -> Reso
     """
     by_name: dict[str, list[Handler]] = {name: [] for name in factories}
     for handler in handlers:
-        for name in handler.asks.values():  # `asks` maps the handler's parameters to the resources that they request.
+        for name in handler.resources.values():
             if name not in by_name:
                 registered = ", ".join(sorted(by_name)) or "none"
                 raise ConfigError(

@@ -179,7 +179,7 @@ def test_partial_results_are_streamed(proto: Any, stub: Stub, broker: Broker, qu
     parts = stub.StreamParts(proto.StreamPartsRequest(id=id), timeout=60)
     parts.initial_metadata()
     with Client(broker.address) as client:
-        client.tell([(queue, id, encode_part(Part(data, "text/plain"))) for data in (b"one", b"two")])
+        client.publish([(queue, id, encode_part(Part(data, "text/plain"))) for data in (b"one", b"two")])
     stub.CancelTask(proto.CancelTaskRequest(id=id))
     assert [(part.data, part.content_type) for part in parts] == [(b"one", "text/plain"), (b"two", "text/plain")]
     first, second = stub.StreamParts(proto.StreamPartsRequest(id=id, after=0), timeout=60)

@@ -247,7 +247,7 @@ def test_partial_results_are_streamed(web: WebServer, shared_broker: Broker, que
     id = web.submit("t", queue)
     parts = [Part(b'"a\\n\\nevent: end"', "application/json"), Part(b"\xff", "image/png")]
     with Stream(web, f"/tasks/{id}/stream") as events, Client(shared_broker.address) as client:
-        client.tell([(queue, id, encode_part(part)) for part in parts])
+        client.publish([(queue, id, encode_part(part)) for part in parts])
         web.request("POST", f"/tasks/{id}/cancel")
         received = [events.next() for _ in range(3)]
     assert [(event["event"], json.loads(event["data"])) for event in received] == [

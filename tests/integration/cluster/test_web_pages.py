@@ -399,12 +399,12 @@ def test_partial_results_are_streamed_on_request(page: Page, web: WebServer, sha
         parts = [
             encode_part(Part(json.dumps(part).encode(), "application/json")) for part in ("To ", HOSTILE, {"n": 1})
         ]
-        client.tell([(queue, id, part) for part in parts[:2]])
+        client.publish([(queue, id, part) for part in parts[:2]])
         expect(page.locator("#stream pre")).to_have_text(f"To {HOSTILE}", timeout=30_000)
         session = client.register_worker(["t"], queues=[queue])
         session.fail(*session.claim(wait=30), "once")
         page.locator("[data-live=history]").wait_for()  # The page's main element has been replaced.
-        client.tell([(queue, id, parts[2])])
+        client.publish([(queue, id, parts[2])])
         expect(page.locator("#stream pre")).to_have_text(f'To {HOSTILE}{{"n":1}}', timeout=30_000)
 
 

@@ -159,8 +159,8 @@ def table(executor: Any) -> Handlers:
             _as_coroutine(function) if is_async else function,
             executor=executor,
             content_type="text/plain",
-            gives_up=(lambda error: isinstance(error, ValueError)) if function is gives_up else None,
-            asks={"db": "db"} if function is given else {},
+            give_up_on=(lambda error: isinstance(error, ValueError)) if function is gives_up else None,
+            resources={"db": "db"} if function is given else {},
         )
     handlers.register("hold", hold_on_loop if is_async else hold, executor=executor)
     outrun = {"async": outruns_trio, "asyncio": outruns_asyncio}.get(executor, outruns)

@@ -292,9 +292,9 @@ def test_streamed(kind: ClientKind, broker: Broker, queue: str) -> None:
         async with kind.client(broker.address) as client:
             id = (await client.submit("t", queue=queue)).id
             early, late = Part(b"early", "text/plain"), Part(b"late\n", "text/plain")
-            await client.tell([(queue, id, encode_part(early))])
+            await client.publish([(queue, id, encode_part(early))])
             first = await client.streamed(id)
-            await client.tell([(queue, id, encode_part(late))])
+            await client.publish([(queue, id, encode_part(late))])
             await client.cancel(id)
             last = await client.streamed(id, first)
             assert (first.parts, first.end, last.parts, last.end) == ([], None, [late], "cancelled")
@@ -527,14 +527,14 @@ def test_transient_messages_and_notes(kind: ClientKind, broker: Broker, queue: s
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             subscriber, topics = uuid.uuid4(), [(queue, None)]
-            assert (await client.hear(subscriber, topics)).last == 0
-            assert await client.tell([(queue, "key", b"hello")]) == 1
-            assert (await client.hear(subscriber, topics, 0, 20)).words == ((queue, "key", b"hello"),)
-            assert await client.change_notes([("set", queue, b"x", 60), ("count", f"{queue}+", "one", 60)]) == [0, 1]
-            index, values = await client.notes([queue, f"{queue}+", "none"])
+            assert (await client.subscribe(subscriber, topics)).last == 0
+            assert await client.publish([(queue, "key", b"hello")]) == 1
+            assert (await client.subscribe(subscriber, topics, 0, 20)).messages == ((queue, "key", b"hello"),)
+            assert await client.update_values([("set", queue, b"x", 60), ("count", f"{queue}+", "one", 60)]) == [0, 1]
+            index, values = await client.get_values([queue, f"{queue}+", "none"])
             assert values == [b"x", b"1", None]
-            assert (await client.notes([queue], after=index - 1, wait=20))[1] == [b"x"]
-            assert await client.change_notes([("set", queue, b"end", 60, 2), ("set", queue, b"late", 60, 1)]) == [1, 2]
+            assert (await client.get_values([queue], after=index - 1, wait=20))[1] == [b"x"]
+            assert await client.update_values([("set", queue, b"end", 60, 2), ("set", queue, b"late", 60, 1)]) == [1, 2]
 
     kind.run(scenario)
 

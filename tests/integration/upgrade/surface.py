@@ -49,6 +49,10 @@ def collect_call(location: str, call: Any) -> None:
         parameters = list(inspect.signature(call).parameters.values())
     except (TypeError, ValueError):
         return
+    # A renamed parameter is reported under its old name, which must keep working.
+    renamed = getattr(call.__init__ if inspect.isclass(call) else call, "renamed_parameters", {})
+    old_names = {new: old for old, new in renamed.items()}
+    parameters = [parameter.replace(name=old_names.get(parameter.name, parameter.name)) for parameter in parameters]
     offered[f"{location}()"].add("async def" if inspect.iscoroutinefunction(call) else "def")
     for position, parameter in enumerate(parameters):
         if parameter.name.startswith("_"):
@@ -89,7 +93,7 @@ def collect_modules() -> None:
             and getattr(obj, "__module__", None) == name
             and not isinstance(obj, TypeVar | ParamSpec)
         ]
-        for member in public:
+        for member in [*public, *getattr(module, "_RENAMED", ())]:
             collect_python(f"{name}.{member}", getattr(module, member))
 
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tq.worker.context import Aside, Context, is_last, is_worker, waiting, working
 
 
+@pytest.mark.filterwarnings("ignore:`.*` is deprecated:DeprecationWarning")
 def test_old_context_names_share_state_with_current_names() -> None:
     context = Context(bytes(16), "t", "default", 1, 0, 1, None, {}, max_attempts=1)
     context.progress(1, 2)

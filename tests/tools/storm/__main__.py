@@ -179,7 +179,7 @@ class Probe(threading.Thread):
 def create_certificates(folder: Path) -> dict[str, str]:
     """Create the certificates as a user would, and return the ``[tls]`` settings."""
     for arguments in (["ca"], ["issue", "node", "--host", "127.0.0.1"]):
-        subprocess.run([*TQ_COMMAND, "certs", *arguments, "--folder", folder], capture_output=True, check=True)
+        subprocess.run([*TQ_COMMAND, "certs", *arguments, "--directory", folder], capture_output=True, check=True)
     files = {"ca_file": "ca.pem", "cert_file": "node.pem", "key_file": "node.key"}
     return {setting: str(folder / name) for setting, name in files.items()}
 

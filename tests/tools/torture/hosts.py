@@ -120,7 +120,7 @@ class Hosts:
     def _replace_certificate(self, name: str) -> None:
         """Issue a new certificate, which the broker reloads automatically."""
         folder = self._folder / "settings"
-        process = tq("certs", "issue", name, "--host", name, "--folder", str(folder), "--replace")
+        process = tq("certs", "issue", name, "--host", name, "--directory", str(folder), "--replace")
         assert process.returncode == 0, process.stderr
         for kind in ("key", "pem"):
             shutil.copyfile(folder / f"{name}.{kind}", folder / name / f"node.{kind}")

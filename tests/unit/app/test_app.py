@@ -330,7 +330,7 @@ def test_resource_is_not_an_argument(app: App) -> None:
         return to
 
     assert app.handlers.get(send.name) is not None
-    assert dict(app.handlers.get(send.name).asks) == {"db": "pool"}  # type: ignore[union-attr]
+    assert dict(app.handlers.get(send.name).resources) == {"db": "pool"}  # type: ignore[union-attr]
 
 
 def test_payloads_from_other_clients(app: App, worker: Worker) -> None:

@@ -19,7 +19,7 @@ def test_parts_beyond_the_buffer_limit_are_dropped(app: App, worker: Worker, mon
     started, may_continue, is_over = threading.Event(), threading.Event(), threading.Event()
     published: list[bytes] = []
 
-    def tell(words: Iterable[tuple[str, str, bytes]]) -> int:
+    def publish(words: Iterable[tuple[str, str, bytes]]) -> int:
         started.set()
         assert may_continue.wait(30)
         published.extend(data for _queue, _id, data in words if "/" not in _id)
@@ -27,7 +27,7 @@ def test_parts_beyond_the_buffer_limit_are_dropped(app: App, worker: Worker, mon
             is_over.set()
         raise BrokerUnavailable("nobody is there")
 
-    monkeypatch.setattr(app.client, "tell", tell)
+    monkeypatch.setattr(app.client, "publish", publish)
     monkeypatch.setattr(streams, "BUFFER_BYTES_MAX", 5 * limits.PUBSUB_MESSAGE_OVERHEAD_BYTES)
 
     @app.task

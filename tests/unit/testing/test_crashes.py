@@ -222,7 +222,7 @@ def test_children_of_a_second_app_run_on_the_test_broker() -> None:
 
     crash_at_each_step(publish, "hello")
     assert set(rendered) == {"hello"}
-    assert not second.has_stand_in
+    assert not second.has_client_override
 
 
 def test_schedules_do_not_run() -> None:

@@ -73,7 +73,7 @@ def test_unchanged_code_replays_without_running_a_step(runtime: str, seconds: in
 def test_changed_argument_is_reported_with_the_held_call(runtime: str) -> None:
     history = export(runtime)
     with pytest.raises(AssertionError, match=r"held: charge\(8\)"):
-        assert_replays(build_app(runtime, amount=7), history, patience=0.02)
+        assert_replays(build_app(runtime, amount=7), history, call_timeout=0.02)
     assert effects == []
 
 
@@ -99,7 +99,7 @@ def test_task_is_replayed_with_the_results_of_its_parents(is_group: bool) -> Non
     assert_replays(app, history)
     fees.append(1)
     with pytest.raises(AssertionError, match=r"held: charge\(6\)"):
-        assert_replays(app, history, patience=0.02)
+        assert_replays(app, history, call_timeout=0.02)
 
 
 def test_code_outside_steps_cannot_change_the_cluster() -> None:

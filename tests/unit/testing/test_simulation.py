@@ -207,9 +207,9 @@ def test_worker_sends_its_apps_requests_to_the_simulation() -> None:
 
     with memory_broker() as broker:
         broker.worker(app)
-        assert app.has_stand_in
+        assert app.has_client_override
         assert greet.submit().result() == "hello"
-    assert not app.has_stand_in
+    assert not app.has_client_override
 
 
 def test_id_may_be_reused_after_the_deduplication_window() -> None:

@@ -260,8 +260,8 @@ def test_notes_contain_the_log_events() -> None:
         worker = broker.worker(create_handlers(CallLog()))
         broker.client.submit("fail", b"so sad", retry=Retry(max_attempts=1))
         broker.run_until_idle()
-        assert [event for event, _ in worker.notes] == ["session opened", "attempt failed"]
-        assert worker.notes[1][1]["error"] == "ValueError: so sad"
+        assert [event for event, _ in worker.log_events] == ["session opened", "attempt failed"]
+        assert worker.log_events[1][1]["error"] == "ValueError: so sad"
         assert repr(worker) == "<Worker worker-1 running, 0 running>"
 
 

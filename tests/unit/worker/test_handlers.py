@@ -168,18 +168,18 @@ def test_duplicate_resource_is_rejected() -> None:
         handlers.resource("db")
 
 
-def test_handler_stores_its_resources_and_gives_up() -> None:
-    def asks(payload: bytes, ctx: Context, pool: Any = resource("db")) -> None: ...
+def test_handler_stores_its_resources_and_give_up_on() -> None:
+    def handler(payload: bytes, ctx: Context, pool: Any = resource("db")) -> None: ...
 
     def for_good(error: BaseException) -> bool:
         return True
 
     handlers = Handlers()
-    handlers.handler("t", gives_up=for_good)(asks)
-    handlers.register("u", asks, asks={})
+    handlers.handler("t", give_up_on=for_good)(handler)
+    handlers.register("u", handler, resources={})
     first, second = handlers
-    assert (first.asks, first.gives_up) == ({"pool": "db"}, for_good)
-    assert (second.asks, second.gives_up) == ({}, None)
+    assert (first.resources, first.give_up_on) == ({"pool": "db"}, for_good)
+    assert (second.resources, second.give_up_on) == ({}, None)
 
 
 def test_async_handlers_run_on_trio_or_asyncio() -> None:

@@ -47,7 +47,7 @@ def registry(*executors: Any) -> Handlers:
     handlers = Handlers()
     for executor in executors:
         function = async_handler if executor.startswith("async") else sync_handler
-        handlers.register(executor, function, executor=executor, asks={"db": "db"})
+        handlers.register(executor, function, executor=executor, resources={"db": "db"})
     return handlers
 
 

@@ -16,18 +16,18 @@ from tq.worker.resources import ResourcePlan, create_async_resources, create_res
 # ---- where ---------------------------------------------------------------------------------------------
 
 
-def handlers_that_ask(**asks: str) -> Handlers:
+def handlers_that_ask(**requested: str) -> Handlers:
     """Return one handler per executor. With ``thread="db,cache"``, the thread handler requests those resources."""
     handlers = Handlers()
-    for executor, names in asks.items():
+    for executor, names in requested.items():
         expected = {name: name for name in names.split(",") if name}
         if executor in ("async_", "asyncio"):
 
             async def coroutine(payload: bytes, ctx: Any, **injected: Any) -> None: ...
 
-            handlers.register(executor, coroutine, executor=executor.strip("_"), asks=expected)  # type: ignore[arg-type]
+            handlers.register(executor, coroutine, executor=executor.strip("_"), resources=expected)  # type: ignore[arg-type]
         else:
-            handlers.register(executor, lambda payload, ctx, **injected: None, executor=executor, asks=expected)  # type: ignore[arg-type]
+            handlers.register(executor, lambda payload, ctx, **injected: None, executor=executor, resources=expected)  # type: ignore[arg-type]
     return handlers
 
 
@@ -58,15 +58,15 @@ PLANS: list[tuple[dict[str, str], dict[str, Any], ResourcePlan]] = [
 ]
 
 
-@pytest.mark.parametrize(("asks", "factories", "expected"), PLANS)
+@pytest.mark.parametrize(("requested", "factories", "expected"), PLANS)
 def test_resources_are_created_where_they_are_requested(
-    asks: dict[str, str], factories: dict[str, Any], expected: ResourcePlan
+    requested: dict[str, str], factories: dict[str, Any], expected: ResourcePlan
 ) -> None:
-    assert plan_resources(handlers_that_ask(**asks), factories) == expected
+    assert plan_resources(handlers_that_ask(**requested), factories) == expected
 
 
 @pytest.mark.parametrize(
-    ("asks", "factories", "match"),
+    ("requested", "factories", "match"),
     [
         ({"thread": "db"}, {}, "'thread' .*unknown resource 'db'.*: none"),
         ({"thread": "db"}, {"dc": dict, "da": dict}, ": da, dc"),
@@ -77,9 +77,9 @@ def test_resources_are_created_where_they_are_requested(
         ({"thread": ""}, {"db": "text"}, "'db' .*got 'text'"),
     ],
 )
-def test_unsatisfiable_request_is_rejected(asks: dict[str, str], factories: dict[str, Any], match: str) -> None:
+def test_unsatisfiable_request_is_rejected(requested: dict[str, str], factories: dict[str, Any], match: str) -> None:
     with pytest.raises(ConfigError, match=match):
-        plan_resources(handlers_that_ask(**asks), factories)
+        plan_resources(handlers_that_ask(**requested), factories)
 
 
 # ---- creating and closing -----------------------------------------------------------------------------

@@ -120,8 +120,8 @@ def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, err
     context = call.step_log.context
     if context.cancelled:
         return None
-    # Classify the error as for a whole task. `gives_up` is the task's predicate for permanent errors.
-    kind, body = outcome_of_error(error, context.gives_up)
+    # Classify the error as for a whole task.
+    kind, body = outcome_of_error(error, context.give_up_on)
     if kind != FAIL:  # The step has snoozed the task.
         return None
     # `requested_ms` is a delay that the exception asked for, or None.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tq.cli import times
-from tq.cli.base import EXIT_USAGE, Format, Output, fail, get_env, reports_errors
+from tq.cli.base import EXIT_USAGE, Format, Output, choose_renamed, fail, get_env, reports_errors
 from tq.cli.console import print_message
 from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
@@ -27,15 +27,16 @@ HOST_CHARS_MAX: Final = 253
 NAME_CHARS_MAX: Final = 64
 """The maximum length of an X.509 common name."""
 
-Folder = Annotated[
+Directory = Annotated[
     Path,
     typer.Option(
-        "--folder",
-        metavar="FOLDER",
+        "--directory",
+        metavar="DIRECTORY",
         help="Directory for the certificate and key files. [default: current directory]",
         show_default=False,
     ),
 ]
+OldDirectory = Annotated[Path, typer.Option("--folder", hidden=True)]
 Replace = Annotated[
     bool, typer.Option("--replace", help="Overwrite existing files, for example to renew a certificate.")
 ]
@@ -55,7 +56,8 @@ def register(app: typer.Typer) -> None:
 @reports_errors
 def ca(
     context: typer.Context,
-    folder: Folder = Path(),
+    directory: Directory = Path(),
+    folder: OldDirectory = Path(),
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="Human-readable name of the CA.")] = "tq",
     days: Annotated[
         int,
@@ -76,11 +78,12 @@ def ca(
 
     Example: tq certs ca
     """
+    directory = choose_renamed(context, directory, folder, old="folder", new="directory")
     authority = import_certificate_authority()
     _check_name("--name", name)
     pair = authority.create_ca(name, get_env(context).now(), days)
-    _write_key_pair(folder, "ca", pair, replace)
-    _print_result(folder, "ca", pair, output)
+    _write_key_pair(directory, "ca", pair, replace)
+    _print_result(directory, "ca", pair, output)
 
 
 @reports_errors
@@ -97,7 +100,8 @@ def issue(
             help="Host name or IP address that clients use to connect to the node. Can be repeated.",
         ),
     ],
-    folder: Folder = Path(),
+    directory: Directory = Path(),
+    folder: OldDirectory = Path(),
     days: Annotated[
         int,
         typer.Option(
@@ -112,11 +116,12 @@ def issue(
 ) -> None:
     """Issue a TLS certificate for a node, and write it to NAME.pem and NAME.key.
 
-    The certificate is signed by the CA (ca.pem and ca.key) in the --folder directory. A running broker reloads replaced
+    The certificate is signed by the CA (ca.pem and ca.key) in --directory. A running broker reloads replaced
     certificate files automatically.
 
     Example: tq certs issue n1 --host broker1.example --host 10.0.0.1
     """
+    directory = choose_renamed(context, directory, folder, old="folder", new="directory")
     authority = import_certificate_authority()
     _check_name("NAME", name)
     if name in ("ca", ".", "..") or "/" in name:
@@ -127,7 +132,7 @@ def issue(
     for host_name in host:
         check_host(host_name)
     try:
-        ca_cert, ca_key = (user_files.normalize_pem(user_files.read(folder / name)) for name in ("ca.pem", "ca.key"))
+        ca_cert, ca_key = (user_files.normalize_pem(user_files.read(directory / name)) for name in ("ca.pem", "ca.key"))
     except OSError as error:
         raise ConfigError(
             f"cannot read {error.filename}: {error.strerror}. Create a CA first with `tq certs ca`"
@@ -135,9 +140,9 @@ def issue(
     try:
         pair = authority.issue(ca_cert, ca_key, name, host, get_env(context).now(), days)
     except (ValueError, TypeError) as error:
-        raise ConfigError(f"cannot sign a certificate with {folder / 'ca.pem'} and ca.key: {error}") from error
-    _write_key_pair(folder, name, pair, replace)
-    _print_result(folder, name, pair, output)
+        raise ConfigError(f"cannot sign a certificate with {directory / 'ca.pem'} and ca.key: {error}") from error
+    _write_key_pair(directory, name, pair, replace)
+    _print_result(directory, name, pair, output)
 
 
 def import_certificate_authority() -> ModuleType:
@@ -175,31 +180,31 @@ def check_host(host: str) -> None:
         raise typer.BadParameter(f"{host!r} must be a host name or an IP address, without a port", param_hint="--host")
 
 
-def _write_key_pair(folder: Path, name: str, pair: KeyPair, replace: bool) -> None:
+def _write_key_pair(directory: Path, name: str, pair: KeyPair, replace: bool) -> None:
     """Write a private key to NAME.key and its certificate to NAME.pem. Existing files are overwritten only with
     ``replace``.
 
     Each file is replaced atomically. A running broker that reloads the files between the two writes keeps using its old
     certificate.
     """
-    files = {folder / f"{name}.key": (pair.key, 0o600), folder / f"{name}.pem": (pair.certificate, 0o644)}
+    files = {directory / f"{name}.key": (pair.key, 0o600), directory / f"{name}.pem": (pair.certificate, 0o644)}
     existing = [str(file) for file in files if file.exists()]
     if existing and not replace:
         fail(f"{existing[0]} already exists, so nothing was written. Pass --replace to overwrite it", EXIT_USAGE)
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
         for file, (data, mode) in files.items():
             atomic_write.replace(file, data, mode)
     except OSError as error:
         raise ConfigError(f"cannot write {error.filename}: {error.strerror}") from error
 
 
-def _print_result(folder: Path, name: str, pair: KeyPair, output: Format) -> None:
+def _print_result(directory: Path, name: str, pair: KeyPair, output: Format) -> None:
     """Print the paths of the new certificate and key files, and when the certificate expires."""
     if output is Format.TABLE:
         print_message(
-            f"wrote {folder / name}.pem and {name}.key, valid until {times.format_timestamp(pair.expires_at)}"
+            f"wrote {directory / name}.pem and {name}.key, valid until {times.format_timestamp(pair.expires_at)}"
         )
     else:
-        files = {"cert_file": str(folder / f"{name}.pem"), "key_file": str(folder / f"{name}.key")}
+        files = {"cert_file": str(directory / f"{name}.pem"), "key_file": str(directory / f"{name}.key")}
         render.print_document({**files, "ends": times.format_timestamp(pair.expires_at)}, output)

@@ -16,7 +16,16 @@ from typing import Annotated, Any, Final
 import typer
 
 from tq.cli import times
-from tq.cli.base import DEFAULT_OPTIONS, EXIT_FAILED, CommonOptions, Format, connect, fail, reports_errors
+from tq.cli.base import (
+    DEFAULT_OPTIONS,
+    EXIT_FAILED,
+    CommonOptions,
+    Format,
+    choose_renamed,
+    connect,
+    fail,
+    reports_errors,
+)
 from tq.cli.console import echo_line, print_message
 from tq.cli.options import app_path, filters
 from tq.cli.output import render
@@ -58,14 +67,15 @@ def replay(
             "task's arguments, including results of other tasks, and its step results.",
         ),
     ] = None,
-    patience: Annotated[
+    call_timeout: Annotated[
         str,
         typer.Option(
-            "--patience",
+            "--call-timeout",
             metavar="DURATION",
             help="How long to wait for the next recorded call before reporting a task.",
         ),
     ] = "2s",
+    patience: Annotated[str, typer.Option("--patience", hidden=True)] = "2s",
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Check that the local code can continue the unfinished durable tasks.
@@ -78,13 +88,14 @@ def replay(
 
     Example: tq replay billing.tasks --queue billing
     """
-    patience_s = times.parse_duration("--patience", patience) or 0.0
+    call_timeout = choose_renamed(context, call_timeout, patience, old="patience", new="call-timeout")
+    call_timeout_s = times.parse_duration("--call-timeout", call_timeout) or 0.0
     if ids and (queue or type):
         raise typer.BadParameter("give either task IDs, or --queue and --type", param_hint="ID")
     with connect(context, common) as client, redirect_stdout(sys.stderr):  # The tasks may print.
         task_ids = iter([filters.resolve_id(client, id) for id in ids]) if ids else _list_ids(client, queue, type)
         documents = _fetch_histories(client, task_ids, export, may_be_purged=not ids)
-        reports = _replay_all(app_path.resolve_app_path(module), client, documents, patience_s)
+        reports = _replay_all(app_path.resolve_app_path(module), client, documents, call_timeout_s)
     counts = Counter(str(report.status) for report in reports)
     findings = [report for report in reports if report.status != "ok"]
     if common.output is Format.TABLE:
@@ -140,11 +151,11 @@ def _save(directory: Path, id: str, document: dict[str, Any]) -> None:
         fail(f"cannot write the histories to {directory}: {error.strerror}")
 
 
-def _replay_all(target: str, client: Any, documents: Iterator[dict[str, Any]], patience_s: float) -> list[Any]:
+def _replay_all(target: str, client: Any, documents: Iterator[dict[str, Any]], call_timeout_s: float) -> list[Any]:
     """Load the app ``target``, replay each step history against its code, and return one report for each task.
 
-    Nothing is written to the cluster. ``patience_s`` is how long to wait for the code to make the next recorded call.
-    Only ``CONCURRENCY`` histories are in memory at a time.
+    Nothing is written to the cluster. ``call_timeout_s`` is how long to wait for the code to make the next recorded
+    call. Only ``CONCURRENCY`` histories are in memory at a time.
     """
     from concurrent.futures import ThreadPoolExecutor
 
@@ -160,5 +171,5 @@ def _replay_all(target: str, client: Any, documents: Iterator[dict[str, Any]], p
     # As in a worker, trio must run coroutines in a fixed order (`fifo_scheduling`), so that replays are repeatable.
     with read_only(loaded, client), fifo_scheduling(), ThreadPoolExecutor(CONCURRENCY) as pool:
         while batch := [ExportedHistory.from_json(document) for document in islice(documents, CONCURRENCY)]:
-            reports += pool.map(partial(replay_history, loaded, patience_s=patience_s), batch)
+            reports += pool.map(partial(replay_history, loaded, patience_s=call_timeout_s), batch)
     return reports

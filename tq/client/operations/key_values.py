@@ -1,4 +1,4 @@
-"""Client methods for publish/subscribe messages and for notes, a replicated key-value store with expiry."""
+"""Client methods for publish/subscribe messages and for a replicated key-value store with expiry."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from tq import limits
+from tq._compat import warn_renamed
 from tq.client.effects import Operation, SendRequest, expect_reply
 from tq.client.ids import TaskId, to_bytes
-from tq.client.models import Heard
+from tq.client.models import MessageBatch
 from tq.client.operations.base import BaseOperations
 from tq.client.validation import as_bytes, check_integer, check_list, check_text, check_texts, duration_ms
 from tq.errors import InvalidRequest, Unsupported
 from tq.protocol import messages as m
 
+ValueChange = tuple[str, str, bytes | str | None, float] | tuple[Literal["set"], str, bytes | str, float, int]
 CHANGES: Final = ("set", "remove", "keep", "count")
 MESSAGES_FORMAT: Final = "a list of (topic, key, data)"
 TOPICS_FORMAT: Final = "a list of (topic, key), where a key of None matches all keys"
@@ -26,11 +28,11 @@ CHANGES_FORMAT: Final = (
 class KeyValueOperations(BaseOperations):
     """The client methods for publish/subscribe and the key-value store."""
 
-    def tell(self, words: Iterable[tuple[str, str, bytes]], *, timeout: float | None = None) -> Operation[int]:
-        """Publish messages to the current subscribers (see ``hear``). Messages are not stored and can be lost.
+    def publish(self, messages: Iterable[tuple[str, str, bytes]], *, timeout: float | None = None) -> Operation[int]:
+        """Publish messages to the current subscribers (see ``subscribe``). Messages are not stored and can be lost.
 
         Args:
-            words: Up to 1,000 messages, as ``(topic, key, data)`` tuples.
+            messages: Up to 1,000 messages, as ``(topic, key, data)`` tuples.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
@@ -38,25 +40,25 @@ class KeyValueOperations(BaseOperations):
         """
         rows = [
             [check_text("topic", topic), check_text("key", key), as_bytes("data", data)]
-            for topic, key, data in _validate_rows("words", words, 3, MESSAGES_FORMAT)
+            for topic, key, data in _validate_rows("messages", messages, 3, MESSAGES_FORMAT)
         ]
         return (yield from self.request(lambda rid: m.Tell(rid, rows), m.TellReply, timeout)).reached
 
-    def hear(
+    def subscribe(
         self,
-        ear: TaskId,
+        subscriber: TaskId,
         topics: Iterable[tuple[str, str | None]],
         after: int = 0,
         wait: float = 0,
         *,
         timeout: float | None = None,
-    ) -> Operation[Heard]:
-        """Subscribe to topics, and return the messages published with ``tell`` since the previous call.
+    ) -> Operation[MessageBatch]:
+        """Subscribe to topics, and return the messages published with ``publish`` since the previous call.
 
         Between calls, the leader buffers up to 8 MiB of messages for one minute. They are lost if the leader changes.
 
         Args:
-            ear: The subscriber ID. Generate a UUID and use it for every call.
+            subscriber: The subscriber ID. Generate a UUID and use it for every call.
             topics: The ``(topic, key)`` pairs to subscribe to. A key of None matches all keys. An empty list ends the
                 subscription.
             after: The ``last`` value from the previous call, or 0 for the first call.
@@ -66,7 +68,7 @@ class KeyValueOperations(BaseOperations):
         Returns:
             The messages, and the sequence number to pass as ``after`` in the next call.
         """
-        raw, after = to_bytes("ear", ear), check_integer("after", after)
+        raw, after = to_bytes("subscriber", subscriber), check_integer("after", after)
         rows = [
             [check_text("topics", topic), None if key is None else check_text("topics", key)]
             for topic, key in _validate_rows("topics", topics, 2, TOPICS_FORMAT)
@@ -76,24 +78,22 @@ class KeyValueOperations(BaseOperations):
             lambda rid: m.Hear(rid, raw, rows, after, wait_ms), self.deadline_ms(timeout) + wait_ms
         )
         response = expect_reply(reply, m.HearReply)
-        return Heard(response.last, tuple((topic, key, data) for topic, key, data in response.words))
+        return MessageBatch(response.last, tuple((topic, key, data) for topic, key, data in response.words))
 
-    def change_notes(
+    def update_values(
         self,
-        changes: Iterable[
-            tuple[str, str, bytes | str | None, float] | tuple[Literal["set"], str, bytes | str, float, int]
-        ],
+        changes: Iterable[ValueChange],
         *,
         timeout: float | None = None,
     ) -> Operation[list[int]]:
-        """Write to the broker's replicated key-value store, whose entries (notes) expire.
+        """Write to the broker's replicated key-value store, whose entries expire.
 
         Each change is a tuple ``(operation, key, body, seconds)``, where ``seconds`` is the time to live:
 
-        - ``"set"`` stores the bytes in ``body``. An optional fifth item is an integer rank: an existing note with a
+        - ``"set"`` stores the bytes in ``body``. An optional fifth item is an integer rank: an existing entry with a
           higher rank is not overwritten. Ranks are ignored while any node is too old to support them.
-        - ``"remove"`` deletes the note.
-        - ``"keep"`` gives the note a new time to live.
+        - ``"remove"`` deletes the entry.
+        - ``"keep"`` gives the entry a new time to live.
         - ``"count"`` adds the string in ``body`` to a counter of distinct members.
 
         Args:
@@ -101,15 +101,15 @@ class KeyValueOperations(BaseOperations):
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One integer per change. 1 means that the note already existed, and 0 that it did not. 2 means that the write
-            was ignored because the existing note has a higher rank. For ``"count"``, the integer is instead the
+            One integer per change. 1 means that the entry already existed, and 0 that it did not. 2 means that the
+            write was ignored because the existing entry has a higher rank. For ``"count"``, the integer is instead the
             position of ``body`` among the counter's members, starting at 1. It is 0 if the counter has since been
             removed.
 
         Example:
             ```python
-            client.change_notes([("set", "greeting", b"hello", 3600)])
-            index, (value,) = client.notes(["greeting"])
+            client.update_values([("set", "greeting", b"hello", 3600)])
+            index, (value,) = client.get_values(["greeting"])
             ```
         """
         rows, ranks = [], []
@@ -137,10 +137,10 @@ class KeyValueOperations(BaseOperations):
                 return reply.items
         return (yield from self.request(lambda rid: m.ChangeNotes(rid, rows), m.ChangeNotesReply, timeout)).items
 
-    def notes(
+    def get_values(
         self, keys: Sequence[str], *, after: int = 0, wait: float = 0, timeout: float | None = None
     ) -> Operation[tuple[int, list[bytes | None]]]:
-        """Read values from the broker's key-value store (see ``change_notes``), optionally waiting for a change.
+        """Read values from the broker's key-value store (see ``update_values``), optionally waiting for a change.
 
         Args:
             keys: Up to 1,000 keys.
@@ -166,6 +166,39 @@ class KeyValueOperations(BaseOperations):
             wait_ms = 0  # Only the first request waits for a change.
             if len(values) >= len(all_keys):
                 return reply.index, values
+
+    # Middleware receives an operation's name, so each old name is an operation of its own. The warning skips the
+    # client's method, which calls the operation.
+
+    def tell(self, words: Iterable[tuple[str, str, bytes]], *, timeout: float | None = None) -> Operation[int]:
+        """Deprecated. Use ``publish`` instead."""
+        warn_renamed("tell", "publish", depth=2)
+        return self.publish(words, timeout=timeout)
+
+    def hear(
+        self,
+        ear: TaskId,
+        topics: Iterable[tuple[str, str | None]],
+        after: int = 0,
+        wait: float = 0,
+        *,
+        timeout: float | None = None,
+    ) -> Operation[MessageBatch]:
+        """Deprecated. Use ``subscribe`` instead."""
+        warn_renamed("hear", "subscribe", depth=2)
+        return self.subscribe(ear, topics, after, wait, timeout=timeout)
+
+    def change_notes(self, changes: Iterable[ValueChange], *, timeout: float | None = None) -> Operation[list[int]]:
+        """Deprecated. Use ``update_values`` instead."""
+        warn_renamed("change_notes", "update_values", depth=2)
+        return self.update_values(changes, timeout=timeout)
+
+    def notes(
+        self, keys: Sequence[str], *, after: int = 0, wait: float = 0, timeout: float | None = None
+    ) -> Operation[tuple[int, list[bytes | None]]]:
+        """Deprecated. Use ``get_values`` instead."""
+        warn_renamed("notes", "get_values", depth=2)
+        return self.get_values(keys, after=after, wait=wait, timeout=timeout)
 
 
 def _validate_rows(field: str, value: Any, size_min: int, expected: str, size_max: int = 0) -> list[Any]:

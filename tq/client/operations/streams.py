@@ -266,10 +266,12 @@ def _read_published(
     known to have finished, in which case the subscription is ended.
     """
     # `hear` is the publish/subscribe long poll, and `words` are the messages that it received.
-    response = yield from operations.hear(listener.id, [listener.topic], listener.last_sequence, wait, timeout=timeout)
+    response = yield from operations.subscribe(
+        listener.id, [listener.topic], listener.last_sequence, wait, timeout=timeout
+    )
     if final_state is not None:
-        yield from operations.hear(listener.id, [], response.last, timeout=timeout)  # No topics means unsubscribe.
-    messages = [message for _queue, _id, message in response.words]
+        yield from operations.subscribe(listener.id, [], response.last, timeout=timeout)  # No topics means unsubscribe.
+    messages = [message for _queue, _id, message in response.messages]
     finish_wait_s: float | None
     if not messages:
         finish_wait_s = 0  # The next call only checks whether the task has finished.

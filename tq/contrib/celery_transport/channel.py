@@ -238,7 +238,7 @@ class Channel(virtual.Channel):
         therefore postponed until the transaction commits. Raises InvalidRequest if the outbox does not support commit
         hooks.
         """
-        send = partial(self.connection.tq.tell, [(exchange, routing_key, dumps(message).encode())])
+        send = partial(self.connection.tq.publish, [(exchange, routing_key, dumps(message).encode())])
         task = message["headers"].get("task")
         outbox = None if task is None else current_outbox()
         if outbox is None:

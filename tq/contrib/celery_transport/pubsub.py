@@ -75,7 +75,7 @@ class Publisher:
                     break
                 batch.append(message)
             try:
-                self._client.tell(batch)
+                self._client.publish(batch)
                 for message in batch:
                     self._copy_to_durable_queues(message)
             except TqError as error:
@@ -112,13 +112,13 @@ class Subscriber:
         messages.
         """
         try:
-            self.client.hear(self.id, list(self.topics), self.last_seq)
+            self.client.subscribe(self.id, list(self.topics), self.last_seq)
         except PermissionDenied:
             # An API key that is restricted to queues may use this queue's exchanges, but not its generated name. Drop
             # the topic for direct messages, which is that name on the default exchange ("").
             self.topics.pop(("", self.name), None)
             if self.topics:
-                self.client.hear(self.id, list(self.topics), self.last_seq)
+                self.client.subscribe(self.id, list(self.topics), self.last_seq)
 
     def listen(self, put: Callable[[bytes], None]) -> None:
         """Pass incoming messages to ``put`` from a background thread, until the subscription is closed."""
@@ -136,7 +136,7 @@ class Subscriber:
         while not self.is_closed:
             try:
                 # `hear` is a long poll for the messages after sequence number `last_seq`. They are returned in `words`.
-                received = self.client.hear(self.id, list(self.topics), self.last_seq, POLL_WAIT_S)
+                received = self.client.subscribe(self.id, list(self.topics), self.last_seq, POLL_WAIT_S)
             except TqError as error:
                 if not self.is_closed:
                     retry_log.record_failure(error)
@@ -144,7 +144,7 @@ class Subscriber:
                 continue
             retry_log.record_success()
             self.last_seq = received.last
-            for exchange, key, data in received.words:
+            for exchange, key, data in received.messages:
                 matchers = self.matchers.get(exchange)
                 if not self.is_closed and (matchers is None or any(matches(key) for matches in matchers)):
                     put(data)
@@ -154,7 +154,7 @@ class Subscriber:
         if not self.is_closed:
             self.is_closed = True
             try:
-                self.client.hear(self.id, [], self.last_seq, timeout=CLOSE_TIMEOUT_S)
+                self.client.subscribe(self.id, [], self.last_seq, timeout=CLOSE_TIMEOUT_S)
             except TqError as error:
                 log.info(
                     "tq: cannot unsubscribe from queue %s. The subscription will expire automatically: %s",

@@ -74,7 +74,7 @@ class CeleryWorkerApp:
         # tq never retries these tasks, because Celery does that itself. They ask for no injected resources.
         for name in sorted(app.tasks):
             self.handlers.register(
-                name, partial(run_task, app, name), executor="process", gives_up=_always_give_up, asks={}
+                name, partial(run_task, app, name), executor="process", give_up_on=_always_give_up, resources={}
             )
         self.queues = list(app.amqp.queues)
         urls = app.conf.broker_read_url or app.conf.broker_url or ""

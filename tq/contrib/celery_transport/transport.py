@@ -235,7 +235,7 @@ class Transport(virtual.Transport):
         if wait_s is not None and has_failed_recently:
             wait_s = min(wait_s, OUTAGE_CONNECT_TIMEOUT_S)
         try:
-            tq_client.tell([], timeout=wait_s)  # Publishing no messages serves as a ping.
+            tq_client.publish([], timeout=wait_s)  # Publishing no messages serves as a ping.
         except BrokerUnavailable:
             _LAST_OUTAGE_S[tq_client] = CLOCK.monotonic_s()
             raise

@@ -71,8 +71,8 @@ class DjangoApp(App):
                 path,
                 runner.arun if is_async else runner.run,
                 executor="asyncio" if is_async else options.get("executor"),
-                gives_up=runner.is_permanent_error,
-                asks={},  # Django tasks receive no injected resources.
+                give_up_on=runner.is_permanent_error,
+                resources={},  # Django tasks receive no injected resources.
             )
         return handlers
 

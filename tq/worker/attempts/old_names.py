@@ -7,15 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
+from tq._compat import renamed_attribute
+
 if TYPE_CHECKING:
     from tq.worker.attempts.state import Channel as CurrentChannel
     from tq.worker.attempts.state import StreamPublisher
     from tq.worker.context import Context
-
-
-def alias(name: str) -> Any:
-    """Return a property that reads and writes the attribute ``name``."""
-    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
 
 
 class OldSideStateNames:
@@ -23,10 +20,10 @@ class OldSideStateNames:
 
     __slots__ = ()
 
-    is_told = alias("is_progress_queued")
-    logged = alias("log_capture")
-    waits = alias("blocked_waits")
-    word = alias("progress")
+    is_told = renamed_attribute("is_told", "is_progress_queued")
+    logged = renamed_attribute("logged", "log_capture")
+    waits = renamed_attribute("waits", "blocked_waits")
+    word = renamed_attribute("word", "progress")
 
 
 class OldContextNames:
@@ -34,14 +31,15 @@ class OldContextNames:
 
     __slots__ = ()
 
-    aside = alias("side_state")
-    logged = alias("log_capture")
-    memory = alias("step_log")
-    submitted = alias("early_submissions")
-    teller = alias("stream_publisher")
-    undone = alias("compensated_steps")
-    waits = alias("task_waits")
-    word = alias("latest_progress")
+    aside = renamed_attribute("aside", "side_state")
+    logged = renamed_attribute("logged", "log_capture")
+    gives_up = renamed_attribute("gives_up", "give_up_on")
+    memory = renamed_attribute("memory", "step_log")
+    submitted = renamed_attribute("submitted", "early_submissions")
+    teller = renamed_attribute("teller", "stream_publisher")
+    undone = renamed_attribute("undone", "compensated_steps")
+    waits = renamed_attribute("waits", "task_waits")
+    word = renamed_attribute("word", "latest_progress")
 
     def remembering(self) -> Any:
         """Return the task's step history, creating it if necessary. This is the old name of ``ensure_step_log``."""
@@ -62,8 +60,8 @@ class OldContextNames:
 class Channel(Protocol):
     """A mixin that adds the old method names to an implementation of the current ``Channel``."""
 
-    patience_ms: Any = alias("suspend_after_ms")
-    remembers: Any = alias("supports_steps")
+    patience_ms: Any = renamed_attribute("patience_ms", "suspend_after_ms")
+    remembers: Any = renamed_attribute("remembers", "supports_steps")
 
     def now_ms(self) -> int: ...
 

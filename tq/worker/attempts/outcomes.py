@@ -108,15 +108,15 @@ def outcome_of_result(content_type: str, result: object) -> AttemptOutcome:
 
 
 def outcome_of_error(
-    error: BaseException, gives_up: Callable[[BaseException], bool | str] | None = None
+    error: BaseException, give_up_on: Callable[[BaseException], bool | str] | None = None
 ) -> AttemptOutcome:
-    """Return the outcome for a handler's exception. ``gives_up`` decides whether the error is permanent.
+    """Return the outcome for a handler's exception. ``give_up_on`` decides whether the error is permanent.
 
     The exception is user code, so reading its message, traceback or attributes can raise. This function raises only
     ``Stopped``, if the handler is interrupted at this moment.
     """
     try:
-        return _classify_error(error, gives_up)
+        return _classify_error(error, give_up_on)
     except Stopped:
         raise
     except BaseException as nested_error:  # noqa: BLE001  # This fallback can always be sent.
@@ -125,10 +125,10 @@ def outcome_of_error(
         )
 
 
-def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bool | str] | None) -> AttemptOutcome:
+def _classify_error(error: BaseException, give_up_on: Callable[[BaseException], bool | str] | None) -> AttemptOutcome:
     """Turn a handler's exception into a snooze or a failure, with its retry delay and whether it is permanent.
 
-    ``gives_up`` is the task's predicate for permanent errors. If it returns a reason, that is appended to the
+    ``give_up_on`` is the task's predicate for permanent errors. If it returns a reason, that is appended to the
     traceback.
 
     Some failures arise only because this worker has the wrong version of the app. They get the kind MISMATCHED instead
@@ -147,13 +147,13 @@ def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bo
         elif isinstance(decisive, Snooze):
             return AttemptOutcome(SNOOZE, after_ms)
     # A `Verdict`, such as `Fatal`, already states whether to retry.
-    elif gives_up is not None and not isinstance(decisive, Verdict):
+    elif give_up_on is not None and not isinstance(decisive, Verdict):
         try:
-            give_up_reason = gives_up(error)
+            give_up_reason = give_up_on(error)
             is_permanent = bool(give_up_reason)
         except Stopped:
             raise
-        except BaseException as nested_error:  # noqa: BLE001  # ``gives_up`` is user code. If it fails, the task is retried.
+        except BaseException as nested_error:  # noqa: BLE001  # ``give_up_on`` is user code. If it fails, the task is retried.
             message += (
                 f" (checking whether to retry also raised {type(nested_error).__name__}: {error_message(nested_error)})"
             )

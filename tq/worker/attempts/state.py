@@ -17,7 +17,7 @@ from tq.worker.attempts.log_capture import LogCapture
 from tq.worker.attempts.old_names import OldContextNames, OldSideStateNames
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Row, WriteCallback
-from tq.worker.handlers import GivesUp
+from tq.worker.handlers import PermanenceCheck
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
@@ -128,14 +128,14 @@ class AttemptState(OldContextNames):
 
     __slots__ = (
         "_cancel_event", "_side_state", "cancelled", "channel", "codec", "compensated_steps", "continue_request",
-        "early_submissions", "function_branch", "gives_up", "inputs", "lost", "step_log", "stream_publisher",
+        "early_submissions", "function_branch", "give_up_on", "inputs", "lost", "step_log", "stream_publisher",
         "task_waits", "timeout_ms",
     )  # fmt: skip
 
-    def __init__(self, channel: Channel | None, inputs: Inputs | None, gives_up: GivesUp | None) -> None:
+    def __init__(self, channel: Channel | None, inputs: Inputs | None, give_up_on: PermanenceCheck | None) -> None:
         self.channel = channel  # The route to the broker, or None outside a worker.
         self.inputs = inputs  # The results of the task's dependencies, or None if it receives none.
-        self.gives_up = gives_up  # Decides whether an exception fails the task permanently.
+        self.give_up_on = give_up_on  # Decides whether an exception fails the task permanently.
         self.cancelled = False  # Whether the handler should stop.
         self.lost = False  # Whether the attempt has lost its lease.
         self.step_log: StepLog | None = None  # The step history, or None while the task has none.

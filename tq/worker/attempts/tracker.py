@@ -356,11 +356,10 @@ class AttemptTracker:
         ):  # Convert it from the cluster's clock to Unix seconds on this machine's clock.
             deadline = (grant.deadline_ms - self._log_offset_ms + self._wall_offset_ms) / 1000
         inputs = None if grant.inputs is None else Inputs(grant.inputs)
-        # `gives_up` is the handler's predicate for errors that must not be retried.
         context = Context(
             spec.id, spec.type, spec.queue, grant.attempt, grant.crashes, fence, deadline, dict(spec.headers),
             grant.checkpoint, self._channel, spec.content_type, inputs,
-            spec.order_key, spec.retry.attempts_max, handler.gives_up, grant.step_log,
+            spec.order_key, spec.retry.attempts_max, handler.give_up_on, grant.step_log,
         )  # fmt: skip
         return RunningAttempt(spec.id, fence, spec.payload, handler, context)
 

@@ -170,7 +170,7 @@ def replay_history(
     parameters, input_rows = history.inputs
     context = Context(
         UUID(history.id).bytes, history.type, history.queue, max(1, history.attempt), crashes=0, fence=0, deadline=None,
-        headers=history.headers, channel=_DryRunChannel(), content_type=history.content_type, gives_up=handler.gives_up,
+        headers=history.headers, channel=_DryRunChannel(), content_type=history.content_type, gives_up=handler.give_up_on,
         inputs=Inputs([parameters, input_rows, None]) if parameters else None,
         remembered=[RealClock().wall_ms(), history.rows, None],  # The step history: cluster time, rows, no next page.
     )  # fmt: skip
@@ -213,10 +213,10 @@ def _run_on_thread(
 
 def _run_handler(loaded: LoadedApp, handler: Handler, payload: bytes, context: Context) -> AttemptOutcome:
     """Create the handler's resources, and run it in this thread or on a new event loop."""
-    # `handler.asks` maps the handler's parameters to the names of the resources that they request.
-    factories = {name: factory for name, factory in loaded.resources.items() if name in handler.asks.values()}
+    # `handler.resources` maps the handler's parameters to the names of the resources that they request.
+    factories = {name: factory for name, factory in loaded.resources.items() if name in handler.resources.values()}
     async_names = [name for name, factory in factories.items() if is_async_factory(factory)]
-    missing = set(handler.asks.values()) - factories.keys()
+    missing = set(handler.resources.values()) - factories.keys()
     if missing:
         raise ResourceFailed(f"task {handler.type!r} requests the unknown resource {min(missing)!r}")
 

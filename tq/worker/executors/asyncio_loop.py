@@ -288,7 +288,7 @@ async def _run_attempt(attempt: RunningAttempt) -> AttemptOutcome:
     """Run an attempt's ``async def`` handler, and return its outcome.
 
     If the worker did not ask the handler to stop, a ``CancelledError`` from it counts as a failure of the task. As for
-    any error, the handler's ``gives_up`` function decides whether the task may be retried.
+    any error, the handler's ``give_up_on`` function decides whether the task may be retried.
     """
     try:
         # The last argument is the only exception type that ``ainvoke`` raises instead of turning it into an outcome.
@@ -296,7 +296,7 @@ async def _run_attempt(attempt: RunningAttempt) -> AttemptOutcome:
     except asyncio.CancelledError as error:
         if attempt.context.cancelled:
             raise
-        return outcome_of_error(error, attempt.handler.gives_up)
+        return outcome_of_error(error, attempt.handler.give_up_on)
     # `ainvoke` handles other exception groups itself, so this one contains only cancellations. The same rule applies.
     except BaseExceptionGroup as group:
-        return STOPPED_OUTCOME if attempt.context.cancelled else outcome_of_error(group, attempt.handler.gives_up)
+        return STOPPED_OUTCOME if attempt.context.cancelled else outcome_of_error(group, attempt.handler.give_up_on)

@@ -414,7 +414,7 @@ class ChildRunner:
             return
         context = Context(
             id, type_, queue, attempt, crashes, fence, deadline, headers, checkpoint, self, content_type,
-            None if inputs is None else Inputs(inputs), order_key, max_attempts, handler.gives_up, history,
+            None if inputs is None else Inputs(inputs), order_key, max_attempts, handler.give_up_on, history,
         )  # fmt: skip
         with self._lock:
             self._context = context

@@ -150,10 +150,10 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
             f"{REPLAYED_ERROR}`{name}`, because the task continued after it. Retries replay the error and do not call "
             "the step again. Use `@step(retry=...)` to retry the step, or `tq run-again` to rerun the task."
         )
-    # A step's error reaches the task as a copy of the stored error. The `gives_up` predicate, which decides whether a
+    # A step's error reaches the task as a copy of the stored error. The `give_up_on` predicate, which decides whether a
     # failure is permanent, needs the original exception with all its attributes.
     original = error if context.step_log is None else context.step_log.errors.original_of(error)
-    kind, body = outcome_of_error(original, handler.gives_up)
+    kind, body = outcome_of_error(original, handler.give_up_on)
     if kind == FAIL and context.step_log is not None:
         decoded = FailureBody.decode(body)
         failures = context.step_log.waits.failures_causing(error)

@@ -63,7 +63,7 @@ class Deployment(DurableTaskRig):
         self.is_durable = is_durable
         self.tries = 0
         self.duration_s = 0.0
-        self.gives_up: Any = None
+        self.give_up_on: Any = None
         self._clock: Callable[[], float] = lambda: 0.0
 
     def now_ms(self) -> int:
@@ -72,7 +72,7 @@ class Deployment(DurableTaskRig):
     def deploy(self, function: Callable[[], Any]) -> AttemptOutcome:
         self.definition = Definition("t", function, JsonCodec())
         call = make_handler(self.definition, is_durable=self.is_durable)
-        handler = Handler("t", call, "thread", "", reads_pages=True, gives_up=self.gives_up)
+        handler = Handler("t", call, "thread", "", reads_pages=True, give_up_on=self.give_up_on)
         history = [self.now, list(self.rows), None, self.tries] if self.rows else None
         context = Context(TASK_ID, "t", "q", 1, 0, 1, None, {}, None, self, remembered=history)
         if not is_async_callable(function):
@@ -727,7 +727,7 @@ def test_replayed_error_reports_attributes_that_were_not_stored(is_durable: bool
 
 def test_retry_policy_sees_the_original_error() -> None:
     task = Deployment()
-    task.gives_up = lambda error: isinstance(error.response, ThreadPoolExecutor)
+    task.give_up_on = lambda error: isinstance(error.response, ThreadPoolExecutor)
     kind, body = task.deploy(lambda: reject())
     assert (kind, body[1]) == (FAIL, True)
 

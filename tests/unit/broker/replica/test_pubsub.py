@@ -148,37 +148,37 @@ def test_large_fanout_blocks_no_client(rig):
     hosts = [rig.connect() for _ in range(4)]
     for n in range(600):
         listen(hosts[n % 4], subscriber=b"%016d" % n)
-    teller, other = rig.connect(), rig.connect()
-    rid = teller.ask(m.Tell, many_messages(300))
-    teller.serve()
+    publisher, other = rig.connect(), rig.connect()
+    rid = publisher.ask(m.Tell, many_messages(300))
+    publisher.serve()
     waiting, costs = other.ask(m.Ping), []
     other.serve()
-    while rid not in teller.answers:
+    while rid not in publisher.answers:
         assert waiting not in other.answers or costs
         costs.append(count_bytecodes(rig.passes.run_once))
-        for peer in (*hosts, teller, other):
+        for peer in (*hosts, publisher, other):
             peer.connection.flush()
             peer.take()
     assert waiting in other.answers
-    assert teller.answers[rid].reached == 600 * 300
+    assert publisher.answers[rid].reached == 600 * 300
     assert len(costs) > 3
     assert max(costs) < sum(costs) / 2
 
 
 def test_publisher_order_is_kept_without_blocking_others(rig, monkeypatch):
     monkeypatch.setattr(pubsub, "CHUNK_BYTES", 1)
-    host, teller, other = (rig.connect() for _ in range(3))
+    host, publisher, other = (rig.connect() for _ in range(3))
     for n in range(20):
         host.reply(listen(host, subscriber=b"%016d" % n, wait_ms=0))
-    first, second = teller.ask(m.Tell, many_messages(2)), teller.ask(m.Tell, [["news", "", b"last"]])
-    teller.serve()
+    first, second = publisher.ask(m.Tell, many_messages(2)), publisher.ask(m.Tell, [["news", "", b"last"]])
+    publisher.serve()
     third = other.ask(m.Tell, [["other news", "", b""]])
     other.serve()
     other.connection.flush()
     other.take()
     assert third in other.answers
-    assert not teller.answers.keys() & {first, second}
-    teller.close()  # Publishing continues for the subscribers.
+    assert not publisher.answers.keys() & {first, second}
+    publisher.close()  # Publishing continues for the subscribers.
     rig.settle()
     for n in range(20):
         assert received(host, listen(host, subscriber=b"%016d" % n)) == (3, ["0", "1", "last"])
@@ -187,13 +187,13 @@ def test_publisher_order_is_kept_without_blocking_others(rig, monkeypatch):
 def test_publish_backlog_is_limited(rig, monkeypatch):
     monkeypatch.setattr(pubsub, "CHUNK_BYTES", 1)
     monkeypatch.setattr(limits, "PUBSUB_TOTAL_BYTES_MAX", 10_000)
-    host, teller = rig.connect(), rig.connect()
+    host, publisher = rig.connect(), rig.connect()
     for n in range(20):
         host.reply(listen(host, subscriber=b"%016d" % n, wait_ms=0))
-    rids = [teller.ask(m.Tell, many_messages(30)) for _ in range(2)]
-    assert isinstance(teller.error(rids[1]), Backpressure)
-    assert teller.reply(rids[0]).reached == 600
-    assert publish(teller, "again") == 20
+    rids = [publisher.ask(m.Tell, many_messages(30)) for _ in range(2)]
+    assert isinstance(publisher.error(rids[1]), Backpressure)
+    assert publisher.reply(rids[0]).reached == 600
+    assert publish(publisher, "again") == 20
 
 
 def test_least_recently_polling_subscriber_loses_messages_first(rig, monkeypatch):

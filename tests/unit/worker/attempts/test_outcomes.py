@@ -15,14 +15,14 @@ from tq.verdicts import Fatal, RetryAfter, Snooze
 from tq.worker.attempts.outcomes import Result, outcome_of_crash, outcome_of_error, outcome_of_result
 
 
-def caught(error: BaseException, gives_up: Any = None) -> AttemptOutcome:
+def caught(error: BaseException, give_up_on: Any = None) -> AttemptOutcome:
     def handler() -> None:
         raise error
 
     try:
         handler()
     except BaseException as seen:  # noqa: BLE001  # like invoke()
-        return outcome_of_error(seen, gives_up)
+        return outcome_of_error(seen, give_up_on)
     raise AssertionError
 
 
@@ -70,7 +70,7 @@ def test_only_leading_internal_frames_are_removed() -> None:
     assert trace.index("in handler") < trace.index("in inner")
 
 
-def test_gives_up_is_obeyed_and_may_raise() -> None:
+def test_give_up_on_is_obeyed_and_may_raise() -> None:
     assert caught(ValueError("x"), lambda error: str(error) == "x")[1][1] is True
     assert caught(RetryAfter(5), lambda error: True)[1][1:] == [False, 5_000], "a verdict means what it says"
     _outcome, (error, permanent, _after) = caught(ValueError("x"), lambda error: 1 / 0)

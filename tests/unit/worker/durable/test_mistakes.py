@@ -81,7 +81,7 @@ def test_step_that_outlives_its_attempt_is_logged() -> None:
         worker = broker.worker(app)
         times_out.submit()
         broker.advance(12)
-        assert [fields["step"] for event, fields in worker.notes if event == STEP_OUTLIVED_EVENT] == ["stubborn"]
+        assert [fields["step"] for event, fields in worker.log_events if event == STEP_OUTLIVED_EVENT] == ["stubborn"]
 
 
 @app.task(runtime="asyncio", retry=Retry(max_attempts=1))

@@ -83,7 +83,7 @@ class Rig:
         self.number += 1
         attempt = self.attempt = create_attempt(handlers, "t", number=self.number)
         attempt.context.channel, attempt.context.codec = self.channel, JsonCodec()
-        attempt.context.stream_publisher = self.app.teller
+        attempt.context.stream_publisher = self.app.stream_publisher
         self.soon(lambda: executor.start(attempt))
         return self.outcomes.get(timeout=WAIT_S)
 

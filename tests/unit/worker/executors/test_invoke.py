@@ -23,8 +23,8 @@ from tq.worker.process_state import forks
 Function = Callable[[bytes, Context], Any]
 
 
-def plain(function: Function, gives_up: Callable[[BaseException], bool] | None = None) -> Handler:
-    return Handler("t", function, "thread", "text/plain", gives_up)
+def plain(function: Function, give_up_on: Callable[[BaseException], bool] | None = None) -> Handler:
+    return Handler("t", function, "thread", "text/plain", give_up_on)
 
 
 async def on_trio(
@@ -127,7 +127,7 @@ async def test_error_alongside_cancellation_is_the_outcome() -> None:
 
 
 @pytest.mark.parametrize(("error", "permanent"), [(ValueError("x"), True), (KeyError("x"), False)])
-def test_gives_up_decides_which_errors_are_permanent(error: Exception, permanent: bool) -> None:
+def test_give_up_on_decides_which_errors_are_permanent(error: Exception, permanent: bool) -> None:
     def handler(payload: bytes, ctx: Context) -> None:
         raise error
 

@@ -1,0 +1,54 @@
+"""Renamed public names keep working, and warn at the line that uses them."""
+
+from __future__ import annotations
+
+import uuid
+from contextlib import contextmanager
+
+import pytest
+import trio
+
+import tq
+from tq.testing import memory_broker
+
+
+@contextmanager
+def warns_in_favor_of(new):
+    with pytest.warns(DeprecationWarning, match=new) as caught:
+        yield
+    assert {warning.filename for warning in caught} == {__file__}
+
+
+def test_old_publish_and_subscribe_methods():
+    subscriber, topics, message = uuid.uuid4(), [("news", None)], ("news", "key", b"hello")
+    with memory_broker() as broker:
+        broker.client.subscribe(subscriber, topics)
+        with warns_in_favor_of("publish"):
+            assert broker.client.tell(words=[message]) == 1
+        with warns_in_favor_of("subscribe"):
+            batch = broker.client.hear(ear=subscriber, topics=topics)
+    with warns_in_favor_of("messages"):
+        assert batch.words == (message,)
+    with warns_in_favor_of("MessageBatch|messages"):
+        assert tq.Heard(last=batch.last, words=(message,)) == batch
+
+
+def test_old_key_value_methods():
+    async def read(client):
+        with warns_in_favor_of("get_values"):
+            return await client.notes(["key"])
+
+    with memory_broker() as broker:
+        with warns_in_favor_of("update_values"):
+            assert broker.client.change_notes([("set", "key", b"value", 60)]) == [0]
+        assert trio.run(read, broker.client.async_client)[1] == [b"value"]
+
+
+def test_old_handler_parameters():
+    handlers = tq.Handlers()
+    with warns_in_favor_of("give_up_on|resources"):
+        handlers.register("t", lambda payload, context, db: None, gives_up=bool, asks={"db": "pool"})
+    handler = handlers.get("t")
+    assert (handler.give_up_on, handler.resources) == (bool, {"db": "pool"})
+    with pytest.raises(TypeError, match="gives_up"):
+        handlers.handler("u", gives_up=bool, give_up_on=bool)
