@@ -36,7 +36,7 @@ Directory = Annotated[
         show_default=False,
     ),
 ]
-OldDirectory = Annotated[Path, typer.Option("--folder", hidden=True)]
+OldDirectory = Annotated[Path, typer.Option("--folder", hidden=True, help="The old name of --directory.")]
 Replace = Annotated[
     bool, typer.Option("--replace", help="Overwrite existing files, for example to renew a certificate.")
 ]

@@ -75,7 +75,7 @@ def replay(
             help="How long to wait for the next recorded call before reporting a task.",
         ),
     ] = "2s",
-    patience: Annotated[str, typer.Option("--patience", hidden=True)] = "2s",
+    patience: Annotated[str, typer.Option("--patience", hidden=True, help="The old name of --call-timeout.")] = "2s",
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Check that the local code can continue the unfinished durable tasks.
