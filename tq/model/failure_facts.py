@@ -1,8 +1,17 @@
-"""What a worker knows about a failed attempt besides its error."""
+"""What a worker knows about a failed attempt besides its error.
+
+Workers of all versions report these facts as marked lines in the traceback, where users also read them. The markers are
+therefore part of the protocol, and must never change.
+"""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+from tq.errors import NOT_AGAIN
+
+REPLAYED_ERROR: Final = "This error is recorded as the outcome of "
+"""Starts the note on an error that was replayed from the step history."""
 
 
 class FailureFacts(NamedTuple):
@@ -15,3 +24,9 @@ class FailureFacts(NamedTuple):
 
     no_retry_reason: str = ""
     is_replayed: bool = False
+
+    @classmethod
+    def decode(cls, traceback: str) -> FailureFacts:
+        last_line = traceback.rstrip().rpartition("\n")[2]
+        reason = last_line.removeprefix(NOT_AGAIN) if last_line.startswith(NOT_AGAIN) else ""
+        return cls(reason, REPLAYED_ERROR in traceback)

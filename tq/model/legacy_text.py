@@ -1,4 +1,4 @@
-"""Reads facts out of the sentences that older releases store or send. No other module may match tq's own English.
+"""Reads facts out of the sentences that older releases store or send.
 
 **The strings here are data and must never change.** Current code uses codes and fields, and comes here only if they are
 absent. Each section names the releases that need it.
@@ -12,7 +12,6 @@ from functools import cache
 from typing import Any, Final
 
 from tq.model.enums import NOT_TRIED
-from tq.model.failure_facts import FailureFacts
 
 # ---- Messages in the state, up to log format 5 (0.4.0) ----
 
@@ -96,20 +95,6 @@ def _compile_stored_sentences() -> dict[str, re.Pattern[str]]:
         code: re.compile(re.sub(r"\\\{(\w+)\\\}", to_group, re.escape(sentence)))
         for code, sentence in STORED_SENTENCES.items()
     }
-
-
-# ---- Failures that a worker reported, up to log format 5 (0.4.0) ----
-
-NOT_AGAIN: Final = "Not tried again: "
-"""Starts the last line of a traceback if the worker knows why the task is not retried."""
-REPLAYED_ERROR: Final = "This error is recorded as the outcome of "
-"""Starts the note on an error that was replayed from the step history."""
-
-
-def read_failure_facts(traceback: str) -> FailureFacts:
-    last_line = traceback.rstrip().rpartition("\n")[2]
-    reason = last_line.removeprefix(NOT_AGAIN) if last_line.startswith(NOT_AGAIN) else ""
-    return FailureFacts(reason, REPLAYED_ERROR in traceback)
 
 
 # ---- Replies of nodes, up to 0.4.0 ----

@@ -12,8 +12,6 @@ from typing import Final
 # A grant: [spec, attempt, crashes, fence, lease_ms, timeout_ms | None, deadline_ms | None], then the optional fields.
 GRANT_SPEC: Final = 0
 GRANT_FENCE: Final = 3
-GRANT_TIMEOUT_MS: Final = 5
-GRANT_DEADLINE_MS: Final = 6
 GRANT_CHECKPOINT: Final = 7
 """The first optional field. A grant ends after the last optional field that its task needs."""
 GRANT_INPUTS: Final = 8
@@ -23,7 +21,6 @@ GRANT_STEP_LOG: Final = 9
 
 # Every item that a worker sends about an attempt starts with [id, fence].
 ITEM_ID: Final = 0
-ITEM_FENCE: Final = 1
 
 # A reported outcome: [id, fence, outcome, body].
 ITEM_OUTCOME: Final = 2
@@ -31,10 +28,6 @@ ITEM_BODY: Final = 3
 
 # A record to append to a step log: [id, fence, number, record, undo | None, has_progressed].
 STEP_ITEM_UNDO: Final = 4
-
-# An attempt's outcome before it is reported: (outcome, body). ``enums.Outcome`` describes each body.
-OUTCOME_KIND: Final = 0
-OUTCOME_BODY: Final = 1
 
 # The body of COMPLETE: [content_type, result].
 COMPLETE_CONTENT_TYPE: Final = 0

@@ -30,8 +30,6 @@ from tq.model.signal_record import SIGNAL_KIND
 
 KEY_BYTES = 16
 REPEATED_NAMES_MAX = 20
-REPLAYED_ERROR = "This error is recorded as the outcome of "
-"""Starts a note in the traceback of a failure that retries will replay. ``tq explain`` looks for it."""
 NOT_A_TIMEOUT = -1  # The ``timeout_depth`` of a call that was cancelled for another reason.
 _NO_DURATION = 0  # The ``ms`` field of a record that does not measure a running time.
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from tq import limits
-from tq.model import cbor, legacy_text
+from tq.model import cbor
 from tq.model.failure_facts import FailureFacts
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.table_scan import scan_range
@@ -117,7 +117,7 @@ def failure_facts(row: list[Any] | None) -> FailureFacts:
     if row is None or row[ROW_ERROR] is None:
         return FailureFacts()
     _type, _message, traceback = row[ROW_ERROR]
-    return legacy_text.read_failure_facts(traceback)
+    return FailureFacts.decode(traceback)
 
 
 def count_dropped(task: Task) -> int:

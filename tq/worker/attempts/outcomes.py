@@ -161,7 +161,6 @@ def _classify_error(error: BaseException, give_up_on: Callable[[BaseException], 
     # The traceback repeats the message, so shorten a long message there.
     if len(message) > REPEATED_CHARS_MAX:
         trace = trace.replace(message, message[:REPEATED_CHARS_MAX] + TRUNCATION_MARK)
-    # `NOT_AGAIN` is the prefix by which other code finds the reason in the traceback.
     if give_up_reason and isinstance(give_up_reason, str):
         trace = f"{trace.rstrip()}\n{NOT_AGAIN}{give_up_reason}\n"
     # tq sets ``may_fit_elsewhere`` on an error if a worker with another version of the code might be able to run the

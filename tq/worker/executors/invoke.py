@@ -15,7 +15,7 @@ from __future__ import annotations
 from contextvars import copy_context
 
 from tq.model.enums import COMPLETE, FAIL
-from tq.model.step_record import REPLAYED_ERROR
+from tq.model.failure_facts import REPLAYED_ERROR
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.util.interrupt_safe import release_own_locks
 from tq.verdicts import Stopped, parts_of
