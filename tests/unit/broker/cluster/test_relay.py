@@ -384,6 +384,8 @@ def test_relay_is_idle_when_only_long_polls_are_pending() -> None:
     assert len(two.call(client, m.ClaimTask, session, 1, [], 5, 1_000).grants) == 1  # type: ignore[attr-defined]
     two.ask(client, m.ClaimTask, session, 2, [], 5, 5_000)
     assert two.follower_relay.is_idle
+    two.ask(client, m.PeekSignal, task_id(1), "approved", 0, 5_000)
+    assert two.follower_relay.is_idle
     client.ask(m.ClaimTask, session, 3, [], 5, 0)
     two.follower_rig.settle()
     assert not two.follower_relay.is_idle
