@@ -334,6 +334,7 @@ _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() fo
 sys.meta_path.append(_compat.OldPathFinder())
 
 _RENAMED = {"Heard": "MessageBatch"}
+__all__ += _RENAMED  # ``from tq import *`` must keep providing the old names.
 
 
 def __getattr__(name: str) -> Any:
@@ -348,4 +349,4 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted(__all__)
+    return sorted(_MODULE_BY_NAME)

@@ -16,7 +16,7 @@ ENTRIES = [entry for page in PAGES for entry in re.findall(r"^::: (\S+)$", page.
 
 
 def test_every_public_name_has_one_entry() -> None:
-    assert {entry for entry in ENTRIES if entry.count(".") == 1} == {f"tq.{name}" for name in tq.__all__}
+    assert {entry for entry in ENTRIES if entry.count(".") == 1} == {f"tq.{name}" for name in dir(tq)}
     assert {f"tq.testing.{name}" for name in testing.__all__} <= set(ENTRIES)
     assert len(ENTRIES) == len(set(ENTRIES))
 

@@ -23,6 +23,6 @@ def test_export_lists_agree(package: ModuleType) -> None:
         for alias in node.names
     }
     assert typed == package._MODULE_BY_NAME
-    assert set(package.__all__) == set(typed)
-    for name in package.__all__:
+    assert set(package.__all__) - set(getattr(package, "_RENAMED", ())) == set(typed)
+    for name in typed:
         assert getattr(package, name) is not None

@@ -52,3 +52,10 @@ def test_old_handler_parameters():
     assert (handler.give_up_on, handler.resources) == (bool, {"db": "pool"})
     with pytest.raises(TypeError, match="gives_up"):
         handlers.handler("u", gives_up=bool, give_up_on=bool)
+
+
+def test_wildcard_import_provides_old_names():
+    namespace = {}
+    with pytest.warns(DeprecationWarning, match="MessageBatch"):
+        exec("from tq import *", namespace)
+    assert namespace["Heard"] is tq.MessageBatch
