@@ -66,12 +66,14 @@ class Rule:
 DEDUPLICATED = "key:id|key:idempotency|key:unique*"
 SUBMITTED = "submit:*|group:*|key:*|signal:send"
 OUTBOX_HANDLE = ("handle.outcome", "same task", "distinct tasks")
+CANCELS_STEP = "timeout:move-on-after|timeout:fail-after|timeout:asyncio|timeout:wait-for|timeout:cancel*"
 WAIT_RESULT = ("result", "raised", "returned")
 
 RULES = [
     Rule("crash|codec:failing-once",                         Repeats(),                                "guarantees.md#exactly-once-effects"),
     Rule("step* uncaught-timeout:*|retry:after-cancel",      Repeats(),                                "durable-execution.md#the-replay-guarantee"),
     Rule("step:failing retry:*",                             Repeats(),                                "durable-reference.md#step-errors"),
+    Rule(f"step* {CANCELS_STEP} retry:*",                    Repeats(),                                "durable-reference.md#step-errors"),
     Rule("timeout:*",                                        StopsEarly(),                             "durable-reference.md#order-of-outcomes"),
     Rule("cancel",                                           StopsEarly(),                             "guarantees.md#cancellation"),
     Rule("*stream* child-process",                           StopsEarly(),                             "guarantees.md#partial-results"),
@@ -91,6 +93,7 @@ RULES = [
     Rule("outbox signal:send*",                              Rejected(("signal", "outbox")),           "outbox.md#durable-tasks"),
     Rule("step:compensated retry:*",                         Rejected(("retr", "compensat")),          "durable-execution.md#compensation-sagas"),
     Rule("timeout:*-now pause:use-recorded|pause:run-new",   Excluded(),                               "durable-reference.md#paused-tasks"),
+    Rule("timeout:durable-sleep pause:use-recorded",         Excluded(),                               "durable-reference.md#paused-tasks"),
     Rule(f"outbox 40-days:* {SUBMITTED}",                    Excluded(),                               "outbox.md#durable-tasks"),
 ]  # fmt: skip
 
