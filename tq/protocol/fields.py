@@ -307,9 +307,8 @@ def flat_map(field: str) -> Check:
             if kind is list or kind is dict:
                 raise build_range_error(f"{field}.{key}", item, "a number, a string, a byte string, a boolean or null")
             if (kind is str or kind is bytes) and len(item) > FLAT_TEXT_CHARS_MAX:
-                raise build_range_error(
-                    f"{field}.{key}", item, f"a string or byte string with a length of at most {FLAT_TEXT_CHARS_MAX}"
-                )
+                unit = "characters" if kind is str else "bytes"
+                raise build_range_error(f"{field}.{key}", item, f"at most {FLAT_TEXT_CHARS_MAX:,} {unit} long")
 
     return check
 

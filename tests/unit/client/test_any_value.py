@@ -9,6 +9,7 @@ import inspect
 import re
 import sys
 import uuid
+import zlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -130,7 +131,7 @@ NEEDED: dict[str, Any] = {
     "name": "ci", "expression": "@daily", "key": "ci", "incarnation": None, "addresses": ["n4:7380", "n4:7379"], "task": (ID, 7), "tasks": [(ID, 7)], "done": 1, "data": b"", "error": "bad", "seconds": 1,
     "crons": [], "results": [((ID, 7), b"")], "errors": [((ID, 7), "bad")], "items": [], "subscription": None,
     "promise": ID, "words": [("news", "", b"")], "ear": ID, "topics": [("news", None)], "keys": ["a"], "changes": [("set", "a", b"", 1)],
-    "to": ID, "checkpoints": [((ID, 7), b"")], "groups": [GroupSpec(ID)], "worker": "w", "action": "skip", "verb": "retry",
+    "messages": [("news", "", b"")], "subscriber": ID, "to": ID, "checkpoints": [((ID, 7), b"")], "groups": [GroupSpec(ID)], "worker": "w", "action": "skip", "verb": "retry",
 }  # fmt: skip
 NOT_TRIED = {
     "middleware", "items", "subscription", "progress",  # These take program objects, not values.
@@ -141,7 +142,7 @@ NOT_TRIED = {
 def arguments(cls: type, verbs: type) -> Iterator[tuple[str, str]]:
     """List each method's arguments, including task fields and filters."""
     for name, _method in vars(cls).items():
-        if name.startswith("_") or not hasattr(verbs, name):
+        if name.startswith("_") or name == "peek_signal" or not hasattr(verbs, name):  # Only tq calls `peek_signal`.
             continue
         for argument in inspect.signature(getattr(verbs, name)).parameters.values():
             fields = {"fields": TaskFields.__annotations__, "filter": Filters.__annotations__}
@@ -225,9 +226,10 @@ def check_error(error: TqError, where: str) -> None:
 
 def cases(arguments: list[tuple[str, str]], verbs: type, every: int) -> Iterator[tuple[str, dict[str, Any], str]]:
     """Combine each argument with each value, or with every n-th value."""
-    for at, (method, argument) in enumerate(arguments):
+    for method, argument in arguments:
+        offset = zlib.crc32(f"{method} {argument}".encode())  # A new method does not change the others' samples.
         for number, value in enumerate(ANY):
-            if (at + number) % every == 0:
+            if (offset + number) % every == 0:
                 yield method, {**needed(verbs, method), argument: value}, f"{method}({argument}=ANY[{number}])"
 
 
@@ -259,6 +261,7 @@ async def in_tasks(broker: FakeBroker) -> None:
         assert (await client.submit("echo")).outcome == "created"
 
 
+@pytest.mark.filterwarnings("ignore:`.*` is deprecated:DeprecationWarning")
 @pytest.mark.parametrize("kind", ["threads", "trio", "asyncio"])
 def test_any_value_of_any_argument_is_accepted_or_rejected(kind: str) -> None:
     with FakeBroker(Broker()) as broker:
