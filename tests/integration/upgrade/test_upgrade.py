@@ -118,8 +118,12 @@ def test_current_broker_resumes_from_released_data(sandbox: Sandbox, old: Old) -
         use_version(broker, None)
         broker.start_ready()
         assert read_tasks(client) == before
-        assert [attrs.evolve(queue, oldest_ready_age=None, ready_types=()) for queue in client.queues()] == [
-            attrs.evolve(queue, oldest_ready_age=None, ready_types=()) for queue in queues
+        # These fields depend on the time, or old brokers do not report them.
+        ignored = dict.fromkeys(
+            ("oldest_ready_age", "ready_types", "blocked", "oldest_blocked_id", "oldest_blocked_age")
+        )
+        assert [attrs.evolve(queue, **ignored) for queue in client.queues()] == [
+            attrs.evolve(queue, **ignored) for queue in queues
         ]
         assert [worker.name for worker in client.workers()] == workers
 
