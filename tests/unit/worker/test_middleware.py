@@ -107,7 +107,7 @@ async def test_error_in_before_skips_the_handler(rig: Rig) -> None:
     outcome = await rig.run(Layer("a", rig.log), Layer("b", rig.log, {"before": ValueError("no luck")}))
     assert outcome[0] == FAIL
     assert outcome[1][0][:2] == ["tq.worker.middleware.MiddlewareFailed", "Layer.before() raised ValueError: no luck"]
-    assert "in say" in outcome[1][0][2], "and where"
+    assert "in record_call" in outcome[1][0][2]
     assert rig.log == ["a.before", "a.in", "b.before", "a.after MiddlewareFailed"]
 
 
