@@ -11,6 +11,7 @@ from tq.errors import Conflict, NotFound, to_wire
 from tq.model.enums import PROMISE_KEY_HEADER, State
 from tq.model.task_options import DISPLAYED_FIELDS
 from tq.model.views import AttemptView
+from tq.protocol.grants import GrantRow
 from tq.statemachine.attempts.history import COMPLETED
 from tq.statemachine.views.task_view import TASK_FIELDS
 
