@@ -125,7 +125,7 @@ def test_changes_jobs_and_events_are_decoded() -> None:
 
 def test_grant_exposes_the_submitted_task() -> None:
     raw = encode(TaskSpec("echo", b"p", headers={"a": "b"}, tags=["t"]), ID)
-    grant = decode.grant(GrantRow.decode([raw, 2, 1, 4096, 30_000, None, 5000]))
+    grant = decode.grant(GrantRow(raw, 2, 1, 4096, 30_000, None, 5000))
     assert (grant.id, grant.type, grant.payload, grant.queue, grant.priority) == (TEXT, "echo", b"p", "default", 150)
     assert (grant.attempt, grant.crashes, grant.fence, grant.lease) == (2, 1, 4096, 30.0)
     assert (grant.timeout, grant.deadline, grant.headers, grant.tags) == (None, 5.0, {"a": "b"}, ("t",))
