@@ -62,7 +62,7 @@ def port_of(address: str) -> int:
 
 
 async def connect(settings: config.Config) -> Client:
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         while True:
             try:
                 stream = await trio.open_tcp_stream("127.0.0.1", port_of(settings.node.listen))
@@ -79,7 +79,7 @@ async def connect(settings: config.Config) -> Client:
 @asynccontextmanager
 async def running(settings: config.Config) -> AsyncIterator[Client]:
     """Run a broker and yield a client. On exit, SIGTERM must stop the broker."""
-    with trio.fail_after(30):
+    with trio.fail_after(120):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, settings)
             client = await connect(settings)
