@@ -12,10 +12,6 @@ TRIPLES = [
     "submit:child outbox codec:nonce",
     "await:chain timeout:asyncio pause:use-recorded",
     "key:id crash pause:run-new",
-    "submit:chain crash deploy:new-defaults",
-    "submit:batch crash deploy:new-defaults",
-    "signal:send crash deploy:new-defaults",
-    "step crash deploy:new-defaults",
     "step:compensated timeout:fail-after retry:automatic",
 ]
 

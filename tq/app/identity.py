@@ -17,7 +17,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple, Protocol
 
 from tq.app.arguments import Parameters
-from tq.app.durable.default_fields import has_fields, without_default_fields
+from tq.app.durable.default_fields import without_default_fields
 from tq.app.durable.serialization import encode
 from tq.app.durable.step_keys import dump_canonical_json
 from tq.app.serialization.codecs import JSON, Hints, JsonCodec
@@ -33,12 +33,10 @@ class Identity(NamedTuple):
     Attributes:
         full: The JSON value, or the bytes of a raw payload. Arguments that equal their defaults are left out.
         reduced: The same without the fields that equal their defaults, at any depth.
-        has_fields: Whether ``full`` would change if a class gained a field with a default.
     """
 
     full: Any
     reduced: Any
-    has_fields: bool = False
 
     def matches(self, other: Identity) -> bool:
         return to_bytes(self.reduced) == to_bytes(other.reduced)
@@ -80,8 +78,7 @@ class ArgumentRule:
         full = {name: value for name, value in arguments.items() if name not in defaults or defaults[name] != value}
         if _SCALARS.issuperset(map(type, full.values())):
             return Identity(full, full)
-        reduced = {name: without_default_fields(bound.get(name), value) for name, value in full.items()}
-        return Identity(full, reduced, any(has_fields(bound.get(name)) for name in full))
+        return Identity(full, {name: without_default_fields(bound.get(name), value) for name, value in full.items()})
 
     def may_ignore_some(self, bound: Mapping[str, Any]) -> bool:
         """Return False if the identity of these arguments is certain to include all of them, without computing it."""
@@ -104,9 +101,7 @@ class ArgumentRule:
 def identify_value(value: object, hint: Any = Any, label: str = "the value") -> Identity:
     """Return the identity of one value. Raises ``InvalidRequest``, which names ``label``, if it has no JSON form."""
     data = _to_json(value, hint, label)
-    if type(value) in _SCALARS:
-        return Identity(data, data)
-    return Identity(data, without_default_fields(value, data), has_fields(value))
+    return Identity(data, data if type(value) in _SCALARS else without_default_fields(value, data))
 
 
 def to_bytes(form: Any) -> bytes:

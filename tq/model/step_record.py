@@ -88,7 +88,6 @@ class StepRecord:
         repeated: For ``PASSED``, the names of steps that ran although a record of the same name was not used.
         duplicates: For a submission, one byte per ID that is 1 for a duplicate, without trailing zeros.
         secret: For ``PASSED``, ``[name, content type, data]`` of a secret that seals keys (``history_secrets.py``).
-        pinned_key: For ``PASSED``, ``[key that ignores defaults, key]`` of a call that was about to start.
         is_unreadable: For ``PASSED``, the task paused because a worker could not decode the value ``key``.
         winner: For the result of ``first``, ``[digest of the candidates, identity of the winning candidate]``.
         signal_number: For the result of ``first``, the mailbox number of the signal that won.
@@ -134,7 +133,6 @@ class StepRecord:
     signal_number: int | None = None
     undo_key: bytes = b""
     absorbed_cancellations: int | None = None
-    pinned_key: Sequence[bytes] = ()
 
     @property
     def is_end(self) -> bool:
@@ -290,7 +288,6 @@ _EXTRAS = {
     "signal_number": "s",
     "undo_key": "u",
     "absorbed_cancellations": "c",
-    "pinned_key": "p",
 }
 """The stored name of each extra."""
 _EXTRA_NAMES = {stored: name for name, stored in _EXTRAS.items()}

@@ -42,15 +42,6 @@ def without_default_fields(value: Any, data: Any) -> Any:
     return reduced
 
 
-def has_fields(value: Any) -> bool:
-    """Return whether ``value`` is or contains an object whose class could gain a field with a default."""
-    if _fields_of(type(value)):  # type: ignore[arg-type]
-        return True
-    if isinstance(value, Mapping):
-        return any(map(has_fields, value.values()))
-    return isinstance(value, (list, tuple)) and any(map(has_fields, value))
-
-
 @lru_cache(maxsize=1024)
 def _fields_of(cls: Any) -> dict[str, tuple[str, Any]]:
     """Return ``{serialized name: (attribute name, default)}`` for the fields of a class.

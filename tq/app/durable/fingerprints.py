@@ -41,7 +41,6 @@ class Fingerprint(NamedTuple):
         codecs: The custom codecs that encode the values, by task type or signal.
         is_repeatable: Whether a replay computes ``encoded`` again, because no codec is randomized.
         unsorted_values: For a batch, the hash that 0.4.0 stored before the arguments gained defaults.
-        has_fields: Whether ``encoded`` would change if a class gained a field with a default.
     """
 
     encoded: bytes
@@ -49,7 +48,6 @@ class Fingerprint(NamedTuple):
     codecs: dict[str, Codec]
     is_repeatable: bool
     unsorted_values: bytes = b""
-    has_fields: bool = False
 
 
 class HistoryKeys(NamedTuple):
@@ -72,7 +70,7 @@ class HistoryKeys(NamedTuple):
 
 def history_keys(step_log: StepLog, fingerprint: Fingerprint) -> HistoryKeys:
     """Return the keys of a fingerprint. Raises ``InvalidRequest`` if no replay could recognize the call."""
-    encoded, values, codecs, is_repeatable, unsorted_values, _has_fields = fingerprint
+    encoded, values, codecs, is_repeatable, unsorted_values = fingerprint
     if isinstance(values, InvalidRequest):
         if is_repeatable:
             return HistoryKeys(encoded)
@@ -101,7 +99,6 @@ class Fingerprinter:
         self._error: InvalidRequest | None = None
         self._codecs: dict[str, Codec] = {}
         self._is_repeatable = True
-        self._has_fields = False
 
     def add_key(self, key: bytes) -> None:
         """Add a part that no codec encodes."""
@@ -121,17 +118,14 @@ class Fingerprinter:
         self._note_codec(f"signal {name}", codec, value, hint, data)
         self._encoded.append(task_key(name, data))
         try:
-            identity = identify_value(value, hint)
+            self._values.append(task_key(name, to_bytes(identify_value(value, hint).reduced)))
         except InvalidRequest as error:
             self._error = error
-        else:
-            self._values.append(task_key(name, to_bytes(identity.reduced)))
-            self._has_fields |= identity.has_fields
 
     def finish(self, combine: Combine) -> Fingerprint:
         """Return the fingerprint. ``combine`` computes one hash from those of the parts."""
         values = self._error or combine(self._values)
-        return Fingerprint(combine(self._encoded), values, self._codecs, self._is_repeatable, b"", self._has_fields)
+        return Fingerprint(combine(self._encoded), values, self._codecs, self._is_repeatable)
 
     def finish_batch(self, calls: Iterable[TaskCall], payloads: list[bytes], name: str) -> Fingerprint:
         """Return the fingerprint of a ``submit_many`` call of the task ``name``."""
@@ -146,12 +140,7 @@ class Fingerprinter:
             sorted_forms.append(task_key(name, unsorted_form))
         values = self._error or batch_key(name, sorted_forms)
         return Fingerprint(
-            batch_key(name, payloads),
-            values,
-            self._codecs,
-            self._is_repeatable,
-            batch_key(name, unsorted_forms),
-            self._has_fields,
+            batch_key(name, payloads), values, self._codecs, self._is_repeatable, batch_key(name, unsorted_forms)
         )
 
     def _identify_call(self, call: TaskCall, payload: bytes | None) -> tuple[bytes, Identity | None]:
@@ -164,12 +153,10 @@ class Fingerprinter:
             return payload, None
         self._note_codec(definition.name, codec, bound, hints, payload)
         try:
-            identity = definition.argument_rule.identify(bound, hints)
+            return payload, definition.argument_rule.identify(bound, hints)
         except InvalidRequest as error:
             self._error = error
             return payload, None
-        self._has_fields |= identity.has_fields
-        return payload, identity
 
     def _note_codec(self, name: str, codec: Codec, value: Any, hint: Any, data: bytes) -> None:
         if not is_default(codec) and name not in self._codecs:

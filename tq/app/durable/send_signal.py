@@ -75,7 +75,6 @@ def send(signal: SignalInterface, to: Receiver, value: Any, idempotency_key: str
     operation = create_operation(context, name, fingerprint)
 
     def send_and_record() -> Effects[bytes]:
-        operation.pin_key()
         # Wait until the task's earlier records are stored, and send nothing if the run has been stopped meanwhile.
         yield flush_step_log(operation.step_log)
         operation.step_log.check_open()

@@ -145,8 +145,6 @@ class _BaseStep(Generic[P, R]):
         try:
             if self.undo is not None:
                 call.record_undo(self.undo, args, kwargs)
-            else:  # The record of a compensation already has the key.
-                call.pin_key()
             await aflush(call.step_log)
             # Warn if the task function returned during that wait, because the step will then never run.
             check_not_dropped(context, call.name)
@@ -239,8 +237,6 @@ class Step(_BaseStep[P, R]):
         try:
             if self.undo is not None:
                 call.record_undo(self.undo, args, kwargs)
-            else:  # The record of a compensation already has the key.
-                call.pin_key()
             flush(call.step_log)
             # A step without `retry` and `timeout` has a single try. `with call` marks the step as running.
             if self._try_policy is None:

@@ -77,8 +77,6 @@ class DurableOperation(Call):
 
     has_ended = False
     """Whether an earlier run ended the operation, with or without a stored result. ``begin`` sets this."""
-    key_may_change = False
-    """Whether the call would get another key if a class in its arguments gained a field with a default."""
     _is_matched = False
     _started_ms: int | None = None
     _is_sleeping = False  # The latest record starts a sleep, whose end gets no record of its own.
@@ -147,16 +145,6 @@ class DurableOperation(Call):
         """Return an ID that is unique to this operation in this task, and the same in every replay."""
         # `id_seed` identifies the task, and `key` identifies the operation within the task's step history.
         return digest(self._context.id_seed, self.key)
-
-    def pin_key(self) -> None:
-        """Record this operation's key before its effect, if a deploy could change the key and no record has it yet.
-
-        ``step_id`` and the IDs of child tasks are derived from the key. If the worker stops between the effect and its
-        record, the next run must repeat the effect under the same IDs, even if that run has newer code.
-        """
-        if self.key_may_change and self.entry is None:
-            self.key_may_change = False
-            self.step_log.pin_key(self)
 
     @staticmethod
     def previous_key() -> bytes:
@@ -230,8 +218,6 @@ class DurableOperation(Call):
         while self.entry is None and self._sequencer.matcher.is_taken(self.key):
             self.key = occurrence_key(self._first_key, step_log.count_call(self._first_key, None))
             step_log.match(self)
-        if self.entry is None and self.key_may_change:
-            self.key_may_change = not step_log.restore_pinned_key(self)
         if is_step:
             PREVIOUS_STEP_KEY.set(self.key)
 
@@ -724,7 +710,7 @@ class StepCall(DurableOperation):
         """
         # `key` is the hash by which the record is normally found. `second_key` is a fallback, which still matches after
         # an argument's class has gained a field with a default.
-        key, second_key, self.is_bare, self.key_may_change = identity.keys_for(args, kwargs, PREVIOUS_STEP_KEY.get())
+        key, second_key, self.is_bare = identity.keys_for(args, kwargs, PREVIOUS_STEP_KEY.get())
         definition = identity.definition
         uses_json = context.codec is None or isinstance(context.codec, JsonCodec)
         # `identity.result_hint` also checks that JSON can represent the type, which other codecs do not require.

@@ -41,7 +41,6 @@ class CallKeys(NamedTuple):
     key: bytes
     second_key: bytes = b""
     is_bare: bool = False
-    may_change: bool = False  # The main key would change if a class gained a field with a default.
 
 
 class StepIdentity:
@@ -114,8 +113,7 @@ class StepIdentity:
         prefix = self._prefix if self._key is None else self._prefix + b"key\0"
         reduced = full if identity.reduced is identity.full else to_bytes(identity.reduced)
         second_key = b"" if reduced == full else digest(prefix, reduced)
-        may_change = identity.has_fields and not self._fixed_second_key
-        return CallKeys(digest(prefix, full), self._fixed_second_key or second_key, may_change=may_change)
+        return CallKeys(digest(prefix, full), self._fixed_second_key or second_key)
 
     def _bare_keys(self, previous_key: bytes) -> CallKeys:
         return CallKeys(digest(self._prefix, previous_key), self._fixed_second_key, is_bare=True)

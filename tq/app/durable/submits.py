@@ -52,7 +52,6 @@ def create_operation(context: Context, name: str, fingerprint: Fingerprint, hint
     keys = history_keys(context.ensure_step_log(), fingerprint)
     operation = DurableOperation(context, name, keys.key, hint)
     operation.second_key, operation.old_keys = keys.number_fallbacks(operation.step_log, operation.key)
-    operation.key_may_change = fingerprint.has_fields and fingerprint.is_repeatable
     return operation
 
 
@@ -152,7 +151,6 @@ def _write_to_outbox(
     joins the group of that running task.
     """
     ids = _stored_ids(operation, workflow) if is_recorded else _derive_ids(operation, workflow)
-    operation.pin_key()
     # Wait until the task's earlier records are stored, and write nothing if the run has been stopped meanwhile.
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
@@ -263,7 +261,6 @@ def submit_and_record(
         is_awaited: Whether the record also starts a wait for the workflow, which times out after ``timeout_ms``.
     """
     ids = _derive_ids(operation, workflow)
-    operation.pin_key()
     # Wait until the task's earlier records are stored, and submit nothing if the run has been stopped meanwhile.
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
@@ -559,7 +556,6 @@ def _send_batch(
     calls_by_explicit_id = {spec.id: call for spec, call in zip(specs, calls, strict=True) if spec.id}
     ids = map(to_text, stored_ids) if stored_ids else (_derive_id(operation, index) for index in range(len(specs)))
     specs = [_as_child(spec, id, operation.step_log.context.id) for spec, id in zip(specs, ids, strict=True)]
-    operation.pin_key()
     # Wait until the task's earlier records are stored, and submit nothing if the run has been stopped meanwhile.
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()

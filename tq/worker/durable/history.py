@@ -108,8 +108,6 @@ class History:
         self.rejected_results: set[bytes] = set()
         # Call key -> key of the record that the call matched in this run, if they differ.
         self.key_aliases: dict[bytes, bytes] = {}
-        # The keys under which calls have started, by the key that ignores defaults (`DurableOperation.pin_key`).
-        self.pinned_keys: dict[bytes, bytes] = {}
         # The secrets that seal keys, by name: the stored `(content type, data)`, and those that this run has used.
         self.encoded_secrets: dict[str, tuple[str, bytes]] = {}
         self.secrets: dict[str, bytes] = {}
@@ -134,8 +132,6 @@ class History:
                 self.repeated.update(step.repeated)
                 if step.patch:
                     self.patches.add(step.patch)
-                if step.pinned_key:
-                    self.pinned_keys.setdefault(*step.pinned_key)
                 if step.secret:
                     name, content_type, data = step.secret
                     self.encoded_secrets.setdefault(name, (content_type, data))

@@ -143,16 +143,6 @@ class Matcher:
                 self._bind(call, key)
                 return
 
-    def restore_pinned_key(self, call: Call) -> bool:
-        """Give a call without an entry the key that an earlier run pinned for it, and return whether there is one."""
-        key = self._history.pinned_keys.get(call.second_key or call.key)
-        if key is None or key in self._matched:
-            return False
-        if key != call.key:
-            call.key = key
-            self._matched.add(key)  # No other call may use this key.
-        return True
-
     def _bind(self, call: Call, key: bytes) -> None:
         """Match the call to the history entry with this key, which becomes the call's key.
 

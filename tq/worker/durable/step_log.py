@@ -50,7 +50,6 @@ PATIENCE_MS: Final = 5_000  # How long a replay waits for the next record's call
 PATIENCE_DOUBLINGS_MAX: Final = 4  # A try occupies a slot while it waits.
 PATIENT_TRY_INTERVAL: Final = 8
 FAILURE_NOTES_MAX: Final = 20
-PINNED_KEYS_PERCENT_MAX: Final = 10  # A fuller history gets no more notes from `StepLog.pin_key`.
 WARNING_PERCENTS: Final = (80, 90, 95)  # The worker logs a warning when a history becomes this full.
 
 
@@ -308,19 +307,6 @@ class StepLog:
                 # The replay has advanced. This restarts the timeout for a stalled replay, and lets waiting calls
                 # proceed.
                 self.sequencer.note_match()
-
-    def pin_key(self, call: Call) -> None:
-        """Append a note that gives the call the same key in later runs, even if its arguments gain defaults."""
-        with self._lock:
-            # Only a short history gets these notes, so that they take little of its capacity.
-            if self.size.percent_full < PINNED_KEYS_PERCENT_MAX:
-                pinned_key = [call.second_key or call.key, call.key]
-                self.append(step_record.encode_passed([]), continues=False, pinned_key=pinned_key)
-
-    def restore_pinned_key(self, call: Call) -> bool:
-        """Give an unrecorded call the key that an earlier run pinned for it, and return whether there is one."""
-        with self._lock:
-            return self.sequencer.matcher.restore_pinned_key(call)
 
     def look_up(self, key: bytes) -> Entry | None:
         """Mark the history entry with this key as replayed and return it, or return None if there is no such entry.
