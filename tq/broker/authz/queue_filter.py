@@ -176,7 +176,7 @@ def _hidden_or_purged(txn: ReadTxn, requester: Requester, id: bytes) -> NotFound
 
 def _not_found(id: bytes) -> NotFound:
     """Build the error for a hidden task. It is the same as for an ID that never existed, so it reveals nothing."""
-    return NotFound(f"there is no task {id.hex()}", detail={"purged": False})
+    return NotFound(stored_text.TASK_UNKNOWN.format(id=id.hex()), detail={"purged": False})
 
 
 def check_new_id(requester: Requester, id: bytes, promise: task_spec.Spec | None = None) -> None:
