@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import warnings
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import anyio
@@ -184,18 +186,23 @@ def test_loop_in_another_thread_does_not_share_the_client(app: App) -> None:
 def test_blocking_wait_on_an_event_loop_warns(app: App, worker: Worker, backend: str) -> None:
     """It still works, as in release 0.1.0, but stalls the loop."""
     task = app.task(name="t")(double)
+    warned = []
+
+    def record_and_run_worker(message, category, filename, *_):
+        warned.append((category, filename))
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(worker.run).result()
 
     async def endpoint() -> None:
         handle = task.submit(21)  # A submission is quick, so it does not warn.
         assert handle.status().state == "pending"
-        with (
-            pytest.warns(RuntimeWarning, match=r"blocks the event loop.* `await handle.aresult\(\)`") as warned,
-            pytest.raises(WaitTimeout),
-        ):
-            handle.result(0.01)
-        assert warned[0].filename == __file__
+        with warnings.catch_warnings(action="always", category=RuntimeWarning):
+            warnings.showwarning = record_and_run_worker
+            assert handle.result() == 42
+        assert warned == [(RuntimeWarning, __file__)]
+        handle = task.submit(21)
         # The test configuration turns warnings into errors.
-        with pytest.raises(RuntimeWarning, match="blocks the event loop"):
+        with pytest.raises(RuntimeWarning, match=r"blocks the event loop.* `await handle.aresult\(\)`"):
             handle.result()
         assert handle.cancel(wait=5) == "cancelled", "at once: no word"
         done = task.submit(21)
