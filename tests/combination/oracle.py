@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tests.combination.journal import Journal
-from tests.combination.rules import Differs, Pauses, Rejected, Repeats, StopsEarly, find_allowances
+from tests.combination.rules import Differs, Pauses, Rejected, Repeats, RepeatsWithNewKey, StopsEarly, find_allowances
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,7 @@ def check_slot(trace: Trace, plain: Trace, rows: list[str], copies: int, is_aban
         may_stop |= is_rejected
         actual = [entry[:2] for entry in _without(seen[:-1] if is_rejected else seen, ignored)]
         yield from _compare("unlike the plain run", actual, expected, may_stop)
-    yield from _check_effects(trace, plain, copies, may_stop, may_repeat=bool(find_allowances(rows, Repeats)))
+    yield from _check_effects(trace, plain, copies, may_stop, rows)
 
 
 def check_compensations(journal: Journal, has_completed: bool, generations: int) -> Iterator[str]:
@@ -89,15 +89,17 @@ def _compare(context: str, actual: list, expected: list, may_stop: bool) -> Iter
         yield f"{context}, the operation stopped early"
 
 
-def _check_effects(trace: Trace, plain: Trace, copies: int, may_stop: bool, may_repeat: bool) -> Iterator[str]:
+def _check_effects(trace: Trace, plain: Trace, copies: int, may_stop: bool, rows: list[str]) -> Iterator[str]:
     expected = Counter(effect for effect, _key in plain.effects * copies)
     distinct = Counter(effect for effect, _key in set(trace.effects))
+    may_change_key = bool(find_allowances(rows, RepeatsWithNewKey))
     for effect in distinct - expected:
-        yield f"the effect `{effect}` happened too often, under different idempotency keys"
+        if not (may_change_key and effect in expected):
+            yield f"the effect `{effect}` happened too often, under different idempotency keys"
     if not may_stop:
         for effect in expected - distinct:
             yield f"the effect `{effect}` is missing"
-    if not may_repeat:
+    if not find_allowances(rows, Repeats):
         for (effect, _key), count in Counter(trace.effects).items():
             if count > 1:
                 yield f"the effect `{effect}` was repeated"

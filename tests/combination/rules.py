@@ -13,6 +13,11 @@ class Repeats:
 
 
 @dataclass(frozen=True)
+class RepeatsWithNewKey:
+    """An effect that happens again may have another idempotency key."""
+
+
+@dataclass(frozen=True)
 class StopsEarly:
     """The operation may end before it has made all of its observations and effects."""
 
@@ -54,7 +59,7 @@ class Rule:
     """
 
     when: str
-    allows: Repeats | StopsEarly | Differs | Rejected | Pauses | Shared | Excluded
+    allows: Repeats | RepeatsWithNewKey | StopsEarly | Differs | Rejected | Pauses | Shared | Excluded
     source: str
 
     def applies_to(self, rows: Iterable[str]) -> bool:
@@ -74,6 +79,7 @@ RULES = [
     Rule("step* uncaught-timeout:*|retry:after-cancel",      Repeats(),                                "durable-execution.md#the-replay-guarantee"),
     Rule("step:failing retry:*",                             Repeats(),                                "durable-reference.md#step-errors"),
     Rule(f"step* {CANCELS_STEP} retry:*",                    Repeats(),                                "durable-reference.md#step-errors"),
+    Rule("crash deploy:new-defaults",                        RepeatsWithNewKey(),                      "durable-reference.md#steps"),
     Rule("timeout:*",                                        StopsEarly(),                             "durable-reference.md#order-of-outcomes"),
     Rule("cancel",                                           StopsEarly(),                             "guarantees.md#cancellation"),
     Rule("*stream* child-process",                           StopsEarly(),                             "guarantees.md#partial-results"),
@@ -81,6 +87,7 @@ RULES = [
     Rule("pause:*",                                          Pauses(),                                 "durable-execution.md#deploying-changes"),
     Rule("codec:failing-once",                               Pauses(),                                 "durable-reference.md#undecodable-values"),
     Rule("key:id crash",                                     Differs(("handle.outcome",)),             "task-reference.md#handles-and-errors"),
+    Rule(f"{DEDUPLICATED} crash deploy:new-defaults",        Differs(("handle.outcome",)),             "durable-reference.md#steps"),
     Rule("key:unique-period crash 40-days:*",                Differs(("handle.outcome", "same task")), "guarantees.md#unique-keys"),
     Rule("step:failing plain-task",                          Differs(("error.cause",)),                "durable-reference.md#step-errors"),
     Rule("patched pause:run-new",                            Differs(("patched",)),                    "durable-execution.md#versioning"),
@@ -89,6 +96,7 @@ RULES = [
     Rule("await:*|first:child retry:after-cancel",           Rejected(("TaskCancelled",)),             "guarantees.md#manual-retries"),
     Rule("outbox pause:use-recorded key:id|key:idempotency", Rejected(("CONFLICT", "arguments")),      "outbox.md#rejected-tasks"),
     Rule("outbox deploy:new-defaults key:id|key:idempotency", Rejected(("CONFLICT", "arguments")),     "outbox.md#durable-tasks"),
+    Rule("signal:send crash deploy:new-defaults",            Rejected(("signal", "completed")),        "durable-reference.md#steps"),
     Rule("outbox await:*",                                   Rejected(("wait", "outbox")),             "outbox.md#durable-tasks"),
     Rule("outbox signal:send*",                              Rejected(("signal", "outbox")),           "outbox.md#durable-tasks"),
     Rule("step:compensated retry:*",                         Rejected(("retr", "compensat")),          "durable-execution.md#compensation-sagas"),
