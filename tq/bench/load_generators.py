@@ -107,10 +107,10 @@ def read_singly(plan: LoadPlan) -> tuple[int, list[float]]:
 
 
 def _time_calls(plan: LoadPlan, call: Callable[[], object]) -> tuple[int, list[float]]:
-    """Repeat ``call`` for the planned duration, and return the number of calls and their durations."""
-    times = []
+    """Repeat ``call`` for the planned duration and at least once. Return the number of calls and their durations."""
+    times: list[float] = []
     stop_at = plan.wait_for_start()
-    while time.monotonic() < stop_at:
+    while not times or time.monotonic() < stop_at:
         started = time.perf_counter()
         call()
         times.append(time.perf_counter() - started)

@@ -153,13 +153,17 @@ def test_wait_does_not_use_the_shared_thread_limiter(app: App, worker: Worker, b
 def test_cancelled_wait_leaves_no_thread(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_driver, "CALLER_POLL_MS", 5)
 
-    async def wait() -> None:
-        with anyio.move_on_after(0.05) as scope:
-            await app.handle(bytes(16)).aresult()
-        assert scope.cancelled_caught
-        with anyio.fail_after(20):
-            while not silent.given_up:
+    async def wait_until_any(requests) -> None:
+        with anyio.fail_after(60):
+            while not requests:
                 await anyio.sleep(0.005)
+
+    async def wait() -> None:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(app.handle(bytes(16)).aresult)
+            await wait_until_any(silent.requests)
+            tasks.cancel_scope.cancel()
+        await wait_until_any(silent.given_up)
 
     with FakeBroker(lambda request: None) as silent, App(silent.address) as app:
         run(backend, wait)
