@@ -699,7 +699,7 @@ def test_lost_claim_is_repeated_with_its_sequence_number() -> None:
         session.claim()
         session.claim()  # This claim is lost with its connection, and resent.
         with pytest.raises(BrokerUnavailable):
-            session.claim(timeout=0.1)
+            session.claim(timeout=1)  # Long enough for a busy machine to send the request.
         session.claim()  # This repeats the claim that got no reply.
         session.claim()
         session.claim(seq=9)
