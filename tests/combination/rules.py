@@ -69,6 +69,9 @@ class Rule:
 
 
 DEDUPLICATED = "key:id|key:idempotency|key:unique*"
+AUTOMATIC_ID = (
+    "step*|await:*|submit:*|group:*|first:child|signal:send*|key:limits|key:function|key:unique*|key:debounce"
+)
 SUBMITTED = "submit:*|group:*|key:*|signal:send"
 OUTBOX_HANDLE = ("handle.outcome", "same task", "distinct tasks")
 CANCELS_STEP = "timeout:move-on-after|timeout:fail-after|timeout:asyncio|timeout:wait-for|timeout:cancel*"
@@ -79,7 +82,7 @@ RULES = [
     Rule("step* uncaught-timeout:*|retry:after-cancel",      Repeats(),                                "durable-execution.md#the-replay-guarantee"),
     Rule("step:failing retry:*",                             Repeats(),                                "durable-reference.md#step-errors"),
     Rule(f"step* {CANCELS_STEP} retry:*",                    Repeats(),                                "durable-reference.md#step-errors"),
-    Rule("crash deploy:new-defaults",                        RepeatsWithNewKey(),                      "durable-reference.md#steps"),
+    Rule(f"{AUTOMATIC_ID} crash deploy:new-defaults",        RepeatsWithNewKey(),                      "durable-reference.md#steps"),
     Rule("timeout:*",                                        StopsEarly(),                             "durable-reference.md#order-of-outcomes"),
     Rule("cancel",                                           StopsEarly(),                             "guarantees.md#cancellation"),
     Rule("*stream* child-process",                           StopsEarly(),                             "guarantees.md#partial-results"),

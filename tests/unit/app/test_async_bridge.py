@@ -153,7 +153,7 @@ def test_wait_does_not_use_the_shared_thread_limiter(app: App, worker: Worker, b
 def test_cancelled_wait_leaves_no_thread(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_driver, "CALLER_POLL_MS", 5)
 
-    async def wait_until_any(requests) -> None:
+    async def wait_for_first(requests) -> None:
         with anyio.fail_after(60):
             while not requests:
                 await anyio.sleep(0.005)
@@ -161,9 +161,9 @@ def test_cancelled_wait_leaves_no_thread(backend: str, monkeypatch: pytest.Monke
     async def wait() -> None:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(app.handle(bytes(16)).aresult)
-            await wait_until_any(silent.requests)
+            await wait_for_first(silent.requests)
             tasks.cancel_scope.cancel()
-        await wait_until_any(silent.given_up)
+        await wait_for_first(silent.given_up)
 
     with FakeBroker(lambda request: None) as silent, App(silent.address) as app:
         run(backend, wait)
@@ -193,6 +193,7 @@ def test_blocking_wait_on_an_event_loop_warns(app: App, worker: Worker, backend:
     warned = []
 
     def record_and_run_worker(message, category, filename, *_):
+        """Finish the task once the wait has warned, so that the wait needs no timeout."""
         warned.append((category, filename))
         with ThreadPoolExecutor(1) as pool:
             pool.submit(worker.run).result()
