@@ -35,6 +35,7 @@ from tq.client.validation import (
 from tq.errors import InvalidRequest
 from tq.model import rates
 from tq.model.cbor import INT_MAX, INT_MIN, dumps, dumps_bytes
+from tq.model.named_limits import check_uses, uses_to_wire
 from tq.model.task_options import FIELDS, Duration, Integer, Text, option_of
 from tq.model.task_spec import JSON, ON_NAMES, ON_SUCCESS, UNIQUE_PENDING, UNIQUE_RUNNING, Option
 
@@ -201,6 +202,8 @@ def _encode_options(spec: TaskSpec) -> dict[int, Any]:
     rate = None if spec.rate is None else str(rates.parse("rate", spec.rate))
     _add_limit_key(options, Option.CONCURRENCY_KEY, "concurrency_key", spec.concurrency_key, "concurrency", concurrency)
     _add_limit_key(options, Option.RATE_KEY, "rate_key", spec.rate_key, "rate", rate)
+    if spec.limits != () and (uses := check_uses("limits", spec.limits)):
+        options[Option.LIMITS] = uses_to_wire(uses)
     if spec.promise is not False and check_bool("promise", spec.promise):
         options[Option.PROMISE] = True
     # This is the ID of another task that needs this task's result, which is then retained until that task finishes.

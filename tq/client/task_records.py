@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import datetime
 import enum
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, TypedDict
 
 import attrs
@@ -200,6 +200,7 @@ class TaskSpec:
             until the other task finishes. Its own children and promises can be released earlier if it continues as new.
         undo_after: Seconds between the failure of a durable task's last attempt and the start of its compensations
             (``undo``). During this time, you can still retry the task manually. Defaults to one day.
+        limits: The named limits that the task needs, each as ``(name, key, cost)``. The key is None for a shared limit.
 
     Example:
         ```python
@@ -235,6 +236,7 @@ class TaskSpec:
     promise: bool = False
     kept_for: TaskId | None = None
     undo_after: float | None = None
+    limits: Sequence[tuple[str, str | None, int]] = ()
 
 
 class DeclarableOptions(TypedDict, total=False):
@@ -275,6 +277,7 @@ class TaskFields(SubmissionOptions, total=False):
     fair_key: str | None
     promise: bool
     kept_for: TaskId | None
+    limits: Sequence[tuple[str, str | None, int]]
 
 
 # ---- Task status -------------------------------------------------------------------------------------

@@ -84,6 +84,11 @@ class Outcome(enum.IntEnum):
     """The run diverged from its step history, and the attempt does not count. Body: a ``divergence.Divergence``."""
     CONTINUE = 9
     """The task restarts with a new payload and an empty step log. Body: ``[content_type, payload]``."""
+    LIMITED = 10
+    """The task waits in its queue for named limits, and the attempt does not count. Body: ``[adopted, wait | None]``.
+
+    ``adopted`` lists uses that become the task's own. ``wait`` is the body of WAIT, with the task's other waits.
+    """
 
 
 class ReportOutcome(enum.IntEnum):
@@ -157,6 +162,7 @@ class Feature(enum.StrEnum):
     INPUTS = " inputs"  # Grants may include the results of other tasks.
     STEPS = " steps"  # Grants may include the step log.
     DURABLE = " durable"  # The step log may contain the kinds of records that 0.4.0 introduced.
+    LIMITS = " limits"  # Tasks may have named limits.
 
 
 FEATURES: Final = frozenset(Feature)
@@ -172,7 +178,7 @@ def enum_names(kind: type[enum.IntEnum]) -> tuple[str, ...]:
     return tuple(member.name.lower() for member in kind)
 
 
-COMPLETE, FAIL, RELEASE, SNOOZE, CANCELLED, UNSTARTED, FOLLOW, WAIT, PAUSE, CONTINUE = map(int, Outcome)
+COMPLETE, FAIL, RELEASE, SNOOZE, CANCELLED, UNSTARTED, FOLLOW, WAIT, PAUSE, CONTINUE, LIMITED = map(int, Outcome)
 """The outcomes as plain integers, which are faster to compare and encode."""
 
 JOB_OPERATIONS: Final = ("retry", "purge", "cancel")

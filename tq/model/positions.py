@@ -18,6 +18,8 @@ GRANT_INPUTS: Final = 8
 """An encoded ``protocol.grants.InputsPage``."""
 GRANT_STEP_LOG: Final = 9
 """An encoded ``protocol.grants.StepLogPage``."""
+GRANT_LIMITS: Final = 10
+"""See ``named_limits.GrantedLimits``. The earlier optional fields are None if the task does not need them."""
 
 # Every item that a worker sends about an attempt starts with [id, fence].
 ITEM_ID: Final = 0

@@ -32,10 +32,8 @@ class Rate(NamedTuple):
 
     def __str__(self) -> str:
         """Format the rate as users write it, such as ``100/5m burst 10``. A default burst is omitted."""
-        unit = next(name for name in ("d", "h", "m", "s", "ms") if self.per_ms % _UNITS[name] == 0)
-        unit_count = self.per_ms // _UNITS[unit]
         burst = f" burst {self.burst}" if self.burst != _default_burst(self.starts, self.per_ms) else ""
-        return f"{self.starts}/{unit_count if unit_count > 1 else ''}{unit}{burst}"
+        return f"{self.starts}/{format_period(self.per_ms)}{burst}"
 
     @property
     def interval_ns(self) -> int:
@@ -80,19 +78,35 @@ class Rate(NamedTuple):
 
 def parse(field: str, text: Any) -> Rate:
     """Parse a rate. Raises InvalidRequest that names ``field``."""
-    match = _TEXT.fullmatch(text) if text.__class__ is str else None
-    if match is None:
+    parts = split(text)
+    if parts is None:
         raise InvalidRequest.of(field, text, f"must be {SYNTAX_HINT}")
-    # For "100/5m burst 20", the pattern's groups are 100, 5, "m" and 20. The second and the last are optional.
-    starts, per_ms = int(match[1]), int(match[2] or 1) * _UNITS[match[3]]
+    starts, per_ms, burst = parts
     if not (1 <= starts <= limits.RATE_STARTS_MAX and 1 <= per_ms <= limits.RATE_PER_MS_MAX):
         raise InvalidRequest.of(
             field, text, f"must allow 1 to {limits.RATE_STARTS_MAX:,} tasks in a period of 1 ms to 366 days"
         )
-    burst = int(match[4]) if match[4] else _default_burst(starts, per_ms)
+    if burst is None:
+        burst = _default_burst(starts, per_ms)
     if not 1 <= burst <= limits.RATE_STARTS_MAX:
         raise InvalidRequest.of(field, text, f"must have a burst of 1 to {limits.RATE_STARTS_MAX:,}")
     return Rate(starts, per_ms, burst)
+
+
+def split(text: Any) -> tuple[int, int, int | None] | None:
+    """Return a rate's count, period in milliseconds and optional burst, or None if its syntax is wrong."""
+    match = _TEXT.fullmatch(text) if text.__class__ is str else None
+    if match is None:
+        return None
+    count, unit_count, unit, burst = match.groups()
+    return int(count), int(unit_count or 1) * _UNITS[unit], int(burst) if burst else None
+
+
+def format_period(per_ms: int) -> str:
+    """Format the period of a rate, such as ``s`` or ``5m``."""
+    unit = next(name for name in ("d", "h", "m", "s", "ms") if per_ms % _UNITS[name] == 0)
+    unit_count = per_ms // _UNITS[unit]
+    return f"{unit_count if unit_count > 1 else ''}{unit}"
 
 
 def _default_burst(starts: int, per_ms: int) -> int:

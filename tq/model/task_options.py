@@ -43,10 +43,11 @@ class Option(enum.IntEnum):
     KEPT_FOR = 24  # The ID of a task. This task and its result are kept until that task has finished.
     UNDO_AFTER_MS = 25  # The delay before compensations run, after the task has used all of its attempts.
     UNIQUE_MS = 21  # How long the UNIQUE key is held after submission, regardless of the task's outcome.
+    LIMITS = 26  # array of [name, key | None, cost]
 
 
 FIRST_FORMAT: Final[dict[int, int]] = {
-    Option.DEPENDS_ON: 3, Option.ORDER_KEY: 3, Option.CONCURRENCY_KEY: 3, Option.FAIR_KEY: 3, Option.INPUTS: 3, Option.RATE_KEY: 3, Option.UNIQUE_MS: 3, Option.DEBOUNCE: 3, Option.PROMISE: 4, Option.KEPT_FOR: 4, Option.UNDO_AFTER_MS: 4
+    Option.DEPENDS_ON: 3, Option.ORDER_KEY: 3, Option.CONCURRENCY_KEY: 3, Option.FAIR_KEY: 3, Option.INPUTS: 3, Option.RATE_KEY: 3, Option.UNIQUE_MS: 3, Option.DEBOUNCE: 3, Option.PROMISE: 4, Option.KEPT_FOR: 4, Option.UNDO_AFTER_MS: 4, Option.LIMITS: 6
 }  # fmt: skip
 """The first log entry format that supports each option, if that is not 1 (see ``tq/statemachine/format_version.py``).
 
@@ -68,6 +69,14 @@ class Retry(NamedTuple):
     factor_milli: int = limits.BACKOFF_FACTOR_MILLI_DEFAULT
     cap_ms: int = limits.BACKOFF_CAP_MS_DEFAULT
     jitter_milli: int = limits.BACKOFF_JITTER_MILLI_DEFAULT
+
+
+class LimitUse(NamedTuple):
+    """One named limit that a task or step needs. See ``tq.model.named_limits``."""
+
+    name: str
+    key: str | None = None
+    cost: int = 1
 
 
 class Spec(NamedTuple):
@@ -101,6 +110,7 @@ class Spec(NamedTuple):
     promise: bool = False
     kept_for: bytes | None = None
     undo_after_ms: int | None = None
+    limits: tuple[LimitUse, ...] = ()  # sorted by name
 
 
 # ---- User-facing definitions -----------------------------------------------------------------------

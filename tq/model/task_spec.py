@@ -39,6 +39,9 @@ from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, TqError, Unsupported
 from tq.model import rates
 from tq.model.cbor import dumps, loads_joined, loads_shaped
+from tq.model.named_limits import check_counts, check_uses, uses_to_wire
+from tq.model.names import check_name as check_name
+from tq.model.names import check_text, is_name
 from tq.model.task_options import FIRST_FORMAT, OPAQUE_OPTIONS, SCALAR_OPTIONS, Integer, Text
 from tq.model.task_options import PREFERRED_FORMAT as PREFERRED_FORMAT
 from tq.model.task_options import Inputs as Inputs
@@ -281,7 +284,7 @@ def _overhead_bytes(name: str, queue: str, priority: int, field_count: int) -> i
 
 def _is_valid_name(text: object) -> bool:
     """Return whether a value is a valid task type or queue name: a string of allowed length and allowed characters."""
-    return text.__class__ is str and 0 < len(text) <= limits.NAME_CHARS_MAX and _is_name(text)
+    return text.__class__ is str and 0 < len(text) <= limits.NAME_CHARS_MAX and is_name(text)
 
 
 def _is_priority(number: object) -> bool:
@@ -331,35 +334,6 @@ def opaque_options(spec: Spec) -> dict[str, Any]:
     return {name: spec[index] if pack is None else pack(spec[index]) for name, index, pack in _CARRIED}
 
 
-def check_name(field: str, value: object, chars_max: int = limits.NAME_CHARS_MAX) -> str:
-    """Validate a type, queue, worker name or tag: not empty, no control characters, and no whitespace at either end."""
-    text = _check_text(field, value, chars_max)
-    if not _is_name(text):
-        raise InvalidRequest.of(field, value, "must not start or end with whitespace")
-    return text
-
-
-# ---- Names -----------------------------------------------------------------------------------------
-
-_CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb]")
-_SPACES = " \u00a0\u1680\u2000\u2001\u2002\u2003\u2004\u2005\u2006\u2007\u2008\u2009\u200a\u202f\u205f\u3000"
-
-
-def _is_name(text: str) -> bool:
-    """Return whether a non-empty string has no control characters and no whitespace at either end."""
-    if text.isascii():
-        return text.isprintable() and text[0] != " " != text[-1]
-    return _CONTROLS.search(text) is None and text[0] not in _SPACES and text[-1] not in _SPACES
-
-
-def _check_text(field: str, value: object, chars_max: int) -> str:
-    if type(value) is not str or not 0 < len(value) <= chars_max:
-        raise InvalidRequest.of(field, value, f"must be a string of 1 to {chars_max} characters")
-    if _CONTROLS.search(value) is not None:
-        raise InvalidRequest.of(field, value, "must not contain control characters")
-    return value
-
-
 def _too_large(field: str, size: int, bound: int) -> PayloadTooLarge:
     detail = {"field": field, "value": size, "bound": bound}
     return PayloadTooLarge(f"{field} has {size:,} bytes, which exceeds the limit of {bound:,}", detail=detail)
@@ -380,7 +354,7 @@ def _integer_checker(field: str, minimum: int, maximum: int) -> Callable[[Any], 
 
 
 def _text_checker(field: str, chars_max: int) -> Callable[[Any], str]:
-    return lambda value: _check_text(field, value, chars_max)
+    return lambda value: check_text(field, value, chars_max)
 
 
 _RETRY_FIELDS = (
@@ -409,7 +383,7 @@ def _check_unique(value: Any) -> tuple[str, int]:
     key, during = value
     if type(during) is not int or during not in (UNIQUE_PENDING, UNIQUE_RUNNING):
         raise InvalidRequest.of("unique.during", during, f"must be {UNIQUE_PENDING} or {UNIQUE_RUNNING}")
-    return _check_text("unique.key", key, limits.KEY_CHARS_MAX), during
+    return check_text("unique.key", key, limits.KEY_CHARS_MAX), during
 
 
 def _check_tags(value: Any) -> tuple[str, ...]:
@@ -489,7 +463,7 @@ def _split_key_and_limit(field: str, value: Any) -> tuple[str, Any]:
         value = [value, None]
     if len(value) != 2:
         raise InvalidRequest.of(field, value, "must be a key or [key, limit]")
-    return _check_text(field, value[0], limits.KEY_CHARS_MAX), value[1]
+    return check_text(field, value[0], limits.KEY_CHARS_MAX), value[1]
 
 
 def _check_debounce(value: Any) -> tuple[str, int, int]:
@@ -506,7 +480,7 @@ def _check_debounce(value: Any) -> tuple[str, int, int]:
         _integer_checker("debounce.wait_ms", 1, limits.DURATION_MS_MAX),
         _integer_checker("debounce.at_most_ms", 0, limits.DURATION_MS_MAX),
     )
-    return _check_text("debounce.key", key, limits.KEY_CHARS_MAX), checks[0](wait_ms), checks[1](at_most_ms)
+    return check_text("debounce.key", key, limits.KEY_CHARS_MAX), checks[0](wait_ms), checks[1](at_most_ms)
 
 
 def _check_promise(value: Any) -> bool:
@@ -561,10 +535,12 @@ _CHECKS: Final[dict[Option, Callable[[Any], Any]]] = {
     Option.DEBOUNCE: _check_debounce,
     Option.PROMISE: _check_promise,
     Option.KEPT_FOR: _check_id,
+    Option.LIMITS: lambda value: check_uses("limits", value),
 }
 """The validators of the options that are not a single string or duration."""
 _PACKS: Final[dict[Option, Callable[[Any], Any]]] = {
-    Option.TAGS: list, Option.HEADERS: dict, Option.CONCURRENCY_KEY: _pack_key, Option.RATE_KEY: _pack_key
+    Option.TAGS: list, Option.HEADERS: dict, Option.CONCURRENCY_KEY: _pack_key, Option.RATE_KEY: _pack_key,
+    Option.LIMITS: uses_to_wire,
 }  # fmt: skip
 """Converters for the options whose wire form differs from their form in ``Spec``."""
 
@@ -590,11 +566,11 @@ _INDEX_AND_CHECK = {int(number): (value_index, check) for value_index, (number, 
 _VALUE_INDEX = {number: value_index for number, (value_index, _check) in _INDEX_AND_CHECK.items()}
 _RESERVED_OPTION_NAMES = {
     int(number): number.name.lower()
-    for number in (Option.DEPENDS_ON, Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.FAIR_KEY)
+    for number in (Option.DEPENDS_ON, Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.FAIR_KEY, Option.LIMITS)
 }
 _CONFLICTS_WITH_DEBOUNCE = {Option.DELAY_MS, Option.NOT_BEFORE_MS, Option.DEPENDS_ON, Option.UNIQUE}
 _CONFLICTS_WITH_PROMISE = {Option.DELAY_MS, Option.NOT_BEFORE_MS, Option.DEPENDS_ON, Option.DEBOUNCE} | {
-    Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.RATE_KEY, Option.FAIR_KEY
+    Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.RATE_KEY, Option.FAIR_KEY, Option.LIMITS
 }  # fmt: skip
 _NEWEST_OPTION_FORMAT = max(FIRST_FORMAT.values(), default=1)
 
@@ -648,6 +624,9 @@ def _check_options(pairs: list[Any], format_: int | None) -> tuple[Any, ...]:
             True,
             "cannot be combined with a delay, a dependency or a limit, because no worker runs a promise",
         )
+    if Option.LIMITS in seen:
+        uses: Any = values[_VALUE_INDEX[Option.LIMITS]]
+        check_counts("limits", uses, len(seen & {Option.CONCURRENCY_KEY, Option.RATE_KEY}))
     if Option.INPUTS in seen:
         edges: Any = values[_VALUE_INDEX[Option.DEPENDS_ON]]
         inputs: Any = values[_VALUE_INDEX[Option.INPUTS]]

@@ -19,7 +19,20 @@ from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, ProtocolError, TqError
 from tq.model.cbor import require_plain
 from tq.model.divergence import is_divergence
-from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT, Outcome
+from tq.model.enums import (
+    CANCELLED,
+    COMPLETE,
+    CONTINUE,
+    FAIL,
+    FOLLOW,
+    LIMITED,
+    PAUSE,
+    RELEASE,
+    SNOOZE,
+    UNSTARTED,
+    WAIT,
+    Outcome,
+)
 from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT
 from tq.protocol.diagnostic import diagnostic
 
@@ -402,19 +415,27 @@ step_rows = array(row(integer(), byte_string(limits.STEP_LOG_ROW_BYTES_MAX)), li
 """The rows of a step log, each as ``[log time, row]``."""
 
 
+LIMIT_USES_MAX = limits.SHARED_LIMITS_MAX + limits.KEYED_LIMITS_MAX
+limit_name = text(limits.NAME_CHARS_MAX, 1)
+limit_key = nullable(text(limits.KEY_CHARS_MAX, 1))
+limit_uses = array(row(limit_name, limit_key, integer(0, limits.LIMIT_UNITS_MAX)), LIMIT_USES_MAX)
+"""The named limits of a task or step, each as ``[name, key, cost]``."""
+
+
 grant = row(
     byte_string(limits.SPEC_BYTES_MAX), integer(), integer(), integer(), integer(), nullable(integer()), nullable(integer()),
     nullable(byte_string(limits.CHECKPOINT_BYTES_MAX)),
     nullable(row(array(text(limits.NAME_CHARS_MAX), limits.INPUTS_MAX), input_rows, nullable(byte_string(1_024)))),
-    row(integer(), step_rows, nullable(byte_string(1_024)), integer(), optional=1), optional=3,
+    nullable(row(integer(), step_rows, nullable(byte_string(1_024)), integer(), optional=1)),
+    row(limit_uses, limit_uses), optional=4,
 )  # fmt: skip
 
 
 def grants(field: str) -> Check:
     """Return the validator for an array of grants. A grant assigns one task to a worker.
 
-    A grant is ``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]``. Three optional items can follow:
-    a checkpoint, the results of the task's dependencies, and its step history.
+    A grant is ``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]``. Four optional items can follow:
+    a checkpoint, the results of the task's dependencies, its step history, and its named limits.
 
     Every task passes through this validator, so the common case is checked inline: seven items, with no timeout and no
     deadline. ``check_row`` validates all other grants and produces the errors.
@@ -471,14 +492,16 @@ def _outcome_items(item_field: str) -> Check:
     )(f"the failure in {item_field}")
     # The task delegates its result to another task (FOLLOW): that task's ID, and the parameter name for its result.
     check_delegation = row(id16, text(limits.NAME_CHARS_MAX))(f"the body in {item_field}")
-    check_waiting = row(
+    wait = row(
         array(row(id16, flag), limits.AWAITED_MAX),  # Each awaited ID, and whether the waiting task submitted it.
         nullable(integer()),  # The time at which to wake the task.
         flag,  # Whether the run made progress.
         array(id16, limits.STEP_LOG_ROWS_MAX),  # The tasks that it submitted but is not awaiting now.
         array(text(limits.NAME_CHARS_MAX, 1), limits.AWAITED_MAX),  # The names of the awaited signals.
         optional=2,
-    )(f"the body in {item_field}")
+    )
+    check_waiting = wait(f"the body in {item_field}")
+    check_limited = row(limit_uses, nullable(wait))(f"the body in {item_field}")
     check_snooze = integer(0, limits.DURATION_MS_MAX)(f"the delay in {item_field}")
 
     def check(value: Any) -> None:
@@ -500,6 +523,8 @@ def _outcome_items(item_field: str) -> Check:
                 check_delegation(body)
             elif outcome == WAIT:
                 check_waiting(body)
+            elif outcome == LIMITED:
+                check_limited(body)
             elif outcome == PAUSE:
                 if not is_divergence(body):
                     raise_wrong_type(f"the body in {item_field}", body, "[position, name, held, cause, count, detail]")

@@ -22,6 +22,7 @@ from tq import limits
 from tq.auth.permissions import NONE
 from tq.model.chart_data import ClusterHistory
 from tq.model.explain_facts import WireFacts
+from tq.model.named_limits import FIRST_REQUEST, LimitView
 from tq.model.views import QueueSettingsView, QueueView, TaskView, WorkerView
 from tq.protocol import fields as f
 from tq.protocol.access import ADMIN, OPERATE, READ, SUBMIT, WORK, WORKER_ACTION, AccessRule, filter_queues, task_queues
@@ -81,6 +82,17 @@ _MEMBER = f.row(f.text(limits.NAME_CHARS_MAX), f.text(256), f.text(256))
 _TOPIC = f.row(f.text(256), f.nullable(f.text(256)))
 _MAYBE_NAME = f.nullable(f.text(limits.NAME_CHARS_MAX, 1))
 _EVENTS = f.row(_MAYBE_NAME, _MAYBE_NAME, f.array(f.integer(0, 255), EVENT_KINDS_MAX))
+_LIMIT_DECLARATION = f.row(f.limit_name, f.text(64), f.text(64))
+_CHARGE_NUMBER_MAX = (1 << 32) - 1
+_SETTLEMENTS = f.array(
+    f.row(
+        f.id16, f.integer(), f.integer(0, _CHARGE_NUMBER_MAX),
+        f.array(f.row(f.limit_name, f.integer(0, limits.LIMIT_UNITS_MAX)), f.LIMIT_USES_MAX), f.flag,
+        f.nullable(f.row(f.limit_name, f.limit_key, f.integer(0, limits.DURATION_MS_MAX))),
+    ),
+    limits.BATCH_TASKS_MAX,
+)  # fmt: skip
+_LIMIT_DECLARATIONS = f.array(_LIMIT_DECLARATION, limits.NAMED_LIMITS_MAX)
 StateItems = Annotated[list[Any], f.array(_STATE_ITEM, limits.BATCH_TASKS_MAX)]
 MaybeStateItems = Annotated[list[Any] | None, f.nullable(f.array(_STATE_ITEM, limits.BATCH_TASKS_MAX))]
 Job = Annotated[
@@ -762,15 +774,25 @@ class GroupMembersReply(Message):
 
 @attrs.frozen
 class RegisterWorker(Request):
+    """A request to open a worker session.
+
+    limits: [name, kind, value] for each named limit that the worker's code declares. Only for brokers with the feature
+    ``limits``. If one is rejected, the request fails.
+    """
+
     TYPE = 0x06
-    ACCESS = AccessRule(WORK, WORKER_ACTION, lambda message: message.queues)
+    ACCESS = AccessRule(
+        WORK, WORKER_ACTION, lambda message: [*message.queues, *[name for name, *_ in message.limits or ()]]
+    )
     SERVED_BY = LEADER
+    LATER = 1
     rid: Rid
     session: Id
     name: Name
     types: Annotated[list[str], f.array(f.text(limits.NAME_CHARS_MAX, 1), limits.SESSION_TYPES_MAX)]
     queues: Annotated[list[str], f.array(f.text(limits.NAME_CHARS_MAX, 1), limits.SESSION_QUEUES_MAX)]
     info: Filter = attrs.field(factory=dict)
+    limits: Annotated[list[list[Any]] | None, f.nullable(_LIMIT_DECLARATIONS)] = None
 
 
 @attrs.frozen
@@ -1513,6 +1535,125 @@ class DeclareCronsReply(Message):
     rid: Rid
     index: Index
     items: Annotated[list[Any], f.array(f.nullable(f.error), limits.CRONS_DECLARED_MAX)]
+
+
+# ---- named limits ----------------------------------------------------------------------------------
+
+
+@attrs.frozen
+class AcquireLimits(Request):
+    """A request to charge the named limits of a step in a running task.
+
+    number: identifies the request within the lease, which makes it safe to repeat. uses: [name, key, cost] each.
+    wait_ms: how long the broker may wait for the limits. is_idle: the task has nothing else to do, so the broker stops
+    waiting if other tasks come first or if the limits cannot open in time. step: the step's name, for display.
+    """
+
+    TYPE = 0x1C
+    ACCESS = AccessRule(WORK, WORKER_ACTION, lambda message: [name for name, *_ in message.uses])
+    SERVED_BY = LEADER
+    rid: Rid
+    session: Id
+    id: Id
+    fence: Count
+    number: Annotated[int, f.integer(FIRST_REQUEST, _CHARGE_NUMBER_MAX)]
+    uses: Annotated[list[list[Any]], f.limit_uses]
+    wait_ms: Annotated[int, f.integer(0, limits.CLAIM_WAIT_MS_MAX)] = 0
+    is_idle: Flag = False
+    step: Annotated[str, f.text(limits.NAME_CHARS_MAX)] = ""
+
+
+@attrs.frozen
+class AcquireLimitsReply(Message):
+    """The outcome is 0 for granted, 1 for waiting, and 2 if the lease has ended.
+
+    A waiting request stays open until it is repeated or settled. delay_ms: the time until it could start, if known.
+    """
+
+    TYPE = 0x9C
+    rid: Rid
+    index: Index
+    outcome: Annotated[int, f.integer(0, 255)]
+    delay_ms: Annotated[int | None, f.nullable(f.integer())]
+
+
+@attrs.frozen
+class SettleLimits(Request):
+    """A request to end charges. Each item is [id, fence, number, used, is_unused, pause].
+
+    See ``Settlement`` in tq/model/named_limits.py.
+    """
+
+    TYPE = 0x1E
+    ACCESS = AccessRule(WORK, WORKER_ACTION)
+    SERVED_BY = LEADER
+    rid: Rid
+    session: Id
+    items: Annotated[list[list[Any]], _SETTLEMENTS]
+
+
+@attrs.frozen
+class SettleLimitsReply(Message):
+    """The log time, and for each item how long its task or step must wait after its pause, or 0."""
+
+    TYPE = 0x9E
+    rid: Rid
+    index: Index
+    time_ms: Ms
+    delays_ms: Annotated[list[int], f.array(f.integer(), limits.BATCH_TASKS_MAX)]
+
+
+@attrs.frozen
+class Limits(Request):
+    """A request for all named limits, or for the one called ``name`` with its most blocked keys or with ``key``."""
+
+    TYPE = 0x2D
+    ACCESS = AccessRule(READ | OPERATE, "listing limits", lambda message: [message.name] if message.name else [])
+    SERVED_BY = ANY_NODE
+    rid: Rid
+    name: Annotated[str | None, _MAYBE_NAME] = None
+    key: Annotated[str | None, f.limit_key] = None
+    min_index: Index = 0
+
+
+@attrs.frozen
+class LimitsReply(Message):
+    """Named limits as maps, sorted by name. See ``LimitView`` in tq/model/named_limits.py."""
+
+    TYPE = 0xAD
+    rid: Rid
+    index: Index
+    limits: Annotated[list[LimitView], _MAPS]
+
+
+@attrs.frozen
+class ChangeLimit(Request):
+    """A request to change a named limit, or one of its keys.
+
+    change: "set" takes ``kind`` and ``value``, and "pause" takes ``duration_ms``. "unset" and "resume" take nothing.
+    """
+
+    TYPE = 0x2E
+    ACCESS = AccessRule(OPERATE, "changing a limit", lambda message: (message.name,))
+    SERVED_BY = LEADER
+    CREATES_WORK = True
+    rid: Rid
+    name: Name
+    change: Annotated[str, f.text(64)]
+    key: Annotated[str | None, f.limit_key] = None
+    kind: Annotated[str | None, f.nullable(f.text(64))] = None
+    value: Annotated[str | None, f.nullable(f.text(64))] = None
+    duration_ms: DurationMs = 0
+
+
+@attrs.frozen
+class ChangeLimitReply(Message):
+    """The limit after the change, or None if it no longer exists."""
+
+    TYPE = 0xAE
+    rid: Rid
+    index: Index
+    limit: Annotated[LimitView | None, f.nullable(f.plain_map)]
 
 
 # ---- publish/subscribe and the key-value store -----------------------------------------------------

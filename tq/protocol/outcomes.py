@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from tq import limits
 from tq.errors import PayloadTooLarge
 from tq.model import cbor
-from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, WAIT
+from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, WAIT
 from tq.model.positions import COMPLETE_RESULT, WAIT_AWAITED, WAIT_OTHER_CHILDREN
 from tq.model.views import AttemptError
 
@@ -108,6 +108,9 @@ def estimate_size(item: OutcomeItem) -> int:
         return 2 * ITEM_BYTES
     if outcome == PAUSE:
         return ITEM_BYTES + len(cbor.dumps(body))
+    if outcome == LIMITED:
+        adopted, wait = body
+        return len(cbor.dumps(adopted)) + estimate_size([_id, _fence, WAIT, wait])
     if outcome == WAIT:
         # The last two fields of a wait are optional, so empty tuples stand in for them.
         other_children, signals, *_ = *body[WAIT_OTHER_CHILDREN:], (), ()

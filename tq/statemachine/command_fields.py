@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 from tq import limits
 from tq.model.divergence import ACTIONS
 from tq.model.enums import COMPLETE, FAIL, JOB_OPERATIONS
+from tq.model.named_limits import CHANGES, FIRST_REQUEST
 from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT
 from tq.statemachine.settings import CRASHES_MAX_LIMIT
 
@@ -113,7 +114,7 @@ def is_promise_outcome(value: Any) -> bool:
     )
 
 
-def is_wait(value: Any) -> bool:
+def is_wait(value: Any, *, needs_wake_condition: bool = True) -> bool:
     """Return whether ``value`` is the body of a WAIT outcome, by which a worker suspends a durable task.
 
     The layout is ``[[[id, is_child], ...], until_ms | None, has_progressed]``: the awaited tasks or groups, a wake-up
@@ -124,7 +125,9 @@ def is_wait(value: Any) -> bool:
         return False
     fields: list[Any] = [*value, [], []]
     items, until_ms, has_progressed, other_children, signals = fields[:5]
-    has_wake_condition = is_number(until_ms) or (until_ms is None and bool(items or signals))
+    has_wake_condition = is_number(until_ms) or (
+        until_ms is None and bool(items or signals or not needs_wake_condition)
+    )
     return (
         _is_awaited_list(items)
         and has_wake_condition
@@ -209,6 +212,33 @@ def is_secret(value: Any) -> bool:
     The hashing scheme must be known, and the hash must not exceed that scheme's maximum size.
     """
     return is_named_value(value) and is_bytes(value[1]) and 0 < len(value[1]) <= HASH_BYTES_BY_SCHEME.get(value[0], 0)
+
+
+def row_of(*checks: Check) -> Check:
+    """Return the check for a list with one item per check."""
+    return lambda value: (
+        value.__class__ is list
+        and len(value) == len(checks)
+        and all(check(item) for check, item in zip(checks, value, strict=True))
+    )
+
+
+def string_between(minimum: int, maximum: int) -> Check:
+    return lambda value: is_string(value) and minimum <= len(value) <= maximum
+
+
+_USES_MAX: Final = limits.SHARED_LIMITS_MAX + limits.KEYED_LIMITS_MAX
+_CHARGE_NUMBER_MAX: Final = (1 << 32) - 1
+_is_limit_name: Final = string_between(1, limits.NAME_CHARS_MAX)
+_is_limit_key: Final = optional(string_between(1, limits.KEY_CHARS_MAX))
+_is_units: Final = integer_between(0, limits.LIMIT_UNITS_MAX)
+_is_limit_uses: Final = list_of(row_of(_is_limit_name, _is_limit_key, _is_units), _USES_MAX)
+_is_settlement: Final = row_of(
+    is_id, is_number, integer_between(0, _CHARGE_NUMBER_MAX), list_of(row_of(_is_limit_name, _is_units), _USES_MAX),
+    is_boolean, optional(row_of(_is_limit_name, _is_limit_key, is_duration)),
+)  # fmt: skip
+is_limited: Final = row_of(_is_limit_uses, optional(lambda wait: is_wait(wait, needs_wake_condition=False)))
+"""The check for the body of a LIMITED outcome."""
 
 
 # ---- Field types ----
@@ -319,3 +349,19 @@ ScheduleDeclarations = Annotated[
     list[list[object]], list_of(is_schedule_declaration, limits.CRONS_DECLARED_MAX),
     f"must be a list of at most {limits.CRONS_DECLARED_MAX} [name, plan] pairs",
 ]  # fmt: skip
+OptionalText = Annotated[str | None, optional(is_string), "must be a string"]
+StepName = Annotated[
+    str, string_between(0, limits.NAME_CHARS_MAX), f"must have at most {limits.NAME_CHARS_MAX} characters"
+]
+RequestNumber = Annotated[
+    int, integer_between(FIRST_REQUEST, _CHARGE_NUMBER_MAX), f"must be between {FIRST_REQUEST} and {_CHARGE_NUMBER_MAX}"
+]
+LimitChange = Annotated[str, lambda value: value in CHANGES, f"must be one of {', '.join(CHANGES)}"]
+LimitUses = Annotated[list[list[Any]], _is_limit_uses, f"must be a list of at most {_USES_MAX} [name, key, cost]"]
+LimitDeclarations = Annotated[
+    list[list[str]], list_of(row_of(is_string, is_string, is_string), limits.NAMED_LIMITS_MAX),
+    f"must be a list of at most {limits.NAMED_LIMITS_MAX} [name, kind, value]",
+]  # fmt: skip
+Settlements = Annotated[
+    list[list[Any]], list_of(_is_settlement, BATCH_MAX), "must be a list of [id, fence, number, used, is_unused, pause]"
+]

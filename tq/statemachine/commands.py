@@ -35,10 +35,13 @@ FORMAT = 6
 3. NAMES_FORGET, API keys, the audit log, schedules, task dependencies, groups and prefetching.
 4. (Release 0.3.0.) New workflow rules, ranked notes, payload filters, REMEMBER, SETTLE, RUN_AGAIN and WAIT outcomes.
 5. (Release 0.4.0.) FORMAT_RAISE, and the commands, outcomes and rules of durable tasks.
-6. (Release 0.5.0.) FORMAT_UPGRADE, FINISHED_BYTES_SET, UNDOS_HOLD, compact tombstones, and smaller slices of work.
+6. (Release 0.5.0.) FORMAT_UPGRADE, FINISHED_BYTES_SET, UNDOS_HOLD, named limits, compact tombstones, and smaller slices
+   of work.
 """
 RETENTION_FORMAT: Final = 6
 """Once the state has this format, tombstones are compact and record their queue, and slices of work are smaller."""
+LIMITS_FORMAT: Final = 6
+"""The format of named limits. Once the state has it, tasks that wait for a limit take turns by fair key."""
 MEMBERSHIP_FORMAT: Final = 4
 """The format that all nodes must support before the cluster's members or their addresses can change."""
 DURABLE_FORMAT: Final = 5
@@ -114,6 +117,10 @@ class Op(enum.IntEnum):
     FINISHED_BYTES_SET = 87
     SIGNAL = 90
     UNDOS_HOLD = 91
+    LIMITS_DECLARE = 100
+    LIMIT_CHANGE = 101
+    LIMITS_ACQUIRE = 102
+    LIMITS_SETTLE = 103
     NOTES_CHANGE = 60
     NOTES_EXPIRE = 61
 
@@ -136,7 +143,7 @@ class Timer(enum.IntEnum):
     GROUP_KEPT = 12  # A finished group is purged together with its members.
     CRON = 25  # A schedule is due. CRON_TICK and CRON_MOVE handle this kind instead of ADVANCE.
     QUEUE_LIMIT = 30  # A queue's rate limit allows tasks to start again.
-    KEY_LIMIT = 31  # A key's limit allows tasks to start again, or the unused limit is deleted.
+    KEY_LIMIT = 31  # A key's limit or a named limit allows tasks to start again, or the unused limit is deleted.
     UNDO = 14  # A failed task's compensation starts or continues.
     STEP_COPY = 17  # The next slice of a step log is copied to the task that reruns it.
     RECOUNT = 15  # A finished task that a workflow needed counts toward the size limit again.
@@ -144,7 +151,7 @@ class Timer(enum.IntEnum):
     REFERENCES = 18  # The next slice of the references of a purged or continued task is released.
     WAKE = 13  # A suspended task resumes.
     UNIQUE = 33  # A timed unique key is released.
-    KEYS_SET = 32  # A change to a queue's key limits is applied to the next slice of keys.
+    KEYS_SET = 32  # A change to a queue's key limits or a named limit is applied to the next slice of keys.
 
 
 @attrs.frozen
@@ -278,6 +285,8 @@ class Report(Command):
         """
         items: list[list[Any]] = self.items
         outcomes = {item[ITEM_OUTCOME] for item in items}
+        if LIMITED in outcomes:
+            return LIMITS_FORMAT
         if PAUSE in outcomes or CONTINUE in outcomes:
             return DURABLE_FORMAT
         if WAIT in outcomes and any(is_signal_wait(*item[ITEM_OUTCOME:]) for item in items):
@@ -764,8 +773,8 @@ class SubmitScoped(Submit):
 
     @property
     def format(self) -> int:
-        """The oldest version of the log format that has this command and supports its groups."""
-        return max(self.SINCE, _format_of_groups(self.groups))
+        """The oldest version of the log format that has this command and supports its tasks and groups."""
+        return max(self.SINCE, format_of(self.specs), _format_of_groups(self.groups))
 
 
 # ---- API keys, draining and the audit log ----
@@ -1018,6 +1027,79 @@ class CronsDeclare(Command):
 def _format_of_plans(plans: list[Any]) -> int:
     """Return the format that the tasks of these schedules need. An invalid plan is rejected in every format."""
     return format_of([task for plan in plans if f.is_bytes(task := plan.get("task"))])
+
+
+# ---- Named limits (limits/) ----
+
+
+@attrs.frozen
+class LimitsDeclare(Command):
+    """Replace the named limits that a worker's code declares, as ``[name, kind, value]``.
+
+    The response is None, SessionLost, InvalidRequest or Conflict. After an error, nothing has changed.
+    """
+
+    OP = Op.LIMITS_DECLARE
+    SINCE = LIMITS_FORMAT
+    session: f.Id
+    declarations: f.LimitDeclarations
+
+
+@attrs.frozen
+class LimitChange(Command, Auditable):
+    """Set, unset, pause or resume a named limit, or one of its keys.
+
+    The response is None, NotFound, InvalidRequest or Conflict.
+    """
+
+    OP = Op.LIMIT_CHANGE
+    SINCE = LIMITS_FORMAT
+    name: f.Text
+    change: f.LimitChange
+    key: f.OptionalText = None
+    kind: f.OptionalText = None
+    value: f.OptionalText = None
+    duration_ms: f.DurationMs = 0
+
+    def audit_record(self) -> AuditRecord:
+        details = {"name": self.name, "key": self.key, "kind": self.kind, "value": self.value}
+        return f"limit.{self.change}", {
+            name: value for name, value in (*details.items(), ("duration_ms", self.duration_ms)) if value
+        }
+
+
+@attrs.frozen
+class LimitsAcquire(Command):
+    """Charge the named limits of a step if they allow it to start, and otherwise leave the request open.
+
+    The response is an ``AcquireOutcome`` or InvalidRequest.
+
+    Attributes:
+        number: Identifies the request within the lease. Repeating a request that was granted charges nothing.
+        uses: Ignored if the request exists. If it is empty, no request is created, so a withdrawn one stays withdrawn.
+        may_start: False only opens the request, because earlier requests wait at the leader.
+    """
+
+    OP = Op.LIMITS_ACQUIRE
+    SINCE = LIMITS_FORMAT
+    id: f.Id
+    fence: f.Number
+    number: f.RequestNumber
+    uses: f.LimitUses
+    step: f.StepName = ""
+    may_start: f.Flag = True
+
+
+@attrs.frozen
+class LimitsSettle(Command):
+    """End charges, each given as a ``named_limits.Settlement``.
+
+    The response is ``[log time, delays]``, with the time that each item's task or step must wait after its pause, or 0.
+    """
+
+    OP = Op.LIMITS_SETTLE
+    SINCE = LIMITS_FORMAT
+    items: f.Settlements
 
 
 # ---- The key-value store (key_values.py) ----

@@ -184,6 +184,7 @@ _FORMAT_BY_OUTCOME: Final[dict[object, int]] = {
     Outcome.FOLLOW: 3,
     Outcome.WAIT: 4,
     Outcome.PAUSE: 5,
+    Outcome.LIMITED: commands.LIMITS_FORMAT,
 }
 
 
@@ -211,6 +212,8 @@ def _is_outcome_body(outcome: Any, body: Any) -> bool:
         return f.is_named_value(body) and f.is_bytes(body[1])
     if outcome == Outcome.WAIT:
         return f.is_wait(body)
+    if outcome == Outcome.LIMITED:
+        return f.is_limited(body)
     return outcome in (Outcome.RELEASE, Outcome.CANCELLED, Outcome.UNSTARTED) and body is None
 
 

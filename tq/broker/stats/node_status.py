@@ -37,7 +37,7 @@ from tq.model.status import (
 )
 from tq.protocol import messages as m
 from tq.protocol.peer import ALONE
-from tq.statemachine.commands import DURABLE_FORMAT, Remember
+from tq.statemachine.commands import DURABLE_FORMAT, LIMITS_FORMAT, Remember
 from tq.version import VERSION
 
 NO_RESPONSE: Final = "it did not respond in time"
@@ -113,7 +113,7 @@ class StatusReporter:
         """
         format_error = self._remote_nodes.format_gate.format_error
         # The oldest log format that each feature needs. ``Remember`` is the command that stores a step.
-        formats = {"steps": Remember.SINCE, "durable": DURABLE_FORMAT}
+        formats = {"steps": Remember.SINCE, "durable": DURABLE_FORMAT, "limits": LIMITS_FORMAT}
         return [feature for feature, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
 
     def node_stats(self) -> NodeStats:
