@@ -370,6 +370,7 @@ class Broker:
         for connection in list(self.connections):
             connection.send(m.GoAway("the broker is stopping", self.router.remote_leader_address))
         self.leadership.claims.stop()
+        self.leadership.limit_waits.stop()
         self.dispatcher.pubsub.clear()
         self.dispatcher.streams.clear()
         self.replica.waits.clear()

@@ -24,8 +24,6 @@ TASK_CHARGE, PREPAID_CHARGE, FIRST_REQUEST = range(3)
 CHANGES: Final = ("set", "unset", "pause", "resume")
 """The changes that an operator can make to a limit."""
 _DIGITS: Final = re.compile("[0-9]{1,9}")
-_BURSTS_PER_PERIOD: Final = 60
-_NS_PER_MS: Final = 1_000_000
 
 
 class LimitKind(enum.StrEnum):
@@ -63,13 +61,6 @@ class LimitValue(NamedTuple):
         if self.kind is LimitKind.CONCURRENCY:
             return str(self.units)
         return f"{self.units}/{rates.format_period(self.per_ms)}" + (f" burst {self.burst}" if self.burst else "")
-
-    @property
-    def burst_ns(self) -> int:
-        """How far a rate's starts may run ahead of its schedule. One more task can start at that point."""
-        if self.burst:
-            return (self.burst - 1) * self.per_ms * _NS_PER_MS // self.units
-        return max(limits.RATE_BURST_MS * _NS_PER_MS, self.per_ms * _NS_PER_MS // _BURSTS_PER_PERIOD)
 
 
 class Settlement(NamedTuple):

@@ -51,6 +51,11 @@ def task_queues(task: bytes | str) -> Sequence[str]:
     if isinstance(task, str) or len(task) == limits.ID_BYTES:
         return ()
     try:
-        return (task_spec.parse(task).queue,)
+        return restricted_names(task_spec.parse(task))
     except TqError:
         return ()  # The state machine reports the malformed spec.
+
+
+def restricted_names(task: task_spec.Spec) -> list[str]:
+    """Return the names that an API key's queue patterns must match: a task's queue and its named limits."""
+    return [task.queue, *[use.name for use in task.limits]]

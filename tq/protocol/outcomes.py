@@ -110,7 +110,7 @@ def estimate_size(item: OutcomeItem) -> int:
         return ITEM_BYTES + len(cbor.dumps(body))
     if outcome == LIMITED:
         adopted, wait = body
-        return len(cbor.dumps(adopted)) + estimate_size([_id, _fence, WAIT, wait])
+        return len(cbor.dumps(adopted)) + estimate_size(OutcomeItem(_id, _fence, WAIT, wait))
     if outcome == WAIT:
         # The last two fields of a wait are optional, so empty tuples stand in for them.
         other_children, signals, *_ = *body[WAIT_OTHER_CHILDREN:], (), ()

@@ -25,7 +25,7 @@ import attrs
 
 from tq.errors import InvalidRequest, TqError, Unsupported
 from tq.model import cbor
-from tq.model.enums import STATE_NAMES
+from tq.model.enums import STATE_NAMES, Feature
 from tq.statemachine import commands as c
 from tq.statemachine import format_version, key_values, timers
 from tq.statemachine.access import audit, keyring, scoped_submit
@@ -37,7 +37,9 @@ from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.decode import decode, encode
 from tq.statemachine.durable import pause, promises, run_again, signals, step_log, undo
 from tq.statemachine.format_version import check_format, required_format
-from tq.statemachine.limits import key_limits, queue_limits
+from tq.statemachine.limits import fair_lines, key_limits, limit_changes, queue_limits, step_requests, wake_lanes
+from tq.statemachine.limits.gates import Gates
+from tq.statemachine.limits.limit_index import LimitIndex
 from tq.statemachine.limits.queue_limits import QueueLimits
 from tq.statemachine.queues import interning_gc, update_settings
 from tq.statemachine.queues.counts import TaskCounts
@@ -95,6 +97,8 @@ class StateMachine:
         self.ready_counts = self._ready_index.counts_by_lane
         self.keyring = Keyring(txn)
         self._queue_limits = QueueLimits(txn, self._queue_settings, self._counts)
+        self._named_limits = LimitIndex(txn, self._queue_settings.paused)
+        self._named_limits.load_charges(txn)
         self.cron_changes = 0  # Increases whenever a schedule is added or removed.
 
     @property
@@ -138,6 +142,8 @@ class StateMachine:
 
     def lane_name(self, number: int) -> str:
         """Return the name of the lane with this number."""
+        if number & feature_queues.NEEDS_LIMITS:
+            number = self._named_limits.lanes.by_number[number].base | feature_queues.NEEDS_LIMITS
         return feature_queues.format_name(number, self._types.name_of(feature_queues.type_of(number)))
 
     def lane_number(self, name: str) -> int | None:
@@ -160,9 +166,21 @@ class StateMachine:
             number for name in queues if (number := self._queues.numbers.get(name)) is not None and self.queue_capacity(number)
         ]  # fmt: skip
         type_numbers = [number for name in types if (number := self._types.numbers.get(name)) is not None]
-        return bool(
-            self._ready_index.find_candidates(queue_numbers, feature_queues.claimable_lanes(type_numbers, features))
-        )
+        lanes = feature_queues.claimable_lanes(type_numbers, features)
+        if self._ready_index.find_candidates(queue_numbers, lanes):
+            return True
+        has_gated_lanes = self._named_limits.lanes.by_number and Feature.LIMITS in features
+        return any(self.gates().open_lanes(queue_numbers, lanes)) if has_gated_lanes else False
+
+    def count_gated(self, queue: int, lane: int) -> int:
+        """Estimate how many tasks may start from the gated lanes that share a name, given its ``lane_number``."""
+        gates, base = self.gates(), lane & ~feature_queues.NEEDS_LIMITS
+        lanes = gates.open_lanes([queue], [base])
+        return sum([min(gates.capacity(lane), self.ready_counts[queue, lane.number]) for lane in lanes])
+
+    def gates(self) -> Gates:
+        """Return the named limits as of the last entry."""
+        return Gates(self._txn, self._named_limits, self.time_ms)
 
     def queue_capacity(self, queue: int) -> int:
         """Return how many tasks the queue's limits allow to start now. This is 0 if the queue is paused."""
@@ -197,18 +215,21 @@ class StateMachine:
             self._txn.put(Table.META, keys.LOG_TIME, keys.pack_u64(time_ms))
         ctx = ApplyContext(
             self._txn, format_, self._format, self.settings, index, self.time_ms, self._queues, self._types, self._queue_settings, self._counts, self._ready_index,
-            self._sessions, self.keyring, self._queue_limits,
+            self._sessions, self.keyring, self._queue_limits, self._named_limits,
         )  # fmt: skip
         responses = [_apply_command(ctx, array, format_) for array in arrays]
         # Update the groups and the dependent tasks that these commands have affected.
         if ctx.has_workflow_work:
             group_transitions.finish_entry(ctx)
-        # Save the per-key concurrency and rate limits that the commands have used.
-        if ctx.key_limits:
-            key_limits.flush(ctx)
         # Wake the workers that wait for a queue whose limit now allows more tasks to start.
         if self._queue_settings.limited or ctx.changed_limit_queues:
             queue_limits.wake_claims(ctx)
+        if ctx.fair_rows_to_sweep:
+            fair_lines.sweep(ctx)
+        if self._named_limits.lanes.by_number or self._named_limits.requests_by_group:
+            wake_lanes.finish_entry(ctx)
+        if ctx.key_limits:
+            key_limits.flush(ctx)
         self.settings = ctx.settings
         self.cron_changes += ctx.crons_changed
         self._counts.flush(self._txn)
@@ -225,6 +246,7 @@ class StateMachine:
             ctx.sessions_ended,
             ctx.api_keys_changed,
             ctx.values_changed,
+            ctx.changed_limits,
         )
 
 
@@ -319,6 +341,10 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.CronTick: crons.tick,
     c.CronMove: crons.move_next_run,
     c.CronsDeclare: app_declared.declare_schedules,
+    c.LimitsDeclare: limit_changes.declare,
+    c.LimitChange: limit_changes.change,
+    c.LimitsAcquire: step_requests.acquire,
+    c.LimitsSettle: step_requests.settle,
     c.NotesChange: key_values.apply_changes,
     c.NotesExpire: key_values.expire,
     c.Audited: _apply_audited,

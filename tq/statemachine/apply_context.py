@@ -24,7 +24,8 @@ from tq.store.txn import Txn
 
 if TYPE_CHECKING:
     from tq.statemachine.access.keyring import Keyring
-    from tq.statemachine.limits.key_limits import KeyLimit
+    from tq.statemachine.limits.key_limits import Limit
+    from tq.statemachine.limits.limit_index import LimitIndex
     from tq.statemachine.limits.queue_limits import QueueLimits
     from tq.statemachine.workflows.group import Group
 
@@ -39,11 +40,13 @@ class ApplyContext:
         "api_keys_changed",
         "cancels",
         "changed_limit_queues",
+        "changed_limits",
         "cleanup_read_bytes",
         "counts",
         "crons_changed",
         "dirty_groups",
         "events",
+        "fair_rows_to_sweep",
         "first_ready_change",
         "format",
         "grant_count",
@@ -53,6 +56,7 @@ class ApplyContext:
         "index",
         "key_limits",
         "keyring",
+        "named_limits",
         "new_tombstones",
         "newly_ready",
         "ordinal",
@@ -91,6 +95,7 @@ class ApplyContext:
         sessions: dict[bytes, Session],
         keyring: Keyring,
         queue_limits: QueueLimits,
+        named_limits: LimitIndex,
     ) -> None:
         self.txn = txn
         # The version of the log format in which this entry was written.
@@ -107,13 +112,15 @@ class ApplyContext:
         self.sessions = sessions
         self.keyring = keyring
         self.queue_limits = queue_limits
+        self.named_limits = named_limits
         self.ordinal = 0  # The ordinal of the next position.
         self.changed_limit_queues: set[int] = set()  # Queues whose limits were changed or whose rate timer fired.
         self.grant_count = 0  # Leases started in this entry.
         self.has_workflow_work = False  # Whether dependents or groups need processing at the end of the entry.
         self.groups: dict[bytes, Group] = {}  # Loaded or created groups, written at the end of the entry.
         self.dirty_groups: list[bytes] = []  # A heap of the groups whose state must be re-evaluated.
-        self.key_limits: dict[bytes, KeyLimit] = {}  # Loaded or created limits, written at the end of the entry.
+        self.key_limits: dict[bytes, Limit] = {}  # Loaded or created limits, written at the end of the entry.
+        self.fair_rows_to_sweep: list[bytes] = []  # New rows of ``fair_lines``.
         self.submitted_spec: Spec | None = None  # The task being submitted, to avoid parsing it again.
         # Tells a running claim that its selection of tasks may be outdated. This is the earliest position at which a
         # task became claimable since the claim reset it. It is empty if a key limit made a task unclaimable.
@@ -133,6 +140,7 @@ class ApplyContext:
         self.sessions_opened: list[bytes] = []
         self.sessions_ended: list[bytes] = []
         self.api_keys_changed: list[str] = []
+        self.changed_limits: list[bytes] = []
         # The keys that changed in the key-value store.
         self.values_changed: list[str] = []
 

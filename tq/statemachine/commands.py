@@ -21,7 +21,7 @@ import attrs
 
 from tq import limits
 from tq.model.divergence import is_durable_row
-from tq.model.enums import CONTINUE, FAIL, FOLLOW, JOB_OPERATIONS, PAUSE, UNSTARTED, WAIT
+from tq.model.enums import CONTINUE, FAIL, FOLLOW, JOB_OPERATIONS, LIMITED, PAUSE, UNSTARTED, WAIT
 from tq.model.positions import ITEM_BODY, ITEM_OUTCOME
 from tq.model.task_spec import PREFERRED_FORMAT, PROMISE_ID_PREFIX, format_of
 from tq.statemachine import command_fields as f

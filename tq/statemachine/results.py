@@ -78,6 +78,7 @@ class ApplyResult:
         cancels: ``(id, fence, session, grace_ms)`` of each running task whose worker must be asked to stop it.
         api_keys_changed: The IDs of API keys that became inactive, or whose secrets changed.
         values_changed: The keys of the notes that were written.
+        changed_limits: The IDs of the named limits that have open requests and may have opened.
     """
 
     index: int
@@ -92,6 +93,7 @@ class ApplyResult:
     sessions_ended: list[bytes]
     api_keys_changed: Sequence[str] = ()
     values_changed: Sequence[str] = ()
+    changed_limits: Sequence[bytes] = ()
 
     @property
     def granted(self) -> list[tuple[bytes, int, bytes]]:

@@ -163,6 +163,11 @@ NO_PROGRESS: Final = Template(
     "the task makes no progress because its steps have different arguments on every replay. Give each step a "
     "stable key with `step(key=...)`",
 )
+INVALID_LIMITS: Final = Template(
+    "invalid_limits",
+    "cannot add the limits that the task's code declares to those that it was submitted with: a name is invalid or "
+    "repeated, or together they are too many. Submit the task with the limits that its code declares, or with none",
+)
 CONTINUE_TOO_LARGE: Final = Template(
     "continue_too_large",
     "cannot continue as new: the arguments or headers exceed their size limits. Store large data elsewhere "

@@ -40,6 +40,7 @@ machine's loops cannot afford a call for each row.
 |            | "w", hash                                                       | uniqueness with a TTL, `tq/statemachine/tasks/unique_ttl.py` |
 |            | "f…"                                                            | fairness, `tq/statemachine/limits/fairness.py`    |
 |            | "l…", "o", limit, position                                           | keyed limits, `tq/statemachine/limits/key_limits.py` |
+|            | "lm", limit · "lo", session · "ll", lane u32 · "lp", id, number u32 · "lk", name, rank u8, limit | named limits, `tq/statemachine/limits/`: definition · declarations · lane · charge · empty |
 |            | "b", time u64, id                                                | size u32, `tq/statemachine/tasks/retained_bytes.py` |
 |            | "k", queue u32                                                   | retired name, `tq/statemachine/tasks/tombstones.py` |
 | TOMBSTONES | id · 16 times 0xFF, tag u8, last id                              | CBOR · block of records, `tq/statemachine/tasks/tombstones.py` |
@@ -403,6 +404,8 @@ def key_limit(id: bytes) -> bytes:
 
 KEY_LIMIT_ID: Final = _LAST_ID
 LIMIT_ID_QUEUE: Final = slice(U32.size)
+LIMIT_ID_KIND: Final = slice(U32.size, U32.size + 1)
+LIMIT_ID_NAME: Final = slice(8)  # In the ID of a named limit. The rest is the hash of the key.
 
 
 def limit_head(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"") -> bytes:
@@ -428,6 +431,46 @@ LIMIT_HOLDER_ID: Final = _LAST_ID
 def limit_elsewhere(limit: bytes, queue_and_type: bytes = b"", position: bytes = b"") -> bytes:
     """Return the key that lists a head at a limit while another limit blocks it, or a prefix of such keys."""
     return b"la" + limit + queue_and_type + position
+
+
+def limit_definition(id: bytes = b"") -> bytes:
+    """Return the key that stores the definition of a named limit, or the prefix of all definitions."""
+    return b"lm" + id
+
+
+def limits_declared_by(session: bytes) -> bytes:
+    """Return the key that lists the named limits that a worker session has declared."""
+    return b"lo" + session
+
+
+def gated_lane(number: int | None = None) -> bytes:
+    """Return the key that describes a gated lane, or the prefix of all such keys."""
+    return b"ll" if number is None else b"ll" + U32.pack(number)
+
+
+def charges(id: bytes = b"") -> bytes:
+    """Return the prefix of the keys of one task's charges, or of all charges."""
+    return b"lp" + id
+
+
+def charge(id: bytes, number: int) -> bytes:
+    """Return the key of a charge or open request of the running task ``id``."""
+    return charges(id) + U32.pack(number)
+
+
+def unpack_charge_number(key: bytes) -> int:
+    """Return the number in a key from ``charge``."""
+    return int.from_bytes(key[-U32.size :])
+
+
+def ranked_keys(id: bytes) -> bytes:
+    """Return the prefix of the index of a named limit's keys."""
+    return b"lk" + id[LIMIT_ID_NAME]
+
+
+def ranked_key(id: bytes, rank: int) -> bytes:
+    """Return the key that lists one key of a named limit in that index. ``KEY_LIMIT_ID`` parses it."""
+    return ranked_keys(id) + bytes((rank,)) + id
 
 
 def debounced(queue: str, type_: str, key: str) -> bytes:
@@ -508,6 +551,25 @@ def fair_last(queue: int, priority: int | None = None, key: str | None = None) -
     if priority is None:
         return b"fk" + U32.pack(queue)
     return fair_round(queue, priority) + (b"" if key is None else hash_key(key))
+
+
+def fair_lines(queue: int) -> bytes:
+    """Return the prefix of the keys of a queue's lines (``tq/statemachine/limits/fair_lines.py``)."""
+    return b"fl" + U32.pack(queue)
+
+
+def fair_line(queue: int, priority: int, id: bytes) -> bytes:
+    """Return the key of a line at one priority. The key for one of its fair keys appends that key's hash."""
+    return _FAIR_LINE.pack(b"fl", queue, priority, id)
+
+
+def unpack_fair_line(key: bytes) -> tuple[int, int, bytes]:
+    """Return the queue, the priority and the line's ID in a key that starts with a ``fair_line``."""
+    _prefix, queue, priority, id = _FAIR_LINE.unpack_from(key)
+    return queue, priority, id
+
+
+_FAIR_LINE: Final = struct.Struct(">2sIB16s")
 
 
 def queue_rate(queue: int) -> bytes:

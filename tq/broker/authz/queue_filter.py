@@ -17,9 +17,10 @@ from tq.broker.core.requester import Requester
 from tq.broker.leader.leases import LeaseTable
 from tq.errors import InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model import task_spec
-from tq.model.enums import FAIL, FOLLOW, PROMISE_KEY_HEADER, WAIT, ReportOutcome
+from tq.model.enums import FAIL, FOLLOW, LIMITED, PROMISE_KEY_HEADER, WAIT, ReportOutcome
 from tq.model.positions import ITEM_ID
 from tq.model.views import ViewT
+from tq.protocol.access import restricted_names
 from tq.statemachine import stored_text
 from tq.statemachine.schedules.schedule_spec import NO_ID
 from tq.statemachine.tasks import tombstones
@@ -236,6 +237,11 @@ def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> 
             error = [error_type, message.render(), ""]  # The traceback is empty.
             is_permanent, retry_after_ms = True, None
             return [id, fence, FAIL, [error, is_permanent, retry_after_ms]]
+    if outcome == LIMITED:
+        adopted, wait = body
+        if wait is not None:
+            *_, wait = _redact_outcome(txn, requester, [id, fence, WAIT, wait])
+        return [id, fence, outcome, [adopted, wait]]
     if outcome == WAIT:
         awaited, wake_ms, made_progress, *optional_fields = body
         # Two optional fields can follow: the IDs of the task's other children, and the signals that it waits for. Each
@@ -259,7 +265,7 @@ def find_hidden_specs(
 ) -> dict[int, TqError]:
     """Return an error, by position, for each task that a restricted caller may not submit.
 
-    A task is rejected if its queue is hidden, its ID is reserved (see ``check_new_id``), or it depends on a hidden
+    A task is rejected if its queue or a limit is hidden, its ID is reserved (see ``check_new_id``), or it depends on a hidden
     task. ``group_ids`` are the groups in the same submission.
     """
     hidden: dict[int, TqError] = {}
@@ -270,8 +276,8 @@ def find_hidden_specs(
             task = task_spec.parse(raw)
         except TqError:
             continue  # The state machine reports the malformed task.
-        if task.queue not in requester.principal.queues:
-            hidden[position] = queue_denied_error(requester.principal, [task.queue])
+        if denied := requester.principal.queues.find_hidden(restricted_names(task)):
+            hidden[position] = queue_denied_error(requester.principal, denied)
             continue
         try:
             check_new_id(requester, task.id, task)

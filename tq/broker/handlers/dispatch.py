@@ -36,6 +36,7 @@ from tq.broker.handlers.durable_tasks import DurableTaskHandlers
 from tq.broker.handlers.failures import FailureHandlers
 from tq.broker.handlers.history import HistoryHandlers
 from tq.broker.handlers.key_values import KeyValueHandlers
+from tq.broker.handlers.named_limits import LimitHandlers
 from tq.broker.handlers.promises import PromiseHandlers
 from tq.broker.handlers.reads import ReadHandlers
 from tq.broker.handlers.schedules import CronHandlers
@@ -116,6 +117,7 @@ class Dispatcher:
         self._handlers = collect_handlers(
             self, admin, durable_tasks, failures, jobs, keys, promises, reads, schedules, signals, subscriptions, workers,
             writes, self.history, self.key_values, self.pubsub, self.streams, replica.backups,
+            LimitHandlers(replica, leadership, auditor),
         )  # fmt: skip
 
     @handles(m.Tell)

@@ -27,6 +27,7 @@ from tq.errors import Conflict, InvalidRequest, TqError, Unsupported, to_wire
 from tq.model import cron
 from tq.model.task_spec import parse
 from tq.protocol import messages as m
+from tq.protocol.access import restricted_names
 from tq.statemachine import commands
 from tq.statemachine.apply import StateMachine
 from tq.statemachine.schedules import crons
@@ -227,7 +228,7 @@ def _validate_plan(fields: Mapping[str, Any], requester: Requester) -> ScheduleS
     # Reject a task that contains a secret, such as an API key, outside its payload.
     if secret_errors := secret_scan.check_specs([plan.task]):
         raise secret_errors[0]
-    check_queues(requester, [parse(plan.task).queue])
+    check_queues(requester, restricted_names(parse(plan.task)))
     return plan
 
 

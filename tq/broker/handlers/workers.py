@@ -16,6 +16,7 @@ from tq import limits
 from tq.broker.authz import secret_scan
 from tq.broker.authz.auditing import Auditor
 from tq.broker.authz.queue_filter import (
+    check_queues,
     find_hidden_leases,
     find_hidden_specs,
     is_task_visible,
@@ -33,7 +34,8 @@ from tq.config import LeasesSection
 from tq.errors import Backpressure, BrokerUnavailable, NotFound, NotLeader, TqError
 from tq.model import cbor
 from tq.model.divergence import Divergence
-from tq.model.enums import COMPLETE, CONTINUE, FAIL, PAUSE, WAIT
+from tq.model.enums import COMPLETE, CONTINUE, FAIL, LIMITED, PAUSE, WAIT
+from tq.model.positions import WAIT_AWAITED
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
 from tq.statemachine import commands
@@ -63,7 +65,7 @@ class WorkerHandlers:
 
     @handles(m.RegisterWorker)
     def register(self, requester: Requester, message: m.RegisterWorker) -> None:
-        """Open a worker session, and reply with its lease, heartbeat and session intervals."""
+        """Open a worker session, declare its named limits, and reply with its lease, heartbeat and session intervals."""
         types, queues = message.types, message.queues
         check_range("types", len(types), 1, limits.SESSION_TYPES_MAX)
         check_range("queues", len(queues), 1, limits.SESSION_QUEUES_MAX)
@@ -78,13 +80,26 @@ class WorkerHandlers:
                 message.rid, index, lease_config.lease_ms, lease_config.heartbeat_ms, lease_config.session_ms
             )
 
+        respond, declarations = make_responder(requester, message.rid, reply), message.limits or []
+
+        def declare_limits(result: object, _index: int) -> None:
+            """Declare the limits only after the session has opened, because it may belong to another API key."""
+            if isinstance(result, TqError):
+                respond(result, 0)
+                return
+            command = commands.LimitsDeclare(message.session, declarations)
+            size = SESSION_COMMAND_BYTES + sum(map(text_bytes, declarations))
+            run_or_send_error(
+                requester, message.rid, lambda: self._leadership.propose(command, len(declarations), size, respond)
+            )
+
         fields, key_id = (message.session, message.name, types, queues), requester.principal.key
         self._leadership.propose(
             commands.SessionOpen(*fields) if key_id is None else commands.KeySessionOpen(*fields, key_id),
             operations=1,
             # This estimates the command's size in bytes, with 64 for its other fields.
             size=64 + text_bytes(types) + text_bytes(queues),
-            done=make_responder(requester, message.rid, reply),
+            done=declare_limits if declarations else respond,
         )
 
     def _mark_new_version(self, worker: WorkerSession) -> None:
@@ -229,8 +244,14 @@ class WorkerHandlers:
         size = awaited_count = 0
         continues = False
         for _id, _fence, outcome, body in items:
+            if outcome == LIMITED:
+                adopted, wait = body
+                check_queues(requester, [name for name, _key, _cost in adopted])
+                secret_scan.check_text(adopted)
+                size += len(cbor.dumps(body))
+                awaited_count += 0 if wait is None else len(wait[WAIT_AWAITED])
             # WAIT suspends a durable task until the ``awaited`` tasks finish or one of its signals arrives.
-            if outcome == WAIT:
+            elif outcome == WAIT:
                 awaited, _wake_ms, _made_progress, *optional_fields = body
                 other_children, signals = [*optional_fields, (), ()][:2]  # A missing field counts as empty.
                 awaited_count += len(awaited) + len(signals)

@@ -12,7 +12,8 @@ Proposing:
   of them and a task may be a duplicate. A claim that gets nothing returns to the front of the line, and tasks that no
   claim took wake other claims.
 - A claim that arrives while such a submission is in flight follows it immediately, instead of waiting for its result.
-- A queue that is paused or at its limits counts as empty: it causes no proposals and wakes no claims.
+- A queue that is paused or at its limits counts as empty: it causes no proposals and wakes no claims. So does a lane
+  that a named limit blocks. When the limit opens, the claims for its best lane are woken first.
 - A worker may prefetch more tasks than it has free slots, but only tasks that no other worker could start. If another
   claim is parked for the same tasks, it gets at most its number of free slots. Without a free slot, it is never parked.
   Until the log has the format that supports prefetching, it is always limited to its free slots.
@@ -55,6 +56,7 @@ from tq.broker.replica.leader_check import ConfirmLeader
 from tq.errors import InvalidRequest, TqError
 from tq.model.enums import FEATURES
 from tq.protocol.grants import decode_grants
+from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
 from tq.statemachine.commands import Claim, ClaimAhead
 from tq.statemachine.views import queries
 
@@ -208,7 +210,9 @@ class ClaimManager:
             queue_name, type_name = queue_and_type
             queue, type_ = machine.queue_number(queue_name), machine.lane_number(type_name)
             if queue is not None and type_ is not None:
-                available = min(machine.ready_counts.get((queue, type_), 0), machine.queue_capacity(queue))
+                is_gated = type_ & NEEDS_LIMITS
+                ready = machine.count_gated(queue, type_) if is_gated else machine.ready_counts.get((queue, type_), 0)
+                available = min(ready, machine.queue_capacity(queue))
                 self._wake(queue_and_type, available - self._tasks_being_claimed.get(queue_and_type, 0))
 
     def stop(self) -> None:

@@ -22,6 +22,7 @@ from tq.broker.leader.disk_watch import DiskUsage, DiskWatch
 from tq.broker.leader.fast_path import FastPath
 from tq.broker.leader.lease_holders import LeaseHolders
 from tq.broker.leader.leases import LeaseTable, session_lost_error
+from tq.broker.leader.limit_waits import LimitWaits
 from tq.broker.leader.membership import MembershipManager
 from tq.broker.leader.name_admission import NameAdmission
 from tq.broker.leader.node_replacement import NodeReplacement
@@ -79,6 +80,7 @@ class Leadership:
         self.leases = leases = LeaseTable(clock, config.leases.lease_ms, config.leases.session_ms)
         self.lease_holders = LeaseHolders(leases, propose, router)
         self.claims = ClaimManager(context, replica.applier, propose, self.leader_check.confirm, self.lease_holders)
+        self.limit_waits = LimitWaits(context, replica.applier, propose)
 
         # Background services.
         self.timers = TimerService(
@@ -163,6 +165,7 @@ class Leadership:
             self.claims.clear(BrokerUnavailable("the leader changed during the request", retry_after=0.1))
         else:
             self.claims.clear(NotLeader("this node is no longer the leader", retry_after=0.1, leader=leader))
+        self.limit_waits.clear()
         self.leases.clear()
         self.replication_progress.clear()
         self.node_replacement.on_leadership_lost()
@@ -225,6 +228,8 @@ class Leadership:
         """
         if applied.cancels:
             self.lease_holders.push_cancels(applied.cancels)
+        if applied.changed_limits:
+            self.limit_waits.on_entry_applied(applied.changed_limits)
         if applied.ready:
             self.claims.on_tasks_ready(applied.ready)
         # The workers that claimed tasks in this entry may have left some, so offer those to other waiting workers.

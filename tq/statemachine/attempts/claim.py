@@ -5,6 +5,7 @@ became pending, across all task types that the session runs. READY already has t
 claim over several lanes merges them, and reads only lanes that have tasks and that the session can run.
 
 - A claim takes nothing from a paused queue, and no more than a queue's limits allow (``limits/queue_limits.py``).
+- It skips the lanes that a named limit blocks (``limits/gates.py``).
 - A claim that grants nothing writes nothing, so the broker can hold it and propose the same ``seq`` again later.
   Repeating the ``seq`` of the last successful claim returns those of its grants that the session still holds, even if
   the queue has been paused since. A lower ``seq`` gets nothing.
@@ -23,14 +24,16 @@ from typing import Any, Final
 
 from tq import limits
 from tq.errors import InvalidRequest, SessionLost, TqError
-from tq.model.enums import EventKind, State
-from tq.model.positions import GRANT_CHECKPOINT, GRANT_SPEC
+from tq.model.enums import EventKind, Feature, State
+from tq.model.named_limits import GrantedLimits
+from tq.model.positions import GRANT_CHECKPOINT, GRANT_LIMITS, GRANT_SPEC
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, priority_aging
 from tq.statemachine.attempts.session_state import Session, read_leases
 from tq.statemachine.commands import Claim, ClaimAhead
 from tq.statemachine.durable import step_log
 from tq.statemachine.limits import fairness, key_limits, queue_limits
+from tq.statemachine.limits.claimable import ClaimableLanes
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import FRONT_BYTES, FRONT_PARTS, HEADER_CLASS, RECORD_VERSION, Event, HeaderClass, Task
 from tq.statemachine.tasks.transitions import to_running
@@ -97,12 +100,16 @@ def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqErr
     queue_numbers = ctx.queues.numbers
     queue_names = dict.fromkeys(command.queues or session.queues)
     queues = [queue_numbers[name] for name in queue_names if name in queue_numbers]
-    lanes = session.claimable_lanes(ctx.types)
+    lanes = aging_lanes = session.claimable_lanes(ctx.types)
+    gated = None
+    if ctx.named_limits.lanes.by_number and Feature.LIMITS in session.features:
+        gated = ClaimableLanes(ctx, queues, lanes)
+        lanes, aging_lanes = gated.lanes, gated.aging_lanes
     # The cache remembers each lane's first task, to decide whether one has waited so long that it must go first.
-    response, aging_cache = _ClaimResponse(), priority_aging.FirstTaskCache(lanes)
+    response, aging_cache = _ClaimResponse(), priority_aging.FirstTaskCache(aging_lanes)
     batch_rows = max_count  # Later batches are small, because each grant may change which task is next.
     while (remaining := max_count - len(response.grants)) and _grant_batch(
-        ctx, session, command.seq, queues, lanes, min(remaining, batch_rows), slots, response, aging_cache
+        ctx, session, command.seq, queues, lanes, min(remaining, batch_rows), slots, response, aging_cache, gated
     ):
         batch_rows = _SMALL_BATCH_ROWS
     return response.grants
@@ -118,6 +125,7 @@ def _grant_batch(
     slots: int,
     response: _ClaimResponse,
     aging_cache: priority_aging.FirstTaskCache,
+    gated: ClaimableLanes | None,
 ) -> bool:
     """Select up to ``max_count`` more tasks, lease them to the worker session, and add them to ``response``.
 
@@ -146,6 +154,8 @@ def _grant_batch(
         max_count = 1
     if aging is not None and aging.aged_row is not None:
         ready_rows = [aging.aged_row]
+        if gated is not None:
+            _key, gated.aged_id = aging.aged_row
     else:
         ready_rows = _select_rows(ctx, ranked_queues, lanes, max_count, queue_capacity)
     earlier_grants = len(response.grants)
@@ -156,7 +166,7 @@ def _grant_batch(
     last_position = (
         ready_rows[-1][0][keys.READY_KEY_POSITION] if len(ranked_queues) == 1 and ready_rows else _LAST_POSITION
     )
-    is_limited = _grant_rows(ctx, session, seq, ready_rows, last_position, slots, response)
+    is_limited = _grant_rows(ctx, session, seq, ready_rows, last_position, slots, response, gated)
     granted_count = len(response.grants) - earlier_grants
     if settings.limited:
         queue_limits.record_grants(ctx, ready_rows[:granted_count])
@@ -278,9 +288,10 @@ class _ClaimResponse:
         call are measured. A grant that has a checkpoint field is assumed to hold a checkpoint of the maximum size.
         """
         for grant in self.grants[self._counted_grants :]:
-            self._bytes += len(grant[GRANT_SPEC]) + (
-                limits.CHECKPOINT_BYTES_MAX if len(grant) > GRANT_CHECKPOINT else 0
-            )
+            self._bytes += len(grant[GRANT_SPEC])
+            # With named limits, the field can be a mere placeholder.
+            if len(grant) > GRANT_CHECKPOINT and (len(grant) <= GRANT_LIMITS or grant[GRANT_CHECKPOINT] is not None):
+                self._bytes += limits.CHECKPOINT_BYTES_MAX
         self._counted_grants = len(self.grants)
         return self._bytes
 
@@ -293,6 +304,7 @@ def _grant_rows(
     last_position: bytes,
     slots: int,
     response: _ClaimResponse,
+    gated: ClaimableLanes | None,
 ) -> bool:
     """Lease the tasks in ``ready_rows`` to a worker session, in order, and add a grant for each one to ``response``.
 
@@ -350,7 +362,12 @@ def _grant_rows(
             if task.limits is not None:
                 is_limited = True
                 # If the task's key has reached its limit, the task leaves READY to wait, and this batch ends before it.
-                if not key_limits.admit_or_block(ctx, id, task.limits, *_split_ready_key(ready_rows[index][0])):
+                key_parts = _split_ready_key(ready_rows[index][0])
+                if gated is not None and task.named is not None and task.named.lane:
+                    is_admitted = gated.admit(task, *key_parts)
+                else:
+                    is_admitted = key_limits.admit_or_block(ctx, id, task.limits, *key_parts)
+                if not is_admitted:
                     ids = ids[:index]
                     break
             to_running(ctx, task, session_id, session.name, fence)
@@ -422,9 +439,10 @@ def _parse_header_class(prefix: bytes, id: bytes) -> HeaderClass | None:
     A task with options such as a timeout must be started individually, so it has no ``HeaderClass``.
     """
     version, state, flags, _, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
-    assert (version, state) == (RECORD_VERSION, _PENDING), f"task {id.hex()} is in the ready index but is not pending"
+    assert state == _PENDING, f"task {id.hex()} is in the ready index but is not pending"
     # The 0 is the task's reason code, which a running task does not have.
-    return None if flags & _GENERAL_PATH_FLAGS else HeaderClass(_RUNNING, flags, 0, priority, queue, type_)
+    is_plain = version == RECORD_VERSION and not flags & _GENERAL_PATH_FLAGS
+    return HeaderClass(_RUNNING, flags, 0, priority, queue, type_) if is_plain else None
 
 
 def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
@@ -467,14 +485,18 @@ def _limit_bytes(ids: list[bytes], headers: dict[bytes, bytes], response: _Claim
 def _build_grant(ctx: ApplyContext, task: Task, spec: bytes) -> Grant:
     """Build the list that hands a leased task to its worker (see ``results.py`` for the layout).
 
-    Three optional fields can follow the fixed ones: the checkpoint, the results of parent tasks, and the current log
-    time. Only a task with step records gets the time. Unused trailing fields are omitted.
+    Four optional fields can follow the fixed ones: the checkpoint, the results of parent tasks, the current log time
+    and the named limits. Only a task with step records gets the time. Unused trailing fields are omitted.
     """
     grant = [
         spec, task.attempt, task.crashes, task.fence, ctx.settings.lease_ms, task.timeout_ms or None, task.deadline_ms or None
     ]  # fmt: skip
     checkpoint_data = checkpoint.load(ctx.txn, task)
     task_inputs = inputs.next_attempt_inputs(ctx.txn, task)
+    if task.named is not None and (task.named.own or task.named.request):
+        log_time_ms = ctx.time_ms if step_log.count_records(ctx.txn, task) else None
+        granted = GrantedLimits(task.named.own, task.named.request)
+        return [*grant, checkpoint_data, task_inputs or None, log_time_ms, granted.to_wire()]
     if step_log.count_records(ctx.txn, task):
         return [*grant, checkpoint_data, task_inputs or None, ctx.time_ms]
     if task_inputs:

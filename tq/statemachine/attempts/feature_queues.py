@@ -20,9 +20,16 @@ NEEDS_STEPS: Final = 1 << 30
 """The task has a step log (``durable/step_log.py``)."""
 NEEDS_DURABLE: Final = 1 << 29
 """The step log has records that workers before 0.4.0 cannot replay. This bit is only set together with NEEDS_STEPS."""
+NEEDS_LIMITS: Final = 1 << 28
+"""The task has named limits. The other bits are then not its type and features (``limits/gated_lanes.py``)."""
 
-_FEATURE_BITS: Final = ((Feature.INPUTS, NEEDS_INPUTS), (Feature.STEPS, NEEDS_STEPS), (Feature.DURABLE, NEEDS_DURABLE))
-_TYPE_MASK: Final = NEEDS_DURABLE - 1
+_FEATURE_BITS: Final = (
+    (Feature.INPUTS, NEEDS_INPUTS),
+    (Feature.STEPS, NEEDS_STEPS),
+    (Feature.DURABLE, NEEDS_DURABLE),
+    (Feature.LIMITS, NEEDS_LIMITS),
+)
+_TYPE_MASK: Final = NEEDS_LIMITS - 1
 _BIT_COMBINATIONS: Final = tuple(
     [inputs | steps for steps in (0, NEEDS_STEPS, NEEDS_STEPS | NEEDS_DURABLE) for inputs in (0, NEEDS_INPUTS)]
 )

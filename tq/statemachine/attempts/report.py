@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from tq import limits
 from tq.model import cbor
-from tq.model.enums import FOLLOW, WAIT, EventKind, Outcome, Reason, ReportOutcome, State
+from tq.model.enums import FOLLOW, LIMITED, WAIT, EventKind, Outcome, Reason, ReportOutcome, State
 from tq.model.positions import FAIL_ERROR, FAIL_RETRY_AFTER_MS, ITEM_ID, ITEM_OUTCOME, WAIT_AWAITED, WAIT_MADE_PROGRESS
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
@@ -26,7 +26,7 @@ from tq.statemachine.attempts.retries import fail, is_possible_backoff
 from tq.statemachine.commands import Report
 from tq.statemachine.durable import continue_as_new, pause, pause_record, signals, suspend
 from tq.statemachine.durable.suspension_record import Suspension
-from tq.statemachine.limits import key_limits, queue_limits
+from tq.statemachine.limits import charges, key_limits, queue_limits, step_requests
 from tq.statemachine.tasks import retained_bytes
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import queue_child_cancellations
@@ -55,6 +55,7 @@ _APPLIED: Final = int(ReportOutcome.APPLIED)
 _ALREADY: Final = int(ReportOutcome.ALREADY)
 _STALE: Final = int(ReportOutcome.STALE)
 _WORKER_REASONS: Final = (Reason.PERMANENT, Reason.UNMET, Reason.FUTILE)
+_CONFIRMS_CANCEL: Final = (Outcome.CANCELLED, Outcome.WAIT, Outcome.PAUSE, Outcome.LIMITED)
 _GENERAL_PATH_FLAGS: Final = ~(t.FAST_PATH_FLAGS | t.LIMITED)
 
 
@@ -76,7 +77,7 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
         or ctx.settings.finished_keep_ms > limits.RESULT_TTL_MS_DEFAULT
         # One item may start waiting for a task that another item completes. Only the general path notifies such a
         # waiter.
-        or not {FOLLOW, WAIT}.isdisjoint([item[ITEM_OUTCOME] for item in items])
+        or not {FOLLOW, WAIT, LIMITED}.isdisjoint([item[ITEM_OUTCOME] for item in items])
     )
     headers: dict[Any, bytes] = {} if needs_general_path else ctx.txn.get_many(Table.TASKS, ids)
     # The loop is hot, so look these functions and values up once.
@@ -211,8 +212,10 @@ def _report_one(
     # own record, and any other outcome is in the attempt history.
     if task.state is State.COMPLETED and task.fence == fence:
         was_reported = outcome == Outcome.COMPLETE
-    elif (outcome == Outcome.WAIT and suspend.is_repeat(ctx, task, fence, body)) or (
-        outcome == Outcome.PAUSE and pause.is_repeat(ctx, task, fence, body)
+    elif (
+        (outcome == Outcome.WAIT and suspend.is_repeat(ctx, task, fence, body))
+        or (outcome == Outcome.PAUSE and pause.is_repeat(ctx, task, fence, body))
+        or (outcome == Outcome.LIMITED and step_requests.is_repeat(ctx, task, fence))
     ):
         return _ALREADY
     else:
@@ -246,7 +249,7 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
     delay_ms = task.due_ms - reported_ms if is_latest_attempt and task.state is State.SCHEDULED else None
     # The body is the requested delay. A recorded error means that the snooze was counted as a failure.
     if outcome == Outcome.SNOOZE:
-        return delay_ms is None or error is not None or delay_ms == body
+        return delay_ms is None or error is not None or delay_ms == _snooze_delay_ms(task, body)
     if outcome != Outcome.FAIL:
         return True
     reported_error, _permanent, retry_after_ms, *_optional_flag = body
@@ -325,6 +328,8 @@ def _apply_outcome(
             fail(ctx, task, history.FAILED, outcome, spec_error, random_bits, item_index, final_reason=Reason.FUTILE)
     elif outcome is Outcome.WAIT and not task.is_cancelling:
         _suspend(ctx, task, body, random_bits, item_index)
+    elif outcome is Outcome.LIMITED and not task.is_cancelling:
+        _wait_for_limits(ctx, task, body, random_bits, item_index)
     elif outcome is Outcome.PAUSE and not task.is_cancelling:
         if pause.can_pause(ctx, task, body):
             pause.pause_task(ctx, task, body)
@@ -333,7 +338,9 @@ def _apply_outcome(
     else:
         # The worker gave the task back, or the task is being cancelled. A cancelled task that wanted to suspend will
         # never collect the results of its children, so cancel them too.
-        if outcome is Outcome.WAIT:
+        if outcome is Outcome.LIMITED:
+            _adopted, body = body
+        if outcome in (Outcome.WAIT, Outcome.LIMITED) and body is not None:
             # The ``Suspension`` is not stored. It only decodes the list of children from the body.
             queue_child_cancellations(
                 ctx, task, Suspension(task.fence, b"", *body).children, limits.CANCEL_GRACE_MS_DEFAULT
@@ -359,6 +366,23 @@ def _suspend(ctx: ApplyContext, task: Task, body: list[Any], random_bits: int, i
         suspend.suspend_task(ctx, task, body)
 
 
+def _wait_for_limits(ctx: ApplyContext, task: Task, body: list[Any], random_bits: int, item_index: int) -> None:
+    """Return a task that reported LIMITED to its queue, with the limits that it has adopted or that a step needs."""
+    adopted, wait = body
+    if adopted:
+        error = step_requests.adopt(ctx, task, adopted)
+    else:
+        pause_record.clear(ctx, task)
+        wait = wait or [[], None, True]
+        error = suspend.validate(ctx, task, wait[WAIT_AWAITED])
+    if error is not None:
+        fail(ctx, task, history.FAILED, Outcome.LIMITED, error, random_bits, item_index, final_reason=Reason.FUTILE)
+    elif adopted:
+        release(ctx, task, Outcome.LIMITED)
+    else:
+        step_requests.wait_in_queue(ctx, task, wait)
+
+
 def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
     """End an attempt without counting it, and return the task to its queue.
 
@@ -368,7 +392,7 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
     confirmed the cancellation. A worker that asks to suspend (WAIT) or pause the task confirms it too, because the
     task's function has stopped running.
     """
-    confirms_cancel = outcome in (Outcome.CANCELLED, Outcome.WAIT, Outcome.PAUSE) and task.is_cancelling
+    confirms_cancel = outcome in _CONFIRMS_CANCEL and task.is_cancelling
     history.record(ctx, task, history.CANCELLED if confirms_cancel else history.RELEASED, outcome, None)
     # The claim has counted this attempt, so take that back.
     task.attempt -= 1
@@ -384,7 +408,10 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
         if task.flags & t.LIMITED:
             key_limits.refund_rate(ctx, task)
         # A task that the worker never started returns to its previous place in the queue.
-        to_pending(ctx, task, Event.RELEASE, keeps_position=outcome is Outcome.UNSTARTED)
+        is_unstarted = outcome in (Outcome.UNSTARTED, Outcome.LIMITED)
+        if is_unstarted and task.named is not None:  # A task that has started may have used its named limits.
+            charges.end_lease(ctx, task.id, is_refunded=True)
+        to_pending(ctx, task, Event.RELEASE, keeps_position=is_unstarted)
 
 
 def _snooze(ctx: ApplyContext, task: Task, delay_ms: int, random_bits: int, item_index: int) -> None:
@@ -396,6 +423,7 @@ def _snooze(ctx: ApplyContext, task: Task, delay_ms: int, random_bits: int, item
         error = stored_text.BrokerError("TooManySnoozes", stored_text.TOO_MANY_SNOOZES(count=str(limits.SNOOZES_MAX)))
         fail(ctx, task, history.FAILED, Outcome.SNOOZE, error, random_bits, item_index)
         return
+    delay_ms = _snooze_delay_ms(task, delay_ms)
     history.record(ctx, task, history.SNOOZED, Outcome.SNOOZE, None)
     task.attempt -= 1
     emit(ctx, EventKind.SNOOZED, task, delay_ms)
@@ -404,3 +432,8 @@ def _snooze(ctx: ApplyContext, task: Task, delay_ms: int, random_bits: int, item
     else:
         task.snoozes += 1
         to_scheduled(ctx, task, Event.SNOOZE, ctx.time_ms + delay_ms)
+
+
+def _snooze_delay_ms(task: Task, requested_ms: int) -> int:
+    """Return the delay of a snooze, which can be longer than requested if the task has paused a limit."""
+    return requested_ms if task.named is None else max(requested_ms, task.named.snooze_ms or 0)

@@ -18,6 +18,7 @@ from tq.statemachine.attempts.report import release
 from tq.statemachine.attempts.session_state import Session, read_leases
 from tq.statemachine.commands import KeySessionOpen, LeasesExpire, SessionClose, SessionDrain, SessionOpen, SessionsEnd
 from tq.statemachine.durable import undo
+from tq.statemachine.limits import limit_changes
 from tq.statemachine.schedules import app_declared
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import emit, load, must_load, to_final, to_pending
@@ -127,6 +128,7 @@ def _end_session(ctx: ApplyContext, id: bytes, end_attempt: Callable[[ApplyConte
     ctx.sessions_ended.append(id)
     # The worker no longer counts as declaring the schedules that its app defines.
     app_declared.on_session_end(ctx, id)
+    limit_changes.on_session_end(ctx, id)
 
 
 def _validate_open(command: SessionOpen | KeySessionOpen) -> InvalidRequest | None:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from tq.model import cbor
-from tq.model.enums import Reason
+from tq.model.enums import Reason, State
 from tq.statemachine.tasks.task import Task
 from tq.store import keys
 from tq.store.tables import Table
@@ -54,6 +54,11 @@ def is_suspended(task: Task) -> bool:
     return task.reason == Reason.ASLEEP
 
 
+def waits_for_limits(task: Task) -> bool:
+    """Return whether a task is pending with the limits of one of its steps. Its other waits still apply."""
+    return task.named is not None and bool(task.named.request) and task.state is State.PENDING
+
+
 def wake_time_ms(txn: ReadTxn, task: Task) -> int | None:
     """Return the log time at which a suspended task resumes at the latest, or None if there is no such time."""
     suspension = read(txn, task.id) if is_suspended(task) else None
@@ -62,7 +67,7 @@ def wake_time_ms(txn: ReadTxn, task: Task) -> int | None:
 
 def awaited_signals(txn: ReadTxn, task: Task) -> Sequence[str]:
     """Return the names of the signals for which the task is suspended now."""
-    suspension = read(txn, task.id) if is_suspended(task) else None
+    suspension = read(txn, task.id) if is_suspended(task) or waits_for_limits(task) else None
     return () if suspension is None else suspension.signals
 
 

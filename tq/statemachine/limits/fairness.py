@@ -54,33 +54,42 @@ def enable(ctx: ApplyContext, queue: int) -> None:
         ctx.txn.put(Table.KEYS, keys.fair_mark(queue), keys.U32.pack(FIRST_ORDINAL))
 
 
-def assign_position(ctx: ApplyContext, queue: int, priority: int, fair_key: str | None) -> tuple[int, int]:
+def assign_position(
+    ctx: ApplyContext, queue: int, priority: int, fair_key: str | None, round_: int | None = None
+) -> tuple[int, int]:
     """Return the ``(round, ordinal)`` by which a newly pending task is sorted in a round-robin queue.
 
     Each fair key gets one task per round, and all tasks without a key count as one key. The task goes one round after
-    its key's previous task, but never before the round that is being served. The ordinal orders the tasks of one round
-    by arrival.
+    its key's previous task, but never before the round that is being served. ``round_`` overrides that for a task that
+    takes its turn in a limit's backlog (``fair_lines.py``).
     """
-    txn = ctx.txn
-    current_round = txn.get(Table.KEYS, keys.fair_round(queue, priority))
-    if current_round is None:
-        current_round = _start_rounds(ctx, queue, priority)
+    txn, current = ctx.txn, current_round(ctx, queue, priority)
     row_key = keys.fair_last(queue, priority, fair_key or NO_KEY)
-    last_round = txn.get(Table.KEYS, row_key)
-    round_ = (
-        keys.unpack_u64(current_round)
-        if last_round is None
-        else max(keys.unpack_u64(current_round), keys.unpack_u64(last_round) + 1)
-    )
-    txn.put(Table.KEYS, row_key, keys.pack_u64(round_))
+    stored = txn.get(Table.KEYS, row_key)
+    last_round = -1 if stored is None else keys.unpack_u64(stored)
+    if round_ is None:
+        round_ = max(current, last_round + 1)
+    if round_ > last_round:
+        txn.put(Table.KEYS, row_key, keys.pack_u64(round_))
     # A new key has just added a row. Delete a few obsolete rows in return, so that they do not accumulate.
-    if last_round is None:
-        _delete_stale_keys(ctx, queue, priority, row_key, current_round)
-    # The ordinal comes from a stored 32-bit counter per queue, which wraps around.
+    if stored is None:
+        _delete_stale_keys(ctx, queue, priority, row_key, keys.pack_u64(current))
+    return round_, next_ordinal(ctx, queue)
+
+
+def current_round(ctx: ApplyContext, queue: int, priority: int) -> int:
+    """Return the round that is being served."""
+    return keys.unpack_u64(
+        ctx.txn.get(Table.KEYS, keys.fair_round(queue, priority)) or _start_rounds(ctx, queue, priority)
+    )
+
+
+def next_ordinal(ctx: ApplyContext, queue: int) -> int:
+    """Return the ordinal that orders a task within its round. It comes from a 32-bit counter, which wraps around."""
     ordinal = ctx.queue_settings.fair_ordinals[queue]
-    ctx.queue_settings.fair_ordinals[queue] = next_ordinal = ordinal + 1 if ordinal < 0xFFFFFFFF else FIRST_ORDINAL
-    txn.put(Table.KEYS, keys.fair_mark(queue), keys.U32.pack(next_ordinal))
-    return round_, ordinal
+    ctx.queue_settings.fair_ordinals[queue] = following = ordinal + 1 if ordinal < 0xFFFFFFFF else FIRST_ORDINAL
+    ctx.txn.put(Table.KEYS, keys.fair_mark(queue), keys.U32.pack(following))
+    return ordinal
 
 
 def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
@@ -115,13 +124,12 @@ def delete_queue(ctx: ApplyContext, queue: int, max_count: int) -> bool:
     # The queue has never used round-robin order, or its rows are already deleted.
     if queue not in ctx.queue_settings.fair_ordinals:
         return True
-    # These rows hold the round of each fair key's last task.
-    prefix = keys.fair_last(queue)
-    rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count)
-    for key, _ in rows:
-        ctx.txn.delete(Table.KEYS, key)
-    if len(rows) == max_count:
-        return False
+    for prefix in (keys.fair_lines(queue), keys.fair_last(queue)):
+        rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count)
+        for key, _ in rows:
+            ctx.txn.delete(Table.KEYS, key)
+        if len(rows) == max_count:
+            return False
     del ctx.queue_settings.fair_ordinals[queue]
     ctx.txn.delete(Table.KEYS, keys.fair_mark(queue))
     return True

@@ -22,6 +22,9 @@ A key's concurrency or rate is the one that a submission last specified, or else
 at a time and an unlimited rate. A key's values are deleted some time after its last task. A change to the queue's
 values is applied to its keys in slices (the KEYS_SET timer).
 
+Each key of a named limit (``named_limit.py``) blocks tasks in the same way, across all queues. It also keeps a head out
+of READY until better lanes have had their head start (``gates.py``). ``charges.py`` charges it.
+
 A task's header holds the IDs of its limits (``KeyLimitIds``), so no spec needs to be read. Its ``state_value`` says
 where a pending task is. An entry reads each limit once and writes it at the end. A limit's ID starts with its queue's
 number.
@@ -53,7 +56,12 @@ from tq.model import rates
 from tq.model.enums import State
 from tq.model.rates import Rate
 from tq.model.task_spec import Spec
-from tq.statemachine.commands import Timer
+from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
+from tq.statemachine.commands import LIMITS_FORMAT, Timer
+from tq.statemachine.limits import fair_lines
+from tq.statemachine.limits.definitions import NAMED_MARK
+from tq.statemachine.limits.gates import Gates
+from tq.statemachine.limits.named_limit import NEVER, NamedLimit, read_named_limit
 from tq.statemachine.queues.queue_settings import DEFAULT, QueueSettings
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import NO_LIMIT, NO_POSITION, KeyLimitIds, Task
@@ -142,6 +150,9 @@ class KeyLimit:
         return rate is None or rate.available(self.moment_ns, now_ms) > 0
 
 
+Limit = KeyLimit | NamedLimit
+
+
 @lru_cache(maxsize=1_024)
 def _parse_rate(text: str) -> Rate:
     return rates.parse("rate", text)
@@ -226,6 +237,9 @@ def add_to_ready(ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes)
     queue_lane = keys.READY_PAIR.unpack(lane_key)
     # `ready_index` is an in-memory summary of the table, with each lane's task count and first position.
     ctx.ready_index.add(queue_lane, 1, position)
+    _queue, lane = queue_lane
+    if lane & NEEDS_LIMITS:
+        ctx.named_limits.lanes.on_ready_changed(lane)
     ctx.newly_ready[queue_lane] = ctx.newly_ready.get(queue_lane, 0) + 1
     # A worker's claim may be in progress, and may have selected tasks that sort after this one. Record the earliest
     # changed position, so that the claim can notice that and select again.
@@ -238,7 +252,10 @@ def remove_from_ready(ctx: ApplyContext, lane_key: bytes, position: bytes) -> No
     was_present = ctx.txn.delete(Table.READY, lane_key + position)
     assert was_present, f"the ready index has no row {(lane_key + position).hex()}"
     # Subtract one from the in-memory count of claimable tasks with this queue and type.
-    ctx.ready_index.remove(keys.READY_PAIR.unpack(lane_key), 1)
+    _queue, lane = queue_lane = keys.READY_PAIR.unpack(lane_key)
+    ctx.ready_index.remove(queue_lane, 1)
+    if lane & NEEDS_LIMITS:
+        ctx.named_limits.lanes.on_ready_changed(lane)
 
 
 # ---- State changes of a task with key limits. The caller saves the task ----
@@ -258,8 +275,7 @@ def enqueue(ctx: ApplyContext, task: Task) -> None:
         return
     # The concurrency or rate that a submission specified is deleted once its key has been idle for a while. That may
     # have happened while this task was scheduled or waiting, so restore any missing values from its spec.
-    # `counted_ids` is empty if the task has neither a concurrency key nor a rate key.
-    if task.created_ms < ctx.time_ms and limit_ids.counted_ids:
+    if task.created_ms < ctx.time_ms and (limit_ids.slots != NO_LIMIT or limit_ids.rate != NO_LIMIT):
         spec = ctx.load_spec(task.id)
         if spec.concurrency_key is not None and not (limit := _load_limit(ctx, limit_ids.slots)).concurrency:
             _configure(ctx, limit, concurrency=spec.concurrency_key[1])
@@ -280,7 +296,8 @@ def _enqueue_first_time(
     Returns the limit IDs, which now include the task's place in the order of its order key, and its status: READY,
     BLOCKED_HEAD, BEHIND_HEAD or ORDER_BLOCKED.
     """
-    limit_ids = KeyLimitIds(limit_ids.order, limit_ids.slots, limit_ids.rate, keys.POSITION.pack(*ctx.next_position()))
+    order_position = keys.POSITION.pack(*ctx.next_position())
+    limit_ids = KeyLimitIds(limit_ids.order, limit_ids.slots, limit_ids.rate, order_position, limit_ids.named)
     if limit_ids.order != NO_LIMIT:
         is_first = find_order_holder(ctx.txn, limit_ids.order) is None
         ctx.txn.put(Table.KEYS, keys.limit_order(limit_ids.order, limit_ids.order_position), id)
@@ -329,10 +346,16 @@ def leave_subqueue(
         return
     _remove_head(ctx, task_limits, lane_key, position)
     for limit in task_limits:
-        if is_granted:
+        if is_granted and isinstance(limit, KeyLimit):
             _consume(ctx, limit, 1)
+        elif is_granted and not limit.is_open(ctx.time_ms):  # A named limit has already been charged.
+            reevaluate_heads(ctx, limit)
         # A limit keeps only a few tasks claimable, so another one can take this task's place.
         _refill_heads(ctx, limit, lane_key)
+    if is_granted and ctx.queue_settings.fair_ordinals and ctx.state_format >= LIMITS_FORMAT:
+        queue, _lane, inverted_priority, round_, _ordinal = keys.READY.unpack(lane_key + position)
+        if queue in ctx.queue_settings.fair_ordinals:
+            fair_lines.advance(ctx, queue, 255 - inverted_priority, limit_ids.counted_ids, round_)
     # `slots` is the ID of the concurrency limit, which lists the running tasks that hold its slots.
     if is_granted and limit_ids.slots != NO_LIMIT:
         txn.put(Table.KEYS, keys.limit_holder(limit_ids.slots, id), b"")
@@ -411,25 +434,28 @@ def admit_or_block(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
     A limit can be reached while the task is still listed as claimable. In that case, the task is removed from the READY
     table, where its key is ``lane_key + position``, and waits for that limit.
     """
-    if all(limit.is_open(ctx.time_ms) for limit in _load_limits(ctx, limit_ids)):
+    if all(_is_open_for(ctx, limit, lane_key, position) for limit in _load_limits(ctx, limit_ids)):
         return True
     _reevaluate_head(ctx, id, lane_key, position, was_in_ready=True)
     return False
 
 
 def flush(ctx: ApplyContext) -> None:
-    """Save the per-key concurrency and rate limits that the current log entry has cached, and clear the cache.
-
-    A limit is written only if it has changed. The row of a limit that is no longer needed is deleted.
-    """
+    """Save the limits that the current log entry has changed, and delete those that are no longer needed."""
     for id, limit in ctx.key_limits.items():
-        if _retain_limit(ctx, limit):
-            row = limit.pack()
-            if row != limit.stored_row:
-                ctx.txn.put(Table.KEYS, keys.key_limit(id), row)
-        elif limit.stored_row:
+        if isinstance(limit, KeyLimit):
+            is_kept = _retain_limit(ctx, limit)
+        else:
+            is_kept = _retain_named(ctx, limit)
+            limit.save_rank(ctx.txn, is_kept=is_kept)
+        row = limit.pack() if is_kept else b""
+        if row == limit.stored_row:
+            continue
+        limit.stored_row = row
+        if is_kept:
+            ctx.txn.put(Table.KEYS, keys.key_limit(id), row)
+        else:
             ctx.txn.delete(Table.KEYS, keys.key_limit(id))
-    ctx.key_limits.clear()
 
 
 # ---- Timers ----
@@ -437,27 +463,39 @@ def flush(ctx: ApplyContext) -> None:
 
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
     """Recheck which of a key's waiting tasks may start, for example because its rate limit has capacity again."""
-    limit = _load_limit(ctx, id)
+    limit = _load_any(ctx, id)
+    if isinstance(limit, NamedLimit):
+        limit.is_announced = False
     ctx.txn.delete(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, limit.timer_ms, id))
     limit.timer_ms = 0
-    _reevaluate_heads(ctx, limit)
+    reevaluate_heads(ctx, limit)
 
 
 def apply_queue_settings(ctx: ApplyContext, after_id: bytes) -> None:
-    """Apply a queue's changed ``key_concurrency`` or ``key_rate`` to some of its keys, blocking or unblocking tasks.
+    """Apply a queue's changed ``key_concurrency`` or ``key_rate``, or a named limit's value, to some of its keys.
 
-    A queue can have too many keys for one log entry, so a timer continues with the next slice. ``after_id`` is the last
-    limit of the previous slice, or the packed queue number for the first slice.
+    There can be too many keys for one log entry, so a timer continues with the next slice. ``after_id`` is the last
+    limit of the previous slice. For the first slice, it is the packed queue number or the named limit's ID.
     """
-    flush(ctx)  # The scan must see new limits, and cached limits still have the old settings.
-    start, stop = keys.after(keys.key_limit(after_id)), keys.prefix_end(keys.key_limit(after_id[keys.LIMIT_ID_QUEUE]))
-    ids = [key[keys.KEY_LIMIT_ID] for key, _ in ctx.txn.scan(Table.KEYS, start, stop, limits.KEY_LIMIT_SLICE_TASKS)]
+    flush(ctx)  # The scan must see new limits.
+    # Cached key limits still have the old settings. Named limits stay, because the end of the entry reviews them.
+    for id in [id for id in ctx.key_limits if id[0] != NAMED_MARK]:
+        del ctx.key_limits[id]
+    rows = ctx.txn.scan(Table.KEYS, *later_keys(after_id), limits.KEY_LIMIT_SLICE_TASKS)
+    ids = [key[keys.KEY_LIMIT_ID] for key, _ in rows]
     for id in ids:
-        limit = _load_limit(ctx, id)
-        _adjust_to_new_rate(ctx, limit)
-        _reevaluate_heads(ctx, limit)
+        limit = _load_any(ctx, id)
+        if isinstance(limit, KeyLimit):
+            _adjust_to_new_rate(ctx, limit)
+        reevaluate_heads(ctx, limit)
     if len(ids) == limits.KEY_LIMIT_SLICE_TASKS:
         ctx.txn.put(Table.TIMERS, keys.timer(Timer.KEYS_SET, ctx.time_ms, ids[-1]), b"")
+
+
+def later_keys(id: bytes) -> tuple[bytes, bytes]:
+    """Return the range of the rows of the limits that follow ``id`` and have the same queue or name."""
+    prefix = id[keys.LIMIT_ID_NAME if id[0] == NAMED_MARK else keys.LIMIT_ID_QUEUE]
+    return keys.after(keys.key_limit(id)), keys.prefix_end(keys.key_limit(prefix)) or b""
 
 
 # ---- Subqueues ----
@@ -490,9 +528,7 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
     return _head_status(_put_head(ctx, id, task_limits, lane_key, position))
 
 
-def _put_head(
-    ctx: ApplyContext, id: bytes, task_limits: list[KeyLimit], lane_key: bytes, position: bytes
-) -> KeyLimit | None:
+def _put_head(ctx: ApplyContext, id: bytes, task_limits: list[Limit], lane_key: bytes, position: bytes) -> Limit | None:
     """Make a head claimable if its concurrency limit and rate limit allow that. Otherwise return the blocking limit.
 
     - A claimable task is added to the READY table under ``lane_key + position``, and None is returned. Both limits list
@@ -515,16 +551,16 @@ def _put_head(
     return blocker
 
 
-def _head_status(blocker: KeyLimit | None) -> int:
+def _head_status(blocker: Limit | None) -> int:
     return READY if blocker is None else BLOCKED_HEAD
 
 
-def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: bytes) -> bool:
+def _admits_head(ctx: ApplyContext, limit: Limit, lane_key: bytes, position: bytes) -> bool:
     """Return whether a limit is open and the head would be among its first VISIBLE_HEADS_MAX in the lane.
 
     When a limit closes, each of its claimable heads must leave READY again. Admitting only a few keeps that cheap.
     """
-    if not limit.is_open(ctx.time_ms):
+    if not _is_open_for(ctx, limit, lane_key, position):
         return False
     # `head_count` counts the limit's waiting tasks in all lanes, so a low count makes reading the rows unnecessary.
     if limit.head_count < VISIBLE_HEADS_MAX:
@@ -533,7 +569,20 @@ def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: 
     return len(first_waiting) < VISIBLE_HEADS_MAX or position < first_waiting[-1][0]
 
 
-def _remove_head(ctx: ApplyContext, task_limits: list[KeyLimit], lane_key: bytes, position: bytes) -> None:
+def _is_open_for(ctx: ApplyContext, limit: Limit, lane_key: bytes, position: bytes) -> bool:
+    """Return whether a limit allows a head to start. If only a head start prevents that, set a timer for its end."""
+    if not limit.is_open(ctx.time_ms):
+        return False
+    if isinstance(limit, KeyLimit) or not limit.head_count or limit.is_open_to_all(ctx.time_ms):
+        return True
+    _queue, lane = keys.READY_PAIR.unpack(lane_key)
+    start_ms = gates(ctx).start_ms(limit, ctx.named_limits.lanes.by_number[lane].place_of(position))
+    if start_ms > ctx.time_ms:
+        set_timer(ctx, limit, start_ms)
+    return start_ms <= ctx.time_ms
+
+
+def _remove_head(ctx: ApplyContext, task_limits: list[Limit], lane_key: bytes, position: bytes) -> None:
     """Remove the rows that list a head at each of its limits."""
     for limit in task_limits:
         if ctx.txn.delete(Table.KEYS, keys.limit_head(limit.id, lane_key, position)):
@@ -546,7 +595,7 @@ def _remove_head(ctx: ApplyContext, task_limits: list[KeyLimit], lane_key: bytes
 
 def _reevaluate_head(
     ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes, *, was_in_ready: bool
-) -> KeyLimit | None:
+) -> Limit | None:
     """Move a head to wherever it belongs, after one of its limits opened or closed.
 
     Returns the limit that blocks it, or None if it is claimable.
@@ -571,17 +620,36 @@ def _reevaluate_head(
 # ---- Limits ----
 
 
+def gates(ctx: ApplyContext) -> Gates:
+    """Return the named limits as the current entry has left them so far."""
+    return Gates(ctx.txn, ctx.named_limits, ctx.time_ms, ctx.key_limits)
+
+
+def load_named(ctx: ApplyContext, id: bytes) -> NamedLimit:
+    """Return a named limit or one of its keys. It is cached like a key limit."""
+    limit = ctx.key_limits.get(id)
+    if limit is None:
+        limit = ctx.key_limits[id] = read_named_limit(ctx.txn, id, ctx.named_limits.definitions)
+        limit.is_announced = limit.is_open_to_all(ctx.time_ms)
+    assert isinstance(limit, NamedLimit)
+    return limit
+
+
 def _load_limit(ctx: ApplyContext, id: bytes) -> KeyLimit:
     """Return a key's limit, which is cached for the rest of the log entry. ``flush`` saves any changes."""
     limit = ctx.key_limits.get(id)
     if limit is None:
         limit = ctx.key_limits[id] = read_limit(ctx.txn, id, ctx.queue_settings.get(keys.unpack_queue(id)))
-    return limit
+    return limit  # type: ignore[return-value]  # The ID determines the class.
 
 
-def _load_limits(ctx: ApplyContext, limit_ids: KeyLimitIds) -> list[KeyLimit]:
-    """Return a task's concurrency limit and rate limit, omitting any that the task does not have."""
-    return [_load_limit(ctx, id) for id in limit_ids.counted_ids]
+def _load_any(ctx: ApplyContext, id: bytes) -> Limit:
+    return load_named(ctx, id) if id[0] == NAMED_MARK else _load_limit(ctx, id)
+
+
+def _load_limits(ctx: ApplyContext, limit_ids: KeyLimitIds) -> list[Limit]:
+    """Return the keyed limits that can block a task."""
+    return [ctx.key_limits.get(id) or _load_any(ctx, id) for id in limit_ids.counted_ids]
 
 
 def _consume(ctx: ApplyContext, limit: KeyLimit, count: int) -> None:
@@ -630,31 +698,29 @@ def _after_change(ctx: ApplyContext, limit: KeyLimit, *, was_open: bool) -> None
     """
     limit.used_ms = ctx.time_ms
     if limit.head_count and limit.is_open(ctx.time_ms) != was_open:
-        _reevaluate_heads(ctx, limit)
+        reevaluate_heads(ctx, limit)
 
 
-def _reevaluate_heads(ctx: ApplyContext, limit: KeyLimit) -> None:
+def reevaluate_heads(ctx: ApplyContext, limit: Limit) -> None:
     """Make a limit's first heads in each lane claimable if it is open, or unclaimable if it is closed.
 
     One log entry may move only a limited number of tasks, so a timer continues the work if that budget runs out.
     """
     if not limit.head_count:
         return
-    is_open = limit.is_open(ctx.time_ms)
     move_budget = limits.KEY_LIMIT_SLICE_TASKS
     prefix = keys.limit_head(limit.id)
     start, stop = prefix, keys.prefix_end(prefix) or b""
     while move_budget > 0 and (row := ctx.txn.first(Table.KEYS, start, stop)) is not None:
         lane_key = row[0][keys.WAITING_LANE]
+        is_open = _is_open_for(ctx, limit, lane_key, row[0][keys.WAITING_POSITION])
         move_budget = _reevaluate_lane_heads(ctx, limit, lane_key, move_budget, is_open=is_open)
         start = keys.prefix_end(prefix + lane_key) or b""
     if move_budget <= 0:
-        _set_timer(ctx, limit, ctx.time_ms)
+        set_timer(ctx, limit, ctx.time_ms)
 
 
-def _reevaluate_lane_heads(
-    ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, move_budget: int, *, is_open: bool
-) -> int:
+def _reevaluate_lane_heads(ctx: ApplyContext, limit: Limit, lane_key: bytes, move_budget: int, *, is_open: bool) -> int:
     """Make a limit's first heads in one lane claimable if it is open, or unclaimable if it is closed.
 
     ``move_budget`` is how many more tasks this log entry may move into or out of READY. Returns the remaining budget.
@@ -674,7 +740,7 @@ def _reevaluate_lane_heads(
     return move_budget
 
 
-def _refill_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> None:
+def _refill_heads(ctx: ApplyContext, limit: Limit, lane_key: bytes) -> None:
     """Make an open limit's next heads in a lane claimable, after an earlier head has left.
 
     With fewer than VISIBLE_HEADS_MAX heads, none was held back, so there is nothing to do.
@@ -687,10 +753,10 @@ def _refill_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> None:
         return
     remaining_budget = _reevaluate_lane_heads(ctx, limit, lane_key, limits.KEY_LIMIT_SLICE_TASKS, is_open=True)
     if remaining_budget <= 0:  # A timer continues the work in a later log entry.
-        _set_timer(ctx, limit, ctx.time_ms)
+        set_timer(ctx, limit, ctx.time_ms)
 
 
-def _read_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> list[tuple[bytes, bytes, bool]]:
+def _read_heads(ctx: ApplyContext, limit: Limit, lane_key: bytes) -> list[tuple[bytes, bytes, bool]]:
     """Return ``(position, task ID, is claimable)`` for a limit's first VISIBLE_HEADS_MAX heads in a lane."""
     prefix = keys.limit_head(limit.id, lane_key)
     rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISIBLE_HEADS_MAX)
@@ -711,21 +777,38 @@ def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:
         if limit.is_rate and not limit.is_open(ctx.time_ms):
             rate = limit.effective_rate
             assert rate is not None, "a rate key blocks tasks but has no rate"
-            _set_timer(ctx, limit, rate.next_start_ms(limit.moment_ns))
+            set_timer(ctx, limit, rate.next_start_ms(limit.moment_ns))
         return True
     if limit.running or limit.elsewhere_count:
         return True
     # The limit is idle. `tombstone_keep_ms` is the setting for how long the cluster remembers purged tasks.
     kept_until_ms = limit.used_ms + ctx.settings.tombstone_keep_ms
     if (limit.concurrency or limit.rate or limit.moment_ns) and kept_until_ms > ctx.time_ms:
-        _set_timer(ctx, limit, kept_until_ms)
+        set_timer(ctx, limit, kept_until_ms)
         return True
     if limit.timer_ms:
         ctx.txn.delete(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, limit.timer_ms, limit.id))
     return False
 
 
-def _set_timer(ctx: ApplyContext, limit: KeyLimit, at_ms: int) -> None:
+def _retain_named(ctx: ApplyContext, limit: NamedLimit) -> bool:
+    """Return whether a named limit or key must stay in the store, and set the timer for its next check."""
+    if limit.head_count and ctx.time_ms < limit.opens_at_ms < NEVER:
+        set_timer(ctx, limit, limit.opens_at_ms)
+    if limit.waiting or limit.running or limit.keyed_running:
+        return True
+    # A limit keeps its totals while it is defined, and a key its override.
+    is_kept = limit.override is not None or limit.id in ctx.named_limits.definitions
+    if not is_kept and limit.forgettable_at_ms > ctx.time_ms:
+        set_timer(ctx, limit, limit.forgettable_at_ms)
+        return True
+    if limit.timer_ms:
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, limit.timer_ms, limit.id))
+        limit.timer_ms = 0
+    return is_kept
+
+
+def set_timer(ctx: ApplyContext, limit: Limit, at_ms: int) -> None:
     """Set the limit's timer to ``at_ms``, unless it already has an earlier one."""
     if limit.timer_ms and limit.timer_ms <= at_ms:
         return

@@ -43,7 +43,7 @@ from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import RETENTION_FORMAT, Submit, SubmitGroups
 from tq.statemachine.durable import keyed_promises, references
-from tq.statemachine.limits import fairness, key_limits
+from tq.statemachine.limits import fairness, key_limits, task_limits
 from tq.statemachine.queues.interning import name_limit_error
 from tq.statemachine.queues.queue_settings import QueueSettings
 from tq.statemachine.tasks import debounce, tombstones, unique_ttl
@@ -75,7 +75,7 @@ SubmitItem = Any
 
 _OPTIONS_WITHOUT_FLAG: Final = frozenset(OPAQUE_OPTIONS) | {
     Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.FAIR_KEY, Option.RATE_KEY, Option.UNIQUE_MS, Option.KEPT_FOR,
-    Option.UNDO_AFTER_MS,
+    Option.UNDO_AFTER_MS, Option.LIMITS,
 }  # fmt: skip
 """Options that have no effect after submission or that have their own flag."""
 _significant_options: Final = operator.itemgetter(
@@ -270,7 +270,7 @@ def _new_task(ctx: ApplyContext, spec: Spec, spec_bytes: int) -> Task:
     task.unique_hash = task.session = b""
     task.effective_options = None
     task.member = None
-    task.limits = None
+    task.limits = task.named = None
     task.worker = ""
     return task
 
@@ -500,7 +500,7 @@ def _validate(ctx: ApplyContext, batch: _AcceptedBatch, spec: Spec | SubmitItem,
     queue_full_item = _check_queue_length(ctx, batch, spec.queue)
     if queue_full_item is not None:
         return queue_full_item
-    rejection = _reserve_names(ctx, batch, spec)
+    rejection = (task_limits.check_lanes(ctx, spec) if spec.limits else None) or _reserve_names(ctx, batch, spec)
     if rejection is not None:
         return [int(SubmitOutcome.INVALID), None, None, to_wire(rejection)]
     return _accept(ctx, batch, spec, raw)
@@ -746,6 +746,8 @@ def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None
         task.flags |= t.LIMITED
         task.limits = key_limits.limit_ids_for(task.queue, spec)
         key_limits.set_limits(ctx, task.queue, spec)
+    if spec.limits:
+        task_limits.attach(task).own = spec.limits
     if spec.idempotency_key is not None:
         task.flags |= t.HAS_IDEMPOTENCY
         txn.put(Table.KEYS, keys.idempotency(spec.idempotency_key), spec.id)

@@ -25,7 +25,9 @@ from typing import ClassVar, Final, NamedTuple
 import attrs
 
 from tq import limits
+from tq.model import cbor
 from tq.model.enums import Reason, State, final_error
+from tq.model.named_limits import LimitUse, uses_from_wire
 from tq.model.task_spec import Retry
 from tq.store.keys import HASH_BYTES, pack_ended
 
@@ -114,7 +116,7 @@ HAS_EXTENDED_OPTIONS: Final = 1 << 11  # The task has an option that needs the g
 HAS_CHILDREN: Final = 1 << 12  # Other tasks depend or depended on it.
 HAS_PARENTS: Final = 1 << 13  # It depends on other tasks.
 IN_GROUP: Final = 1 << 14  # ``member`` identifies the group.
-LIMITED: Final = 1 << 15  # It has a per-key limit (see ``key_limits``).
+LIMITED: Final = 1 << 15  # It has a per-key limit (see ``key_limits``) or named limits.
 FAST_PATH_FLAGS: Final = HAS_IDEMPOTENCY | OWN_RETRY  # Any other flag needs the general path of claim and report.
 PREFETCHABLE_FLAGS: Final = (
     FAST_PATH_FLAGS | OWN_RESULT_TTL | HAS_TIMERS | HAS_QUEUE_DEFAULTS | HAS_CHILDREN | HAS_PARENTS | IN_GROUP
@@ -122,6 +124,8 @@ PREFETCHABLE_FLAGS: Final = (
 PREFETCH_TIMEOUT_MS_MIN: Final = 10_000  # A timeout counts from the grant.
 
 RECORD_VERSION: Final = 1
+NAMED_RECORD_VERSION: Final = 2
+"""The version of a header that contains ``NamedLimits``. No flag was left for that."""
 FRONT: Final = struct.Struct(">BBHBBIIHHHIQQQI")
 """version, state, flags, reason, priority, queue, type, attempt, crashes, snoozes,
 history, fence, started, ended, spec_bytes"""
@@ -199,13 +203,14 @@ class KeyLimitIds(NamedTuple):
     """The IDs of a task's per-key limits. NO_LIMIT means that it has no limit of that kind.
 
     ``order_position`` is its position among tasks with the same order key, or NO_POSITION if it is not yet queued or
-    has ended.
+    has ended. ``named`` has the IDs of the keyed named limits for which it waits.
     """
 
     order: bytes
     slots: bytes
     rate: bytes
     order_position: bytes
+    named: tuple[bytes, ...] = ()
 
     @property
     def is_in_order_queue(self) -> bool:
@@ -217,10 +222,8 @@ class KeyLimitIds(NamedTuple):
 
     @property
     def counted_ids(self) -> list[bytes]:
-        """The IDs of the limits that count the task: its concurrency limit (``slots``) and its rate limit, if it has
-        them.
-        """
-        return [id for id in (self.slots, self.rate) if id != NO_LIMIT]
+        """The IDs of the keyed limits that can block the task, other than its order key."""
+        return [id for id in (self.slots, self.rate, *self.named) if id != NO_LIMIT]
 
     @property
     def subqueue(self) -> bytes:
@@ -235,6 +238,51 @@ class KeyLimitIds(NamedTuple):
 
 
 LIMITS: Final = struct.Struct(">16s16s16s12s")
+_NAMED_SIZES: Final = struct.Struct(">BI")  # The number of keyed IDs that follow, and the size of `NamedLimits`.
+
+
+@attrs.define
+class NamedLimits:
+    """The part of a header that describes the task's named limits (``limits/task_limits.py``).
+
+    Attributes:
+        own: The task's own limits.
+        charged: Those of its own limits that the pending task needs, or that its grant has charged.
+        request: The limits of the step for which the task was released, until the run that follows has ended.
+        step: That step's name.
+        lane: The gated lane of a pending task, or 0.
+        wake_ms: When a pending task stops waiting for ``request``, or 0.
+        is_resumed: Whether the next run continues an attempt, whose rates and quotas are already paid.
+        pauses: How many pauses the task has started since it last made progress.
+        snooze_ms: The task's own delay after a pause, after which it returns to its position.
+    """
+
+    own: tuple[LimitUse, ...] = ()
+    charged: tuple[LimitUse, ...] = ()
+    request: tuple[LimitUse, ...] = ()
+    step: str = ""
+    lane: int = 0
+    wake_ms: int = 0
+    is_resumed: bool = False
+    pauses: int = 0
+    snooze_ms: int | None = None
+
+    @property
+    def needs(self) -> tuple[LimitUse, ...]:
+        """All limits for which a pending task waits."""
+        return self.charged + self.request
+
+    def pack(self) -> bytes:
+        charged = None if self.charged == self.own else self.charged
+        return cbor.dumps(
+            [self.own, charged, self.request, self.step, self.lane, self.wake_ms, self.is_resumed, self.pauses, self.snooze_ms]
+        )  # fmt: skip
+
+    @classmethod
+    def unpack(cls, raw: bytes) -> NamedLimits:
+        rows, charged, request, *fields = cbor.loads(raw)
+        own = uses_from_wire(rows)
+        return cls(own, own if charged is None else uses_from_wire(charged), uses_from_wire(request), *fields)
 
 
 class Task:
@@ -267,6 +315,7 @@ class Task:
         "id",
         "limits",
         "member",
+        "named",
         "priority",
         "queue",
         "ready_index",
@@ -314,13 +363,15 @@ class Task:
     effective_options: EffectiveOptions | None
     member: Membership | None
     limits: KeyLimitIds | None
+    named: NamedLimits | None
     session: bytes
     worker: str
 
     def pack(self) -> bytes:
         """Encode the header for the TASKS table: a fixed-size struct, followed by the task's optional parts."""
+        version = RECORD_VERSION if self.named is None else NAMED_RECORD_VERSION
         head = HEADER.pack(
-            RECORD_VERSION, self.state, self.flags, self.reason, self.priority, self.queue, self.type, self.attempt,
+            version, self.state, self.flags, self.reason, self.priority, self.queue, self.type, self.attempt,
             self.crashes, self.snoozes, self.history_count, self.fence, self.started_ms, self.ended_ms, self.spec_bytes,
             self.attempts_max, self.stale_count, self.created_ms, self.due_ms, self.expires_ms, self.deadline_ms, self.timeout_ms, self.state_value,
             self.ready_index, self.ready_ordinal,
@@ -335,7 +386,11 @@ class Task:
             member = self.member.pack()
         # The IDs of the task's order key, concurrency key and rate key.
         if self.limits is not None:
-            limit_ids = LIMITS.pack(*self.limits)
+            order, slots, rate, order_position, keyed_ids = self.limits
+            limit_ids = LIMITS.pack(order, slots, rate, order_position)
+            if self.named is not None:
+                named = self.named.pack()
+                limit_ids += _NAMED_SIZES.pack(len(keyed_ids), len(named)) + b"".join(keyed_ids) + named
         return head + limit_ids + self.unique_hash + options + member + self.session + self.worker.encode()
 
     @property
@@ -382,16 +437,20 @@ def unpack(id: bytes, raw: bytes) -> Task:
         task.attempts_max, task.stale_count, task.created_ms, task.due_ms, task.expires_ms, task.deadline_ms, task.timeout_ms, task.state_value,
         task.ready_index, task.ready_ordinal,
     ) = HEADER.unpack_from(raw)  # fmt: skip
-    assert version == RECORD_VERSION, (
-        f"task {id.hex()} has record version {version}, but this node supports only {RECORD_VERSION}"
+    assert version in (RECORD_VERSION, NAMED_RECORD_VERSION), (
+        f"task {id.hex()} has record version {version}, but this node supports only up to {NAMED_RECORD_VERSION}"
     )
     task.state = _STATES[state]
     offset = HEADER_BYTES
-    task.limits = None
+    task.limits = task.named = None
     # The task has an order key, a concurrency key or a rate key.
     if task.flags & LIMITED:
         task.limits = unpack_limits(raw)
         offset += LIMITS.size
+        if version == NAMED_RECORD_VERSION:
+            keyed_count, size = _NAMED_SIZES.unpack_from(raw, offset)
+            offset += _NAMED_SIZES.size + keyed_count * limits.ID_BYTES + size
+            task.named = NamedLimits.unpack(raw[offset - size : offset])
     # The task has a unique key, whose hash is stored.
     if task.flags & HAS_UNIQUE:
         task.unique_hash = raw[offset : offset + HASH_BYTES]
@@ -444,7 +503,13 @@ def unpack_limits(raw: bytes) -> KeyLimitIds:
 
     The header must have the LIMITED flag, which means that the task has at least one such key.
     """
-    return KeyLimitIds(*LIMITS.unpack_from(raw, HEADER_BYTES))
+    order, slots, rate, order_position = LIMITS.unpack_from(raw, HEADER_BYTES)
+    if raw[0] == RECORD_VERSION:
+        return KeyLimitIds(order, slots, rate, order_position)
+    keyed_count, _size = _NAMED_SIZES.unpack_from(raw, HEADER_BYTES + LIMITS.size)
+    start, step = HEADER_BYTES + LIMITS.size + _NAMED_SIZES.size, limits.ID_BYTES
+    keyed_ids = [raw[at : at + step] for at in range(start, start + keyed_count * step, step)]
+    return KeyLimitIds(order, slots, rate, order_position, tuple(keyed_ids))
 
 
 def pack_finished_limits(limits: KeyLimitIds) -> bytes:

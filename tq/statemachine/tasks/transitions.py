@@ -6,7 +6,7 @@ The only exceptions are the fast paths of submit, claim and report, which do the
 |------------------|-----------------------------------------------------------|
 | scheduled        | TIMERS due                                                |
 | pending          | READY, or the rows of ``key_limits``                      |
-| running          | HELD; TIMERS timeout, grace (while cancelling)            |
+| running          | HELD; TIMERS timeout, grace (while cancelling); charges   |
 | finished         | ENDED; TIMERS kept; if completed: RESULTS, TIMERS result_ttl |
 | never started    | TIMERS expires                                            |
 | unfinished       | TIMERS deadline; HISTORY checkpoint                       |
@@ -27,9 +27,9 @@ from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, EventKind, Reason, S
 from tq.model.task_spec import Spec, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint
-from tq.statemachine.commands import RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Timer
+from tq.statemachine.commands import LIMITS_FORMAT, RETENTION_FORMAT, WORKFLOW_RULES_FORMAT, Timer
 from tq.statemachine.durable import pause_record, references, undo
-from tq.statemachine.limits import fairness, key_limits
+from tq.statemachine.limits import fair_lines, fairness, key_limits, task_limits
 from tq.statemachine.tasks import debounce, retained_bytes
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import BAND_BY_PRIORITY, Event, Task
@@ -134,27 +134,32 @@ def to_pending(
     *,
     keeps_position: bool = False,
     position: tuple[int, int] | None = None,
+    has_turn: bool = False,
 ) -> None:
     """Make a task pending, so that a worker can claim it as soon as its per-key limits (such as concurrency) allow.
 
     The task's place in its queue is chosen as follows:
 
-    - With ``keeps_position``, the task returns to its previous place.
+    - With ``keeps_position``, or after it has paused a limit, the task returns to its previous place.
+    - With ``has_turn``, ``position`` is final, because the request of one of its steps has already taken it.
     - Some queues alternate between their tasks' ``fair_key`` values, with one task per key in each round. There, the
       task goes into the next round that has no task with its key.
     - Otherwise, the task goes to ``position``, an unused ``(log index, ordinal)``, or by default to the end.
     """
     _change_state(ctx, task, event, State.PENDING)
+    named = task.named
+    if named is not None:
+        task_limits.choose_limits(ctx, task, named)
+        keeps_position = keeps_position or named.snooze_ms is not None
     if not keeps_position:
         task.due_ms = ctx.time_ms
         task.ready_index, task.ready_ordinal = position or ctx.next_position()
-        # `fair_ordinals` has an entry for each queue that alternates between `fair_key` values.
-        if ctx.queue_settings.fair_ordinals and task.queue in ctx.queue_settings.fair_ordinals:
-            task.ready_index, task.ready_ordinal = fairness.assign_position(
-                ctx, task.queue, task.priority, ctx.load_spec(task.id).fair_key
-            )
-    # LIMITED means that the task has an order key, concurrency key or rate key, which may block it.
-    if task.flags & t.LIMITED:
+    # `fair_ordinals` has an entry for each queue that alternates between `fair_key` values.
+    if ctx.queue_settings.fair_ordinals and task.queue in ctx.queue_settings.fair_ordinals:
+        _take_turn(ctx, task, has_turn=keeps_position or has_turn)
+    if named is not None:
+        task_limits.enqueue(ctx, task, named)
+    elif task.flags & t.LIMITED:  # The task has an order key, concurrency key or rate key, which may block it.
         key_limits.enqueue(ctx, task)
     else:
         key_limits.add_to_ready(ctx, task.id, *key_limits.ready_key_parts(ctx, task))
@@ -238,6 +243,8 @@ def to_final(
     checkpoint.delete(txn, task)
     if task.flags & t.LIMITED:
         key_limits.on_task_end(ctx, task)
+        if task.named is not None:
+            task_limits.on_task_end(task.named)
     task.flags &= ~t.CANCELLING
     task.reason = reason
     task.ended_ms = ctx.time_ms
@@ -450,6 +457,19 @@ def delete_state_rows(ctx: ApplyContext, task: Task) -> None:
 # ---- Internals ----
 
 
+def _take_turn(ctx: ApplyContext, task: Task, *, has_turn: bool) -> None:
+    """Give a task its position in a queue with fair keys, unless it has one."""
+    if task.flags & t.LIMITED and ctx.state_format >= LIMITS_FORMAT:
+        if has_turn:
+            fair_lines.keep_position(ctx, task)
+        else:
+            uses = () if task.named is None else task.named.needs
+            task.ready_index, task.ready_ordinal = fair_lines.assign_position(ctx, task, uses)
+    elif not has_turn:
+        fair_key = ctx.load_spec(task.id).fair_key
+        task.ready_index, task.ready_ordinal = fairness.assign_position(ctx, task.queue, task.priority, fair_key)
+
+
 def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> None:
     """Set a task's state, delete the rows of its old state, and update the queue's task counts.
 
@@ -461,6 +481,8 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
     held_key_before = old is not None and holds_unique_key(task.flags, old)
     if old is not None:
         _leave_state(ctx, task, is_granted=new is State.RUNNING)
+        if task.named is not None and old is State.RUNNING:
+            task_limits.end_attempt(ctx, task, task.named, event)
         ctx.counts.add(keys.count_state(task.queue, old, _counter_band(task, old)), -1)
     # A suspension or an uncompleted promise (UNANSWERED) only explains why the task was waiting, so clear it.
     if old is State.WAITING and task.reason in (*SUSPENDED_REASONS, Reason.UNANSWERED):
@@ -512,7 +534,9 @@ def _leave_state(ctx: ApplyContext, task: Task, *, is_granted: bool = False) -> 
     txn = ctx.txn
     state = task.state
     if state is State.PENDING:
-        if task.flags & t.LIMITED:
+        if task.named is not None:
+            task_limits.dequeue(ctx, task, task.named, is_granted=is_granted)
+        elif task.flags & t.LIMITED:
             key_limits.dequeue(ctx, task, is_granted=is_granted)
         else:
             key_limits.remove_from_ready(ctx, *key_limits.ready_key_parts(ctx, task))

@@ -39,11 +39,10 @@ from tq.model.cursors import BY_END, BY_ID, OLDEST_FIRST
 from tq.model.enums import FINAL_STATES, State
 from tq.model.task_spec import PROMISE_ID_PREFIX
 from tq.model.views import TaskView
-from tq.statemachine.attempts import feature_queues
 from tq.statemachine.attempts.session_state import read_worker_name
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable.keyed_promises import IDS_END, UNLISTED_PREFIX, find_position, first_unlisted_id
-from tq.statemachine.limits import key_limits
+from tq.statemachine.limits import gated_lanes, key_limits
 from tq.statemachine.table_scan import scan, scan_range
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.filters import Filter, Matcher, SearchPosition
@@ -367,7 +366,7 @@ def _gather_ids(txn: ReadTxn, task_filter: Filter, states: tuple[State, ...], ma
         prefixes = [b"" if matcher.queue is None else keys.U32.pack(matcher.queue)]
         # Ready tasks are indexed by queue, and then by their type combined with the worker features that they need.
         if prefixes[0] and matcher.type is not None:
-            prefixes = [prefixes[0] + keys.U32.pack(lane) for lane in feature_queues.lanes_of(matcher.type)]
+            prefixes = [prefixes[0] + keys.U32.pack(lane) for lane in gated_lanes.lanes_of(txn, matcher.type)]
         ids.update(id for prefix in prefixes for _, id in scan(txn, Table.READY, prefix))
         # A pending task that waits for its concurrency, rate or order key may be missing from the index of ready tasks.
         limited = key_limits.list_limited_tasks(txn, GATHERED_MAX)

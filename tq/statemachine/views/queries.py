@@ -13,7 +13,6 @@ from tq.model.enums import STATE_NAMES, State
 from tq.model.positions import GRANT_SPEC
 from tq.model.task_spec import Spec, parse, parse_each
 from tq.model.views import QueueView, TaskView
-from tq.statemachine.attempts import feature_queues
 from tq.statemachine.attempts.session_state import read_leases
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import step_log
@@ -348,8 +347,7 @@ def _read_first_ready(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | No
     key, id = row
     raw = txn.get(Table.TASKS, id)
     assert raw is not None, f"ready task {id.hex()} is missing from the store"
-    _queue, lane = keys.READY_PAIR.unpack_from(key)
-    type_ = feature_queues.type_of(lane)
+    type_ = keys.U32.unpack_from(raw, t.TYPE_OFFSET)[0]
     same_priority_prefix = key[keys.READY_KEY_LANE_AND_PRIORITY]
     # A pending task's `due_ms` is when it became ready. Reading only that field avoids unpacking the task.
     return keys.U64.unpack_from(raw, t.DUE_OFFSET)[0], type_, keys.prefix_end(same_priority_prefix)

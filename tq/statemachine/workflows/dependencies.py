@@ -24,7 +24,9 @@ from tq.model.enums import FINAL_STATES, EventKind, Reason, State
 from tq.model.task_spec import ON_DONE, ON_SUCCESS, Inputs, Spec
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, DependentsStep
+from tq.statemachine.durable import suspension_record
 from tq.statemachine.durable.suspension_record import is_suspended
+from tq.statemachine.limits import task_limits
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.id_resolution import with_resolved_parents
@@ -164,6 +166,12 @@ def deliver_notification(ctx: ApplyContext, budget: int) -> int:
         txn.delete(Table.KEYS, row)
         _, _, _, position, id, condition = keys.CHILD.unpack(row)
         child = load(ctx, id)
+        if child is not None and child.named is not None and suspension_record.waits_for_limits(child):
+            # The task's header has its position in the queue, so only its suspension identifies the wait.
+            suspension = suspension_record.read(txn, id)
+            if kind == PARENT_ENDED and suspension is not None and suspension.position == position:
+                resume(ctx, child)
+            continue
         # A task gets a new position (log index and ordinal) whenever it starts to wait or is skipped. A row with
         # another position is left over from an earlier wait.
         if child is None or keys.POSITION.pack(child.ready_index, child.ready_ordinal) != position:
@@ -398,6 +406,10 @@ def resume(ctx: ApplyContext, task: Task) -> None:
     ordinal)``, and the task's fencing token encodes that pair for the claim that last started it. The task returns to
     that log index. ``_RESUMED_ORDINAL_BASE`` keeps its ordinal distinct from those that the entry itself assigned.
     """
+    if task.named is not None and suspension_record.waits_for_limits(task):
+        task_limits.drop_request(ctx, task, task.named)
+        save(ctx, task)
+        return
     index, ordinal = divmod(task.fence, limits.FENCE_ORDINALS)
     to_pending(ctx, task, Event.DEPENDENCY, position=(index, _RESUMED_ORDINAL_BASE + ordinal))
 

@@ -86,6 +86,8 @@ def is_result_gone(txn: ReadTxn, parent: bytes) -> bool:
 
 def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
     """Return the numbers of the task's queue and lane."""
+    if task.named is not None and task.named.lane:
+        return task.queue, task.named.lane
     lane = task.type
     if next_attempt_inputs(txn, task):
         lane |= NEEDS_INPUTS

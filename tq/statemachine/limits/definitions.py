@@ -1,0 +1,71 @@
+"""The stored definition of a named limit: the values that workers declare, and an operator's override.
+
+Among the values that open sessions declare, the one whose first declaration is the most recent applies, as for
+schedules (``schedules/app_declared.py``). When no session declares the limit any more, its last value stays in effect.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Final
+
+import attrs
+
+from tq.model import cbor
+from tq.model.named_limits import LimitValue, load_value
+from tq.statemachine.table_scan import scan
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn, Txn
+
+NAMED_MARK: Final = 0xFF
+"""The first byte of a named limit's ID. The ID of a rate key or concurrency key starts with a queue number instead."""
+_NO_KEY: Final = bytes(8)
+
+
+@attrs.define(eq=False)
+class Definition:
+    """The kind and the values of one named limit.
+
+    Attributes:
+        declared: The value from the workers' code that applies, or None if no worker has declared one.
+        override: The value that an operator has set.
+        versions: The number of sessions that declare each value, in the order of their first declaration.
+    """
+
+    name: str
+    kind: str
+    declared: str | None = None
+    override: str | None = None
+    versions: dict[str, int] = attrs.Factory(dict)
+
+    @property
+    def value(self) -> LimitValue | None:
+        text = self.override or self.declared
+        return None if text is None else load_value(self.kind, text)
+
+    def save(self, txn: Txn) -> None:
+        row = [self.name, self.kind, self.declared, self.override, list(map(list, self.versions.items()))]
+        txn.put(Table.KEYS, keys.limit_definition(limit_id(self.name)), cbor.dumps(row))
+
+
+def read_definitions(txn: ReadTxn) -> dict[bytes, Definition]:
+    """Return all definitions by their ID."""
+    definitions = {}
+    for _key, raw in scan(txn, Table.KEYS, keys.limit_definition()):
+        name, kind, declared, override, versions = cbor.loads(raw)
+        definitions[limit_id(name)] = Definition(name, kind, declared, override, dict(versions))
+    return definitions
+
+
+@lru_cache(maxsize=4_096)
+def limit_id(name: str, key: str | None = None) -> bytes:
+    """Return the 16-byte ID of a named limit, or of one of its keys. All IDs of a name share their first half."""
+    key_hash = _NO_KEY if key is None else blake2b(key.encode(), digest_size=8).digest()
+    return bytes((NAMED_MARK,)) + blake2b(name.encode(), digest_size=7).digest() + key_hash
+
+
+def without_key(id: bytes) -> bytes:
+    """Return the ID of the limit to which a key's ID belongs."""
+    return id[keys.LIMIT_ID_NAME] + _NO_KEY

@@ -1,0 +1,158 @@
+"""The commands that define named limits: LIMITS_DECLARE from workers, and LIMIT_CHANGE from operators.
+
+A changed value keeps the debt and the pause. It applies to all keys immediately, and their waiting tasks are moved in
+slices (the KEYS_SET timer).
+"""
+
+from __future__ import annotations
+
+from tq import limits
+from tq.errors import Conflict, InvalidRequest, NotFound, SessionLost, TqError
+from tq.model import cbor
+from tq.model.named_limits import check_limit_key, check_limit_name, parse_value
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.commands import LimitChange, LimitsDeclare, Timer
+from tq.statemachine.limits import charges, key_limits
+from tq.statemachine.limits.definitions import Definition, limit_id, without_key
+from tq.statemachine.limits.named_limit import NamedLimit
+from tq.store import keys
+from tq.store.tables import Table
+
+
+def declare(ctx: ApplyContext, command: LimitsDeclare) -> TqError | None:
+    """Replace the limits that a worker session declares."""
+    if command.session not in ctx.sessions:
+        return SessionLost("cannot declare limits: the worker session has ended. Open a new session")
+    values: dict[str, tuple[str, str]] = {}
+    try:
+        for name, kind, text in command.declarations:
+            if check_limit_name("limits.name", name) in values:
+                raise InvalidRequest.of("limits.name", name, "the app declares two limits with this name")
+            values[name] = kind, _check_value(ctx, name, kind, text)
+        _check_capacity(ctx, list(values))
+    except (InvalidRequest, Conflict) as error:
+        return error
+    # The new values are counted before the old ones are removed, so that an unchanged value keeps its age.
+    for name, (kind, text) in values.items():
+        _count_version(ctx, _get_or_create(ctx, name, kind), text, 1)
+    on_session_end(ctx, command.session)
+    if values:
+        row = [[name, text] for name, (_kind, text) in values.items()]
+        ctx.txn.put(Table.KEYS, keys.limits_declared_by(command.session), cbor.dumps(row))
+    return None
+
+
+def on_session_end(ctx: ApplyContext, session: bytes) -> None:
+    """Withdraw a session's declarations. Its limits may then switch to the values that other workers declare."""
+    raw = ctx.txn.get(Table.KEYS, keys.limits_declared_by(session))
+    if raw is not None:
+        ctx.txn.delete(Table.KEYS, keys.limits_declared_by(session))
+        for name, text in cbor.loads(raw):
+            _count_version(ctx, ctx.named_limits.definitions[limit_id(name)], text, -1)
+
+
+def change(ctx: ApplyContext, command: LimitChange) -> TqError | None:
+    """Set, unset, pause or resume a limit or one of its keys."""
+    try:
+        text = _check_change(ctx, command)
+    except (InvalidRequest, Conflict, NotFound) as error:
+        return error
+    limit = charges.load(ctx, command.name, command.key)
+    if command.change == "pause":
+        limit.paused_until_ms = max(limit.paused_until_ms, ctx.time_ms + command.duration_ms)
+    elif command.change == "resume":
+        limit.paused_until_ms = limit.debt = limit.charged_ms = 0
+    elif command.key is not None:
+        limit.override = None if text is None else [str(command.kind), text]
+        limit.use_definition(ctx.named_limits.definitions.get(without_key(limit.id)))
+    elif text is not None or limit.id in ctx.named_limits.definitions:
+        definition = _get_or_create(ctx, command.name, str(command.kind))
+        definition.override = text
+        if text is None and not definition.versions:
+            del ctx.named_limits.definitions[limit.id]
+            ctx.txn.delete(Table.KEYS, keys.limit_definition(limit.id))
+        else:
+            definition.save(ctx.txn)
+        _apply_value(ctx, command.name)
+    limit.is_announced = False
+    key_limits.reevaluate_heads(ctx, limit)
+    return None
+
+
+def not_found(name: str) -> NotFound:
+    return NotFound(
+        f"limit {name!r} does not exist: no worker has declared it, and no task is waiting for it. `tq limits` lists "
+        "the limits",
+        detail={"name": name},
+    )
+
+
+def _check_change(ctx: ApplyContext, command: LimitChange) -> str | None:
+    """Validate a change, and return the canonical text of the value that it sets."""
+    name = check_limit_name("name", command.name)
+    check_limit_key("key", command.key)
+    is_defined = limit_id(name) in ctx.named_limits.definitions
+    if command.change == "set":
+        text = _check_value(ctx, name, str(command.kind), command.value)
+        if command.key is not None and not is_defined:
+            raise not_found(name)
+        _check_capacity(ctx, [name])
+        return text
+    if command.change == "pause" and not 1 <= command.duration_ms <= limits.LIMIT_PAUSE_MS_MAX:
+        raise InvalidRequest.of("duration_ms", command.duration_ms, "a pause must last from 1 ms to one day")
+    # A task can pause an undeclared limit, and a key's override outlasts its limit. Both can be undone.
+    states = [key_limits.gates(ctx).limit(limit_id(name, key)) for key in (None, command.key)]
+    if not is_defined and not any(state.waiting or state.paused_until_ms or state.override for state in states):
+        raise not_found(name)
+    return None
+
+
+def _check_value(ctx: ApplyContext, name: str, kind: str, text: str | None) -> str:
+    value = parse_value(kind, text)
+    definition = ctx.named_limits.definitions.get(limit_id(name))
+    if definition is not None and definition.kind != kind:
+        raise Conflict(
+            f"limit {name!r} is a {definition.kind} limit and cannot become a {kind} limit. Use another name, or stop "
+            f"the workers that declare it and run `tq limits unset {name}`",
+            detail={"name": name, "kind": definition.kind},
+        )
+    return str(value)
+
+
+def _check_capacity(ctx: ApplyContext, names: list[str]) -> None:
+    definitions = ctx.named_limits.definitions
+    new_names = [name for name in names if limit_id(name) not in definitions]
+    if len(definitions) + len(new_names) > limits.NAMED_LIMITS_MAX:
+        raise InvalidRequest.of(
+            "name",
+            new_names[-1],
+            f"a cluster can have at most {limits.NAMED_LIMITS_MAX:,} named limits. Use one limit with keys, or delete "
+            "unused limits with `tq limits unset`",
+        )
+
+
+def _get_or_create(ctx: ApplyContext, name: str, kind: str) -> Definition:
+    return ctx.named_limits.definitions.setdefault(limit_id(name), Definition(name, kind))
+
+
+def _count_version(ctx: ApplyContext, definition: Definition, text: str, count: int) -> None:
+    """Change the number of sessions that declare a value, and let the newest declared value apply."""
+    old_value, versions = definition.value, definition.versions
+    versions[text] = versions.get(text, 0) + count
+    if not versions[text]:
+        del versions[text]
+    definition.declared = next(reversed(versions), definition.declared)
+    definition.save(ctx.txn)
+    if definition.value != old_value:
+        _apply_value(ctx, definition.name)
+
+
+def _apply_value(ctx: ApplyContext, name: str) -> None:
+    """Let a limit's new value take effect."""
+    id = limit_id(name)
+    charges.load(ctx, name).is_announced = False
+    for limit in ctx.key_limits.values():
+        if isinstance(limit, NamedLimit) and without_key(limit.id) == id:
+            limit.use_definition(ctx.named_limits.definitions.get(id))
+    if ctx.txn.first(Table.KEYS, *key_limits.later_keys(id)) or len(ctx.key_limits) > 1:
+        ctx.txn.put(Table.TIMERS, keys.timer(Timer.KEYS_SET, ctx.time_ms, id), b"")

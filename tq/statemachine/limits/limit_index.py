@@ -1,0 +1,82 @@
+"""The state machine's cache of the named limits, and the stored form of charges."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import NamedTuple
+
+from tq.model import cbor
+from tq.model.named_limits import LimitUse, uses_from_wire
+from tq.statemachine.limits.definitions import read_definitions
+from tq.statemachine.limits.gated_lanes import LaneIndex, Place, add_count
+from tq.statemachine.table_scan import scan
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+
+class Charge(NamedTuple):
+    """A charge, or an *open request*, which is a step's request that has not been granted yet.
+
+    Attributes:
+        uses: Once they are charged, their costs are the units that were taken.
+        charged_ms: None for an open request.
+        session: The session that made the request. This field and the later ones are empty if a claim made the charge.
+        position: The request's position in its queue.
+    """
+
+    uses: tuple[LimitUse, ...]
+    charged_ms: int | None
+    session: bytes = b""
+    group: bytes = b""
+    position: bytes = b""
+    step: str = ""
+
+    @classmethod
+    def unpack(cls, raw: bytes) -> Charge:
+        uses, *fields = cbor.loads(raw)
+        return cls(uses_from_wire(uses), *fields)
+
+    def pack(self) -> bytes:
+        return cbor.dumps(self)
+
+    @property
+    def place(self) -> Place:
+        return Place(self.position[0], self.group, self.position)
+
+
+class LimitIndex:
+    """The definitions and gated lanes, and counts of the steps' charges. All of it is derived from the store.
+
+    Attributes:
+        paused: The numbers of the paused queues, which their owner keeps up to date.
+        charges_by_session: The number of each session's open requests and steps' charges.
+    """
+
+    def __init__(self, txn: ReadTxn, paused: Container[int]) -> None:
+        self.paused = paused
+        self.definitions = read_definitions(txn)
+        self.lanes = LaneIndex(txn)
+        self.charges_by_session: dict[bytes, int] = {}
+        self.requests_by_group: dict[bytes, int] = {}
+
+    def load_charges(self, txn: ReadTxn) -> None:
+        """Count the stored charges. Only commands need the counts."""
+        for _key, raw in scan(txn, Table.KEYS, keys.charges()):
+            self.count_charge(Charge.unpack(raw), 1)
+
+    def count_charge(self, charge: Charge, count: int) -> None:
+        if charge.session:
+            add_count(self.charges_by_session, charge.session, count)
+        if charge.charged_ms is None:
+            add_count(self.requests_by_group, charge.group, count)
+
+
+def read_charge(txn: ReadTxn, id: bytes, number: int) -> Charge | None:
+    raw = txn.get(Table.KEYS, keys.charge(id, number))
+    return None if raw is None else Charge.unpack(raw)
+
+
+def read_charges(txn: ReadTxn, id: bytes) -> dict[int, Charge]:
+    """Return the charges and open requests of a running task, by number."""
+    return {keys.unpack_charge_number(key): Charge.unpack(raw) for key, raw in scan(txn, Table.KEYS, keys.charges(id))}

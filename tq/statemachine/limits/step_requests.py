@@ -1,0 +1,192 @@
+"""The commands with which a running task uses named limits: LIMITS_ACQUIRE, LIMITS_SETTLE and the LIMITED outcome.
+
+A step's request takes a position in its task's queue, and is ranked against the lanes like a pending task. If it cannot
+start, it stays open. The worker then asks again, withdraws it, or releases the task. A released task is suspended like
+any other, and immediately becomes pending with the request's limits and position. It thus gets the charge and a worker
+together. The rows of its suspension stay, so that its other waits can still end its wait for the limits.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tq import limits
+from tq.errors import InvalidRequest, TqError
+from tq.model.enums import State
+from tq.model.named_limits import TASK_CHARGE, AcquireOutcome, LimitUse, Settlement, check_counts, check_uses
+from tq.statemachine import stored_text
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.commands import LimitsAcquire, LimitsSettle
+from tq.statemachine.durable import suspend, suspension_record
+from tq.statemachine.limits import charges, fair_lines, key_limits, task_limits
+from tq.statemachine.limits.gates import Gates
+from tq.statemachine.limits.limit_index import Charge, read_charge, read_charges
+from tq.statemachine.tasks.task import NO_LIMIT, Event, Task
+from tq.statemachine.tasks.transitions import load, save, to_pending
+from tq.store import keys
+from tq.store.txn import ReadTxn
+
+_DOUBLINGS_MAX = 32
+
+
+def acquire(ctx: ApplyContext, command: LimitsAcquire) -> int | TqError:
+    """Open a step's request unless it exists, and grant it if its limits allow that."""
+    task = _load_running(ctx, command.id, command.fence)
+    if task is None:
+        return int(AcquireOutcome.STALE)
+    request = read_charge(ctx.txn, task.id, command.number)
+    if request is None:
+        if not command.uses or ctx.named_limits.charges_by_session.get(task.session, 0) >= limits.SESSION_CHARGES_MAX:
+            return int(AcquireOutcome.WAITING)
+        try:
+            uses = _check_step_uses(ctx, task, command.uses)
+        except InvalidRequest as error:
+            return error
+        request = _open_request(ctx, task, uses, command.step)
+        charges.save(ctx, task.id, command.number, request)
+    if request.charged_ms is not None:
+        return int(AcquireOutcome.GRANTED)
+    charges.count_waiting(ctx, request.uses, 0)  # The limits get their timers, and the leader reviews them.
+    if not command.may_start or key_limits.gates(ctx).waits(request.uses, request.place):
+        return int(AcquireOutcome.WAITING)
+    _grant(ctx, task, command.number, request)
+    return int(AcquireOutcome.GRANTED)
+
+
+def settle(ctx: ApplyContext, command: LimitsSettle) -> list[Any]:
+    """End charges, with their corrections and pauses."""
+    return [ctx.time_ms, [_settle(ctx, Settlement(*item)) for item in command.items]]
+
+
+def adopt(ctx: ApplyContext, task: Task, adopted: list[list[Any]]) -> stored_text.BrokerError | None:
+    """Add the limits that a worker's code declares to a task that has not started, or return why the task fails."""
+    uses = {use.name: use for use in task.named.own} if task.named else {}
+    try:
+        uses |= {use.name: use for use in check_uses("limits", adopted)}
+        check_counts("limits", list(uses.values()), _count_key_limits(task))
+    except InvalidRequest:
+        return stored_text.BrokerError("InvalidRequest", stored_text.INVALID_LIMITS())
+    task_limits.attach(task).own = tuple([uses[name] for name in sorted(uses)])
+    return None
+
+
+def wait_in_queue(ctx: ApplyContext, task: Task, wait: list[Any]) -> None:
+    """Release a running task, and make it pending with its open request that can start first.
+
+    ``wait`` is the body of a WAIT outcome.
+    """
+    request = find_first_request(ctx.txn, key_limits.gates(ctx), task.id)
+    awaited, until_ms, _has_progressed, *more = wait
+    # Without a request, the time 0 resumes the task immediately.
+    suspend.suspend_task(ctx, task, [awaited, 0 if request is None else until_ms, True, *more])
+    if request is None or task.state is State.PENDING:
+        return
+    named = task_limits.attach(task)
+    named.request, named.step, named.wake_ms = request.uses, request.step, until_ms or 0
+    _priority, *position = keys.READY_POSITION.unpack(request.position)
+    to_pending(ctx, task, Event.DEPENDENCY, position=(position[0], position[1]), has_turn=True)
+
+
+def is_repeat(ctx: ApplyContext, task: Task, fence: int) -> bool:
+    """Return whether ``wait_in_queue`` has already ended the run with this fencing token."""
+    suspension = suspension_record.read(ctx.txn, task.id)
+    return suspension is not None and suspension.fence == fence
+
+
+def find_first_request(txn: ReadTxn, gates: Gates, id: bytes) -> Charge | None:
+    """Return the open request of a running task that can start first."""
+    requests = [charge for charge in read_charges(txn, id).values() if charge.charged_ms is None]
+
+    def start_ms(request: Charge) -> int:
+        waits = gates.waits(request.uses, request.place)
+        return waits[0].start_ms if waits else 0
+
+    return min(requests, key=start_ms, default=None)
+
+
+def _load_running(ctx: ApplyContext, id: bytes, fence: int) -> Task | None:
+    task = load(ctx, id)
+    return task if task is not None and task.state is State.RUNNING and task.fence == fence else None
+
+
+def _count_key_limits(task: Task) -> int:
+    """Count a task's ``concurrency_key`` and ``rate_key``."""
+    return 0 if task.limits is None else (task.limits.slots != NO_LIMIT) + (task.limits.rate != NO_LIMIT)
+
+
+def _check_step_uses(ctx: ApplyContext, task: Task, value: list[list[Any]]) -> tuple[LimitUse, ...]:
+    """Validate a step's limits, also together with those of its task. Raises InvalidRequest."""
+    uses = check_uses("limits", value)
+    own = {} if task.named is None else {use.name: use for use in task.named.own}
+    held = set() if task.named is None else {use.name for use in task_limits.slot_uses(ctx, task.named)}
+    for use in uses:
+        if use.name in held:
+            raise InvalidRequest.of(
+                "limits",
+                use.name,
+                "a step cannot use a concurrency limit that its task holds, because it could wait for that slot forever."
+                " Remove the limit from the step or from the task",
+            )
+    check_counts("limits", list((own | {use.name: use for use in uses}).values()), _count_key_limits(task))
+    return uses
+
+
+def _open_request(ctx: ApplyContext, task: Task, uses: tuple[LimitUse, ...], step: str) -> Charge:
+    """Give a step's request its position. Unless the queue has fair keys, that is its task's position."""
+    if task.named is None:
+        task_limits.attach(task)
+        save(ctx, task)
+    assert task.named is not None
+    needs = (*task_limits.slot_uses(ctx, task.named), *uses)
+    position = task.ready_index, task.ready_ordinal
+    if task.queue in ctx.queue_settings.fair_ordinals:
+        position = fair_lines.assign_position(ctx, task, needs)
+    packed = keys.READY_POSITION.pack(255 - task.priority, *position)
+    return Charge(uses, None, task.session, task_limits.group_of(task, needs), packed, step)
+
+
+def _grant(ctx: ApplyContext, task: Task, number: int, request: Charge) -> None:
+    charges.end(ctx, task.id, number, request, None)
+    uses = charges.take(ctx, request.uses, request.group)
+    charges.save(ctx, task.id, number, Charge(uses, ctx.time_ms, request.session))
+    for name, key, _units in uses:
+        if key is not None:
+            key_limits.reevaluate_heads(ctx, charges.load(ctx, name, key))
+    if task.queue in ctx.queue_settings.fair_ordinals:
+        _priority, round_, _ordinal = keys.READY_POSITION.unpack(request.position)
+        fair_lines.advance(ctx, task.queue, task.priority, [request.group], round_)
+
+
+def _settle(ctx: ApplyContext, item: Settlement) -> int:
+    """Apply one settlement, and return how long its task or step must wait."""
+    task = _load_running(ctx, item.id, item.fence)
+    if task is None:
+        return 0
+    delay_ms = 0 if item.pause is None else _pause(ctx, task, item.number, *item.pause)
+    charge = read_charge(ctx.txn, task.id, item.number)
+    if charge is None:
+        return delay_ms
+    is_refunded = item.is_unused or item.pause is not None
+    charges.end(ctx, task.id, item.number, charge, None if is_refunded else {name: units for name, units in item.used})
+    if task.named is not None and task.named.pauses and not is_refunded and charge.charged_ms is not None:
+        task.named.pauses = 0
+        save(ctx, task)
+    return delay_ms
+
+
+def _pause(ctx: ApplyContext, task: Task, number: int, name: str, key: str | None, duration_ms: int) -> int:
+    """Close a limit on behalf of a task, and return the task's own delay.
+
+    The delay doubles with each pause that the task starts. Otherwise a call that is always rejected would pause the
+    limit again as soon as it opens, and stop all other tasks.
+    """
+    limit, named = charges.load(ctx, name, key), task_limits.attach(task)
+    if limit.paused_until_ms <= ctx.time_ms:
+        named.pauses = min(named.pauses + 1, _DOUBLINGS_MAX)
+    limit.paused_until_ms = max(limit.paused_until_ms, ctx.time_ms + min(duration_ms, limits.LIMIT_PAUSE_MS_MAX))
+    key_limits.reevaluate_heads(ctx, limit)
+    delay_ms = max(duration_ms, min(duration_ms << max(0, named.pauses - 1), limits.LIMIT_SNOOZE_MS_MAX))
+    if number == TASK_CHARGE:
+        named.snooze_ms = delay_ms
+    save(ctx, task)
+    return delay_ms

@@ -1,0 +1,130 @@
+"""What the state changes of a task mean for its named limits. ``tasks/transitions.py`` calls these and saves the task.
+
+A task that waits holds nothing. Its grant charges all its limits together, in the entry that starts its lease.
+"""
+
+from __future__ import annotations
+
+from tq import limits
+from tq.errors import InvalidRequest
+from tq.model.named_limits import PREPAID_CHARGE, TASK_CHARGE, LimitKind, LimitUse
+from tq.model.task_spec import Spec
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.commands import Timer
+from tq.statemachine.limits import charges, fair_lines, key_limits
+from tq.statemachine.limits.definitions import limit_id
+from tq.statemachine.limits.gated_lanes import group_id, signature_of
+from tq.statemachine.limits.limit_index import Charge
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.task import NO_LIMIT, NO_POSITION, Event, KeyLimitIds, NamedLimits, Task
+from tq.statemachine.workflows import inputs
+from tq.store import keys
+from tq.store.tables import Table
+
+
+def check_lanes(ctx: ApplyContext, spec: Spec) -> InvalidRequest | None:
+    """Reject a submission that would add a gated lane when there are too many. A claim may have to check each one."""
+    lanes = ctx.named_limits.lanes.by_signature
+    signature = signature_of(ctx.queues.numbers.get(spec.queue, -1), ctx.types.numbers.get(spec.type, -1), spec.limits)
+    if len(lanes) < limits.GATED_LANES_MAX or signature in lanes:
+        return None
+    return InvalidRequest.of(
+        "limits",
+        [use.name for use in spec.limits],
+        f"pending tasks already have {limits.GATED_LANES_MAX:,} combinations of queue, task type and limit names, which "
+        "is the maximum. Use one limit with keys instead of a name or queue per tenant",
+    )
+
+
+def attach(task: Task) -> NamedLimits:
+    """Return the named limits in a task's header, and add them first if it has none."""
+    if task.named is None:
+        task.named = NamedLimits()
+        task.flags |= t.LIMITED
+        task.limits = task.limits or KeyLimitIds(NO_LIMIT, NO_LIMIT, NO_LIMIT, NO_POSITION)
+    return task.named
+
+
+def slot_uses(ctx: ApplyContext, named: NamedLimits) -> tuple[LimitUse, ...]:
+    """Return the task's own concurrency limits, which are all that it needs when it resumes."""
+    definitions = ctx.named_limits.definitions
+    return tuple(
+        [
+            use
+            for use in named.own
+            if (definition := definitions.get(limit_id(use.name))) and definition.kind == LimitKind.CONCURRENCY
+        ]
+    )
+
+
+def group_of(task: Task, uses: tuple[LimitUse, ...]) -> bytes:
+    """Return the group in which a task waits for these limits."""
+    _queue, _base, shared, _keyed = signature_of(task.queue, 0, uses)
+    return group_id(task.queue, shared)
+
+
+def choose_limits(ctx: ApplyContext, task: Task, named: NamedLimits) -> None:
+    """Determine which limits a task that becomes pending must wait for."""
+    assert task.limits is not None
+    requested = {use.name for use in named.request}
+    own = slot_uses(ctx, named) if named.is_resumed else named.own
+    named.charged = tuple([use for use in own if use.name not in requested])
+    keyed_ids = tuple([limit_id(name, key) for name, key, _cost in named.needs if key is not None])
+    task.limits = task.limits._replace(named=keyed_ids)
+
+
+def enqueue(ctx: ApplyContext, task: Task, named: NamedLimits) -> None:
+    """Queue a pending task, after ``choose_limits`` and after it has been given its position."""
+    named.snooze_ms = None
+    # A task that needs no limit now still needs a worker that supports them.
+    if named.own or named.request:
+        queue, base = inputs.queue_and_lane(ctx.txn, task)
+        named.lane = ctx.named_limits.lanes.add_task(signature_of(queue, base, named.needs), ctx.index).number
+        charges.count_waiting(ctx, named.needs, 1)
+    if named.wake_ms:
+        ctx.txn.put(Table.TIMERS, keys.timer(Timer.WAKE, named.wake_ms, task.id), b"")
+    key_limits.enqueue(ctx, task)
+
+
+def dequeue(ctx: ApplyContext, task: Task, named: NamedLimits, *, is_granted: bool) -> None:
+    """Remove a task that is no longer pending from its lane. If it starts, charge its limits."""
+    lanes = ctx.named_limits.lanes
+    lane = lanes.by_number[named.lane] if named.lane else None
+    if is_granted and lane is not None:
+        # The charge comes first, so that the next task with the same key enters READY only if the key is still open.
+        for number, uses in ((TASK_CHARGE, named.charged), (PREPAID_CHARGE, named.request)):
+            if uses:
+                charges.save(ctx, task.id, number, Charge(charges.take(ctx, uses, lane.group), ctx.time_ms))
+        if lane.shared and task.queue in ctx.queue_settings.fair_ordinals:
+            fair_lines.advance(ctx, task.queue, task.priority, [lane.group], task.ready_index)
+    key_limits.dequeue(ctx, task, is_granted=is_granted)
+    if lane is not None:
+        lanes.count_task(lane, -1)
+        charges.count_waiting(ctx, named.needs, -1)
+    if named.wake_ms:
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.WAKE, named.wake_ms, task.id))
+    named.lane = named.wake_ms = 0
+    if not is_granted:
+        named.request, named.step = (), ""
+
+
+def end_attempt(ctx: ApplyContext, task: Task, named: NamedLimits, event: Event) -> None:
+    """Free the slots of a task whose lease ends with ``event``."""
+    charges.end_lease(ctx, task.id)
+    named.request, named.step = (), ""
+    if event is not Event.SNOOZE:
+        named.snooze_ms = None
+    if event is not Event.RELEASE:
+        named.is_resumed = event in (Event.WAIT, Event.FOLLOW)
+
+
+def on_task_end(named: NamedLimits) -> None:
+    """Reset a finished task's named limits, so that a manual retry is charged like a new task."""
+    named.charged, named.is_resumed, named.pauses, named.snooze_ms = (), False, 0, None
+
+
+def drop_request(ctx: ApplyContext, task: Task, named: NamedLimits) -> None:
+    """Let a pending task start without its step's limits, because another of its waits has ended."""
+    dequeue(ctx, task, named, is_granted=False)
+    choose_limits(ctx, task, named)
+    enqueue(ctx, task, named)
