@@ -75,7 +75,7 @@ class Settlement(NamedTuple):
     id: bytes
     fence: int
     number: int
-    used: Sequence[Sequence[Any]] = ()
+    used: Sequence[Any] = ()
     is_unused: bool = False
     pause: Sequence[Any] | None = None
 

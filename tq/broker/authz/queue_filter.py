@@ -265,8 +265,8 @@ def find_hidden_specs(
 ) -> dict[int, TqError]:
     """Return an error, by position, for each task that a restricted caller may not submit.
 
-    A task is rejected if its queue or a limit is hidden, its ID is reserved (see ``check_new_id``), or it depends on a hidden
-    task. ``group_ids`` are the groups in the same submission.
+    A task is rejected if its queue or a limit is hidden, its ID is reserved (see ``check_new_id``), or it depends on
+    a hidden task. ``group_ids`` are the groups in the same submission.
     """
     hidden: dict[int, TqError] = {}
     parents: dict[int, list[bytes]] = {}

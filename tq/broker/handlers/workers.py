@@ -65,7 +65,7 @@ class WorkerHandlers:
 
     @handles(m.RegisterWorker)
     def register(self, requester: Requester, message: m.RegisterWorker) -> None:
-        """Open a worker session, declare its named limits, and reply with its lease, heartbeat and session intervals."""
+        """Open a worker session, declare its limits, and reply with its lease, heartbeat and session intervals."""
         types, queues = message.types, message.queues
         check_range("types", len(types), 1, limits.SESSION_TYPES_MAX)
         check_range("queues", len(queues), 1, limits.SESSION_QUEUES_MAX)

@@ -1,4 +1,4 @@
-"""Read-only views of the named limits: listings, and what keeps a task from starting. They ask ``Gates``, like claims."""
+"""Read-only views of the named limits, and of what keeps a task from starting. They ask ``Gates``, like claims."""
 
 from __future__ import annotations
 
