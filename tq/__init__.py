@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from tq.app.durable.sleep import sleep
     from tq.app.durable.step import step
     from tq.app.handle import TaskHandle
+    from tq.app.limit import Limit
     from tq.app.options import Options, TaskOptions
     from tq.app.promise import Promise, PromiseOptions
     from tq.app.serialization.codecs import Codec, JsonCodec
@@ -159,6 +160,7 @@ __all__ = [
     "JsonCodec",
     "KeyInfo",
     "MessageBatch",
+    "Limit",
     "Middleware",
     "NotDone",
     "NotFound",
@@ -244,6 +246,7 @@ _NAMES_BY_MODULE = {
     "tq.app.durable.sleep": ("sleep",),
     "tq.app.durable.step": ("step",),
     "tq.app.handle": ("TaskHandle",),
+    "tq.app.limit": ("Limit",),
     "tq.app.options": ("Options", "TaskOptions"),
     "tq.app.promise": ("Promise", "PromiseOptions"),
     "tq.app.serialization.codecs": ("Codec", "JsonCodec"),

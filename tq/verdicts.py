@@ -6,7 +6,7 @@ Any other exception fails the attempt. The task is then retried after its backof
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 
 class Verdict(Exception):
@@ -44,16 +44,34 @@ class RetryAfter(Verdict):
         super().__init__(message or f"retry requested after {seconds:g} s")
 
 
+@runtime_checkable
+class Pausable(Protocol):
+    """The part of a ``Limit`` that identifies it."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def fixed_key(self) -> str | None: ...
+
+
 class Snooze(Verdict):
     """An exception that postpones the current task without using up an attempt.
 
     A task can be snoozed 1,000 times. A further snooze counts as a failure.
 
+    With ``pause``, all tasks and steps that share a limit wait too, as they should after an HTTP 429. The estimated
+    costs of the caller are refunded. In a step that has ``limits``, only that step waits and tries again, without using
+    up a try. The caller's own delay doubles with each further pause that it starts without progress, up to an hour.
+
     Args:
         seconds: The delay before the task runs again.
+        pause: A ``Limit`` to close for ``seconds``, up to one day. If the caller has the limit with a key, only that
+            key is closed.
 
     Raises:
         ValueError: ``seconds`` is negative or not a finite number.
+        TypeError: ``pause`` is not a ``Limit``.
 
     Example:
         ```python
@@ -62,8 +80,14 @@ class Snooze(Verdict):
         ```
     """
 
-    def __init__(self, seconds: float) -> None:
+    pause: Pausable | None = None
+
+    def __init__(self, seconds: float, *, pause: Pausable | None = None) -> None:
         self.seconds = _validate_seconds("Snooze", seconds)
+        if pause is not None:
+            if not isinstance(pause, Pausable):
+                raise TypeError(f"Snooze(pause={pause!r}): `pause` must be a limit that `app.limit()` has returned")
+            self.pause = pause
         super().__init__(f"snoozed for {seconds:g} s")
 
 

@@ -19,6 +19,7 @@ from tq.app.handle import TaskHandle
 from tq.app.import_paths import CopiedByReference, find_import_path, qualified_name
 from tq.app.interfaces import ClientMethod
 from tq.app.invoke import make_handler
+from tq.app.limit import Limit, LimitRegistry
 from tq.app.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS, TaskOptions, check_names, make_permanence_check
 from tq.app.promise import Promise, PromiseOptions
 from tq.app.serialization.codecs import Codec, JsonCodec
@@ -146,6 +147,7 @@ class App(CopiedByReference):
         self._promises: dict[str, Promise[Any]] = {}
         self._handlers = Handlers()
         self._crons = CronRegistry()
+        self._limits = LimitRegistry()
         self._lock = new_lock()
         self._client: Client | None = None
         self._client_pid = 0  # The process that created `_client`.
@@ -233,6 +235,7 @@ class App(CopiedByReference):
             concurrency: The limit for ``concurrency_key``. A key whose limit was never set allows 1 task.
             rate_key: Tasks with the same key share a rate limit across all workers.
             rate: The limit for ``rate_key``, such as ``"100/s"`` or ``"5/m"``.
+            limits: The limits from ``App.limit`` that each attempt is charged for. The task starts when all are open.
             fair_key: Tasks of equal priority start round-robin across these keys, such as one key per tenant.
             tags: Strings by which you can search for the task.
             headers: String metadata that the task reads from ``current().headers``.
@@ -335,9 +338,11 @@ class App(CopiedByReference):
         task: Task[..., Any] | AsyncTask[..., Any] = task_class(self, definition, submission_options)
         task.check()  # Validate the name and the options.
         definition.check_declared()  # Validate the argument and result types.
+        for limit in options.get("limits") or ():
+            self._limits.add(limit)  # Another app may have created it.
         self._handlers.register(
             name,
-            make_handler(definition, self, self.stream_publisher, is_durable=is_durable),
+            make_handler(definition, self, self.stream_publisher, is_durable=is_durable, limits=task.call_limits),
             executor=_choose_executor(definition, options),
             # The codec chooses the content type of each result.
             content_type="",
@@ -349,6 +354,43 @@ class App(CopiedByReference):
             self._handlers.mark_durable(name)
         self._tasks[name] = task
         return task
+
+    def limit(
+        self, name: str, /, *, rate: str | None = None, concurrency: int | None = None, quota: str | None = None
+    ) -> Limit:
+        """Declare a limit that tasks and steps share across all queues and workers.
+
+        Pass exactly one of ``rate``, ``concurrency`` and ``quota``. The value takes effect when a worker that runs this
+        app connects to the cluster, unless ``tq limits set`` has overridden it.
+
+        Args:
+            name: The limit's name in the cluster. A name cannot change from one kind of limit to another.
+            rate: The units per period, spread evenly, such as ``"100/s"``, ``"4750/m"`` or ``"100/s burst 20"``.
+            concurrency: The number of tasks and steps that may run at the same time.
+            quota: The units per fixed UTC period, which may all be used immediately, such as ``"1000/d"``.
+
+        Returns:
+            A ``Limit`` for the ``limits`` option of tasks and steps.
+
+        Raises:
+            InvalidRequest: The name or value is invalid, or there is not exactly one value.
+            ConfigError: The app has already declared this name with another value.
+
+        Example:
+            ```python
+            requests = app.limit("llm.requests", rate="4750/m")
+            slots = app.limit("tenant.slots", concurrency=4)
+
+            @app.task(limits=[requests, slots.per(lambda tenant: tenant)])
+            def summarize(tenant: str, text: str) -> str: ...
+            ```
+        """
+        return self._limits.declare(name, {"rate": rate, "concurrency": concurrency, "quota": quota})
+
+    @property
+    def limit_declarations(self) -> list[list[str]]:
+        """The name, kind and value of each declared limit, in the form that a worker sends to the broker."""
+        return self._limits.declarations()
 
     def promise(self, name: str, type: type[R], /, **options: Unpack[PromiseOptions]) -> Promise[R]:
         """Declare a promise: a value that a person or another program supplies later, such as an approval.

@@ -10,7 +10,7 @@ defaults apply. ``*args`` is stored as one list, and ``**kwargs`` as one dict.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final
 
 from tq.app.options import SUBMISSION_OPTIONS
@@ -120,8 +120,21 @@ class Parameters:
 
     def needs_argument(self, function: Callable[..., Any], name: str) -> bool:
         """Return whether ``call_with_arguments`` passes the argument ``name`` to a key function."""
+        return not self.passes_by_name(function) or name in (_keyword_parameters(function) or ())
+
+    def passes_by_name(self, function: Callable[..., Any]) -> bool:
+        """Return whether ``call_with_arguments`` passes a key function only the arguments that it names."""
         names = _keyword_parameters(function)
-        return names is None or not self.keyword.issuperset(names) or name in names
+        return names is not None and self.keyword.issuperset(names)
+
+    def prefer_positional(self, args: Iterable[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """Return the same call with as many arguments as possible passed by position."""
+        positional, keywords = list(args), dict(kwargs)
+        for name in self.positional[len(positional) :]:
+            if name not in keywords or name in self.positional_only:
+                break
+            positional.append(keywords.pop(name))
+        return positional, keywords
 
     def find_result_parameter(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], result_to: str | None) -> str:
         """Return the name of the parameter that receives the previous task's result in a chain.

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any, Final, TypeGuard
 
+from tq.app.call_limits import CallLimits, to_uses
 from tq.app.definition import BadArguments, BadResult, Definition
 from tq.app.durable.continue_as_new import find_other_error
 from tq.app.durable.step_keys import digest
@@ -41,7 +42,7 @@ from tq.worker.attempts.inputs import (
     afetch_all_inputs,
     fetch_all_inputs,
 )
-from tq.worker.attempts.outcomes import Continuation, Delegation, Result
+from tq.worker.attempts.outcomes import Continuation, Delegation, LimitsMissing, Result
 from tq.worker.context import Context
 from tq.worker.durable.continuation import current_branch_id, end_function, finish_branches
 from tq.worker.durable.retry_check import acheck_failed_attempts, check_failed_attempts
@@ -72,12 +73,13 @@ def make_handler(
     publisher: PartPublisher | None = None,
     *,
     is_durable: bool = False,
+    limits: CallLimits | None = None,
 ) -> Callable[..., Any]:
     """Return the worker handler for a task: a coroutine function if the task is ``async def``, otherwise a function.
 
     ``is_durable`` means that the task was declared with ``@app.durable_task``, so it must replay every recorded step.
     """
-    invoker = _TaskInvoker(definition, app, publisher, is_durable=is_durable)
+    invoker = _TaskInvoker(definition, app, publisher, is_durable=is_durable, limits=limits)
     return invoker.arun if definition.is_async else invoker.run
 
 
@@ -85,11 +87,18 @@ class _TaskInvoker:
     """Calls one task's function on behalf of the worker."""
 
     def __init__(
-        self, definition: Definition, app: AppInterface | None, publisher: PartPublisher | None, *, is_durable: bool
+        self,
+        definition: Definition,
+        app: AppInterface | None,
+        publisher: PartPublisher | None,
+        *,
+        is_durable: bool,
+        limits: CallLimits | None,
     ) -> None:
         # Whether the function was declared with ``@app.durable_task`` rather than ``@app.task``.
         self._is_durable = is_durable
         self._definition = definition
+        self._limits = limits
         self._app = app
         self._publisher = publisher
 
@@ -126,6 +135,8 @@ class _TaskInvoker:
         except InvalidRequest as error:
             raise BadArguments(error) from error
         args, kwargs = self._decode_arguments(payload, context, parent_results)
+        if self._limits is not None:
+            _require_limits(self._limits, context, args, kwargs)
         # The function's steps and its ``current().stream`` calls take the codec and the publisher from the context.
         context.codec, context.stream_publisher = self._definition.codec, self._publisher
         context.function_branch = current_branch_id()
@@ -193,6 +204,8 @@ class _TaskInvoker:
         except InvalidRequest as error:
             raise BadArguments(error) from error
         args, kwargs = self._decode_arguments(payload, context, parent_results)
+        if self._limits is not None:
+            _require_limits(self._limits, context, args, kwargs)
         # The function's steps and its ``current().stream`` calls take the codec and the publisher from the context.
         context.codec, context.stream_publisher = self._definition.codec, self._publisher
         # A compensation task can read the result of the step that it undoes. Fetch that step now, because fetching it
@@ -331,6 +344,18 @@ class _TaskInvoker:
             raise BadResult(
                 f"cannot serialize the result of {self._definition.name}(): its codec raised {type(error).__name__}: {error}"
             ) from error
+
+
+def _require_limits(limits: CallLimits, context: Context, args: list[Any], kwargs: dict[str, Any]) -> None:
+    """Raise ``LimitsMissing`` if the task was submitted without some of the limits that its code declares.
+
+    The submitter may be an HTTP client or an older version of the app, or it may not have known all arguments.
+    """
+    if context.channel is None or (context.step_log is not None and context.step_log.is_dry_run):
+        return
+    present = [] if context.charges is None else [use.name for use in context.charges.task_charge.uses]
+    if missing := limits.bind(args, kwargs, skipped=present):
+        raise LimitsMissing(to_uses(missing))
 
 
 def _continue(context: Context) -> Continuation:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, Protocol, TypedDict
 
+from tq.app.limit import Limit, to_limits
 from tq.app.serialization.codecs import Codec
 from tq.client import name_hints
 from tq.client.specs import TaskSpec
@@ -38,6 +39,7 @@ class ComputedOptions(TypedDict, total=False):
     rate_key: Key | None
     fair_key: Key | None
     tags: Tags | None
+    limits: Sequence[Limit] | None
 
 
 class Options(SubmissionOptions, ComputedOptions, total=False):
@@ -73,6 +75,8 @@ class Options(SubmissionOptions, ComputedOptions, total=False):
         rate_key: Tasks with the same key share a rate limit across all workers.
         rate: The limit for ``rate_key``, such as ``"100/s"`` or ``"5/m"``. It applies to the key from this submission
             on.
+        limits: The limits from ``App.limit`` that each attempt is charged for. They are added to the declared ones, and
+            replace the cost and key of a declared limit with the same name.
         fair_key: Tasks of equal priority start round-robin across these keys, such as one key per tenant.
         delay: How long to wait after the submission before the task may start.
         not_before: The earliest start time, as a timezone-aware ``datetime`` or a Unix timestamp.
@@ -114,8 +118,8 @@ class TaskOptions(DeclarableOptions, ComputedOptions, total=False):
 
 EXECUTION_OPTIONS: Final = frozenset({"name", "executor", "runtime", "retry_on", "give_up_on", "codec"})
 """The declaration options that control how the function runs. They are not sent to the broker."""
-KEY_OPTIONS: Final = tuple(name for name in ComputedOptions.__annotations__ if name != "tags")
-PER_CALL_OPTIONS: Final = frozenset({*KEY_OPTIONS, "undo"})
+KEY_OPTIONS: Final = tuple(name for name in ComputedOptions.__annotations__ if name not in ("tags", "limits"))
+PER_CALL_OPTIONS: Final = frozenset({*KEY_OPTIONS, "limits", "undo"})
 DECLARATION_OPTIONS: Final = frozenset(TaskOptions.__annotations__)
 SUBMISSION_OPTIONS: Final = frozenset(Options.__annotations__)
 
@@ -128,11 +132,14 @@ def check_names(where: str, names: Iterable[str], valid_names: frozenset[str]) -
 def merge_options(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Apply ``changes`` to a task's options.
 
-    Headers are merged, and None restores a default. ``delay`` and ``not_before`` replace each other.
+    Headers and limits are merged, and None restores a default. ``delay`` and ``not_before`` replace each other.
     """
     merged = {**options, **changes}
     if options.get("headers") and changes.get("headers"):
         merged["headers"] = {**options["headers"], **changes["headers"]}
+    if options.get("limits") and changes.get("limits") is not None:
+        limits = (*options["limits"], *to_limits("options()", changes["limits"]))
+        merged["limits"] = tuple({limit.name: limit for limit in limits}.values())
     if "not_before" in changes and "delay" not in changes:
         merged.pop("delay", None)
     if "delay" in changes and "not_before" not in changes:

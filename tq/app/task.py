@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 
 from tq.app import duplicates
+from tq.app.call_limits import CallLimits, to_uses
 from tq.app.definition import Definition, TaskCall
 from tq.app.durable.context import context_outside_step
 from tq.app.durable.continue_as_new import continue_as_new
@@ -70,6 +71,10 @@ class BoundTask(NodeTask, CopiedByReference, AttributeHints, Generic[P, R]):
         self._per_call_options = {name: key for name in KEY_OPTIONS if (key := options.get(name)) is not None}
         if callable(tags := options.get("tags")):
             self._per_call_options["tags"] = tags
+        self.call_limits: CallLimits | None = None
+        if "limits" in options and options["limits"] is not None:
+            self.call_limits = CallLimits(f"task {definition.name}", options["limits"], definition.parameters)
+            self.call_limits.check_functions()
         # The cached template of `submit_many`, with its content type.
         self._template: tuple[str, SpecTemplate] | None = None
 
@@ -104,7 +109,7 @@ class BoundTask(NodeTask, CopiedByReference, AttributeHints, Generic[P, R]):
 
         Raises:
             TypeError: An option name is unknown.
-            InvalidRequest: ``tags`` or ``headers`` has the wrong type.
+            InvalidRequest: ``tags`` or ``headers`` has the wrong type, or ``limits`` is invalid.
 
         Example:
             ```python
@@ -259,6 +264,8 @@ class BoundTask(NodeTask, CopiedByReference, AttributeHints, Generic[P, R]):
         keys: dict[str, Any] = {
             name: "key" if callable(key) else key for name, key in self._per_call_options.items() if name != "tags"
         }
+        if self.call_limits is not None:
+            keys["limits"] = self.call_limits.sample_uses()
         spec = TaskSpec(self.definition.name, **keys, **self._static_fields)
         try:
             # Sixteen zero bytes are the placeholder for the task ID.
@@ -309,6 +316,8 @@ class BoundTask(NodeTask, CopiedByReference, AttributeHints, Generic[P, R]):
             for name, limit in (("concurrency_key", "concurrency"), ("rate_key", "rate")):
                 if name in computed and computed[name] is None:  # This call has no key, so the limit does not apply.
                     fields.pop(limit, None)
+        if self.call_limits is not None:
+            fields = {**fields, "limits": to_uses(self.call_limits.bind(args, kwargs, takes))}
         if _is_rewritten_by_replay(fields) or (
             self._has_custom_codec_in_outbox()
             and is_randomized(definition.codec, *definition.bind_call(args, kwargs, takes), payload)
@@ -330,7 +339,12 @@ class BoundTask(NodeTask, CopiedByReference, AttributeHints, Generic[P, R]):
 
         The cache is not used if the task has options that can differ between calls.
         """
-        if self._per_call_options or self._has_custom_codec_in_outbox() or _is_rewritten_by_replay(self._static_fields):
+        if (
+            self._per_call_options
+            or self.call_limits
+            or self._has_custom_codec_in_outbox()
+            or _is_rewritten_by_replay(self._static_fields)
+        ):
             return self._build_spec(args, kwargs)
         content_type, payload = self.definition.encode_call(args, kwargs)
         cached = self._template

@@ -21,7 +21,7 @@ class GrantRow(NamedTuple):
     timeout_ms: int | None
     deadline_ms: int | None  # In log time.
     checkpoint: bytes | None = None
-    # The next two fields stay encoded, because a worker may pass them on to a child process.
+    # The next three fields stay encoded, because a worker may pass them on to a child process.
     inputs: list[Any] | None = None  # An `InputsPage`, if the task takes the results of other tasks.
     step_log: list[Any] | None = None  # A `StepLogPage`, if the task has a step history.
     limits: list[Any] | None = None  # A `GrantedLimits`, if the task has named limits.

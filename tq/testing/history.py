@@ -22,6 +22,7 @@ from tq.model.enums import (
     CRON_HEADER,
     FAIL,
     FOLLOW,
+    LIMITED,
     RUN_AGAIN_HEADER,
     STEP_HEADER,
     SUBMIT_OUTCOMES,
@@ -44,6 +45,7 @@ from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.outcomes import MISMATCHED
+from tq.worker.durable.suspension import EMPTY_SUSPENSION
 
 CLIENT = "client"
 BROKER_SUBMITTED_HEADERS = {CRON_HEADER, STEP_HEADER, RUN_AGAIN_HEADER}
@@ -193,6 +195,9 @@ class HistoryRecorder:
     def _record_report(self, start: int, end: int | None, item: OutcomeItem, answer: str | None) -> None:
         """Record the outcome that a worker reported for an attempt. ``answer`` is the broker's response, if known."""
         id, fence, outcome, body = item
+        if outcome == LIMITED:  # To the checkers, this is a suspension that uses no attempt.
+            _adopted, wait = body
+            outcome, body = WAIT, wait or EMPTY_SUSPENSION
         # FOLLOW means that the task delegated to another task, and WAIT that it was suspended. Either can tie its fate
         # to that of another task, which the final checks must allow for.
         self._has_task_awaited_another |= outcome in (FOLLOW, WAIT)
@@ -269,7 +274,7 @@ class HistoryRecorder:
         for message in messages:
             if isinstance(message, m.TaskResult):
                 self._has_task_awaited_another |= any(
-                    OutcomeItem(*item).kind in (FOLLOW, WAIT) for item in message.items
+                    OutcomeItem(*item).kind in (FOLLOW, WAIT, LIMITED) for item in message.items
                 )
             if isinstance(message, m.Remember):  # This message stores step records.
                 for id, fence, number, _row, _undo, has_progressed in message.items:

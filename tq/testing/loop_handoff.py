@@ -34,6 +34,7 @@ from tq.protocol.outcomes import AttemptOutcome
 from tq.testing.progress import PostingChannel
 from tq.testing.runtime import MONOTONIC_START_MS, SimRuntime
 from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.outcomes import LimitsMissing
 from tq.worker.resources import Factory, create_async_resources
 
 EXTERNAL_WAIT_S_MAX: Final = 5.0  # The total real time to wait for external work that makes no progress.
@@ -274,6 +275,8 @@ class HandoffLoop(ABC):
         async def run(*args: Any, **kwargs: Any) -> Any:
             try:
                 return await function(*args, **kwargs)
+            except LimitsMissing:  # tq raises this itself.
+                raise
             except Exception as error:
                 self.runtime.errors.append((id, error))
                 raise

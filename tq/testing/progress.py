@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from tq.errors import StaleFence, TqError
 from tq.worker.attempts.inputs import Page, PageCallback
+from tq.worker.attempts.limit_requests import LimitCallback, LimitRequest, LimitResponse
 from tq.worker.attempts.state import Channel, CheckpointCallback
 from tq.worker.context import Context
 from tq.worker.durable.writer import Row, WriteCallback, WriteResult
@@ -22,15 +23,17 @@ Post = Callable[[Callable[[], None]], None]
 class DrivingChannel:
     """A ``def`` handler's channel to the broker. Each request runs the simulation until its response has arrived."""
 
-    def __init__(self, channel: Channel, drive: Drive) -> None:
+    def __init__(self, channel: Channel, drive: Drive, drive_alone: Drive) -> None:
         """Wrap the worker's real ``channel``. ``drive(None, condition)`` runs the simulation until the condition holds.
 
-        The methods that wait for no response need no wrapping, so they are reused directly.
+        ``drive_alone`` does the same without starting other ``def`` handlers. The methods that wait for no response
+        need no wrapping, so they are reused directly.
         """
         self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
         self.has_backlog = channel.has_backlog
         self._channel = channel
         self._drive = drive
+        self._drive_alone = drive_alone
 
     @property
     def suspend_after_ms(self) -> int:
@@ -73,6 +76,19 @@ class DrivingChannel:
         finally:
             done(results[0] if results else StaleFence("the step was not stored because the worker has stopped"))
 
+    def request_limits(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
+        """Send a request about limits, run the simulation until the broker responds, and pass the response to ``done``.
+
+        A handler that started meanwhile would run on top of this one. It could delay a step that has been charged, so
+        that the test would see calls closer together than their limit allows.
+        """
+        results: list[LimitResponse] = []
+        self._channel.request_limits(context, request, results.append)
+        try:
+            self._drive_alone(None, lambda: bool(results))
+        finally:
+            done(results[0] if results else StaleFence("the worker has stopped"))
+
 
 class PostingChannel:
     """An async handler's channel to the broker, which delivers each response on the handler's event loop."""
@@ -110,3 +126,6 @@ class PostingChannel:
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
         self._channel.append_steps(context, number, rows, lambda result: self._post(lambda: done(result)))
+
+    def request_limits(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
+        self._channel.request_limits(context, request, lambda response: self._post(lambda: done(response)))

@@ -14,7 +14,7 @@ from tq.runtime.asyncio_loop import without_running_loop
 from tq.testing.progress import Drive, DrivingChannel
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import RunningAttempt
-from tq.worker.attempts.outcomes import STOPPED_OUTCOME
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME, LimitsMissing
 from tq.worker.durable.branches import run_in_new_branch
 from tq.worker.executors.invoke import invoke
 from tq.worker.handlers import Handler
@@ -82,6 +82,7 @@ class SyncHandlers:
         self._idle = idle
         self._errors = errors
         self._stack: list[HandlerFrame] = []
+        self._lone_waits = 0  # The number of waits during which no further handler may start.
 
     def start(self, attempt: RunningAttempt, done: FinishCallback, is_paused: Callable[[], bool]) -> None:
         """Queue an attempt. It does not start while ``is_paused`` returns True."""
@@ -108,7 +109,7 @@ class SyncHandlers:
     def run_one(self, thread_id: int) -> bool:
         """Run the next queued attempt to completion in this thread. Return False if there is none."""
         next_queued = next((queued for queued in self.queued if not queued.is_paused()), None)
-        if next_queued is None:
+        if next_queued is None or self._lone_waits:
             return False
         self.queued.remove(next_queued)
         next_queued.done(next_queued.attempt, self._run(next_queued.attempt, thread_id))
@@ -121,6 +122,13 @@ class SyncHandlers:
             frame.should_stop = False
             raise Stopped
 
+    def _drive_alone(self, seconds: float | None, is_done: Callable[[], bool]) -> None:
+        self._lone_waits += 1
+        try:
+            self._drive(seconds, is_done)
+        finally:
+            self._lone_waits -= 1
+
     def _run(self, attempt: RunningAttempt, thread_id: int) -> AttemptOutcome:
         """Run one attempt's ``def`` handler in this thread and return its outcome.
 
@@ -131,7 +139,7 @@ class SyncHandlers:
             return STOPPED_OUTCOME
         attempt.context.use_cancel_event(VirtualEvent(self._idle))
         if attempt.context.channel is not None:  # A request to the broker must run the simulation until it is answered.
-            attempt.context.channel = DrivingChannel(attempt.context.channel, self._drive)
+            attempt.context.channel = DrivingChannel(attempt.context.channel, self._drive, self._drive_alone)
         # While a handler waits, the simulation can start another handler on the same stack. ``_stack`` tracks these
         # nested handlers, and ``run_in_new_branch`` keeps each from inheriting the step state of the outer one.
         frame = HandlerFrame(attempt, thread_id)
@@ -164,8 +172,8 @@ class SyncHandlers:
         def run(payload: bytes, context: Any) -> Any:
             try:
                 return function(payload, context)
-            # The worker raises this to stop the handler, so it is not the handler's own error.
-            except Stopped:
+            # tq raises these itself, so they are not the handler's own errors.
+            except (Stopped, LimitsMissing):
                 raise
             except BaseException as error:
                 errors.append((id, error))

@@ -121,6 +121,7 @@ class Worker:
             name=name, queues=self._queues, concurrency=concurrency, drain_ms=round(DRAIN_S * 1000),
             info={"host": "simulated", "pid": 1, "slots": concurrency}, has_multiple_brokers=len(brokers) > 1,
             crons=app.cron_plans() if declares_schedules and hasattr(app, "cron_plans") else (),
+            declared_limits=getattr(app, "limit_declarations", ()),
             prefetch_max=0,  # No prefetching, so that a task shown as running really is.
         )  # fmt: skip
         random = world.random.fork()

@@ -91,6 +91,7 @@ FOREVER_MS: Final = limits.DURATION_MS_MAX
 PREFETCH_FEATURE: Final = "slots"  # Features that a broker lists in its HELLO reply.
 STEPS_FEATURE: Final = "steps"
 DURABLE_FEATURE: Final = "durable"
+LIMITS_FEATURE: Final = "limits"
 FEATURES_RECHECK_MS: Final = 30_000  # Features are announced once per connection, and may change with an upgrade.
 LAST_LINES_FEATURE: Final = "last_lines"
 REPORT_LINGER_MS: Final = 5
@@ -103,6 +104,11 @@ INTERNAL_ERROR_EVENT: Final = "broker returned an internal error"
 UPDATE_RETRY_EVENT: Final = "broker could not process a task update, retrying"
 WORKER_REJECTED_EVENT: Final = "brokers rejected this worker, retrying"
 UNREPORTABLE_EVENT: Final = "could not report an outcome, the task's lease will expire"
+
+LIMITS_UNSUPPORTED: Final = (
+    "cannot declare the app's limits: the cluster does not support named limits yet. Upgrade every node. "
+    "`tq cluster-status` shows which nodes are outdated"
+)
 
 T = TypeVar("T")
 
@@ -129,6 +135,7 @@ class WorkerSettings:
     explicit_queues: tuple[str, ...] = ()  # From ``--queues``, so they may be misspelled.
     app_queues: tuple[str, ...] = ()  # The queues that the app's tasks declare.
     crons: Sequence[tuple[str, dict[str, Any]]] = ()  # The name and definition of each of the app's schedules.
+    declared_limits: Sequence[list[str]] = ()  # The name, kind and value of each of the app's named limits.
     prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
     has_registered_before: bool = False  # Before the worker restarted itself.
     blocked_ms_max: int = limits.WORKER_BLOCKED_MS_DEFAULT  # Restart after an event loop is blocked this long. 0 never.
@@ -156,6 +163,7 @@ class WorkerCore:
 
     def __init__(self, settings: WorkerSettings, handlers: Handlers, clock: Clock, random: Random) -> None:
         self.state = WorkerState.RUNNING
+        self._supports_limits = False  # Whether the cluster supported named limits when the worker last connected.
         self._asks_for_waits = False  # Whether claims ask how long their tasks have waited.
         # Detects a broker that has stopped responding. A claim is always outstanding, so a response is always expected.
         self._keepalive = Keepalive(MULTI_BROKER_SILENCE_MS if settings.has_multiple_brokers else PING_AFTER_MS)
@@ -227,6 +235,7 @@ class WorkerCore:
         self.attempts.last_lines.is_supported = LAST_LINES_FEATURE in hello.features
         self.side_channel.supports_steps = STEPS_FEATURE in hello.features
         self.attempts.supports_durable = DURABLE_FEATURE in hello.features
+        self._supports_limits = LIMITS_FEATURE in hello.features
         # Claims ask how long their tasks were queued only if an observer records such metrics.
         self._asks_for_waits = self.attempts.observer is not None and DURABLE_FEATURE in hello.features
         # This is set again if a durable task still has to be postponed because the brokers are too old.
@@ -278,6 +287,8 @@ class WorkerCore:
             self.attempts.on_leases_lost(stale_leases)
         elif isinstance(message, (m.InputsReply, m.StepsReply)):
             self.side_channel.on_page_reply(message)
+        elif isinstance(message, (m.AcquireLimitsReply, m.SettleLimitsReply)):
+            self.attempts.on_leases_lost(self.side_channel.limits.on_reply(message))
         elif isinstance(message, m.CancelRunning):
             if message.session == self.session:
                 self.attempts.cancel(message.tasks)
@@ -405,14 +416,20 @@ class WorkerCore:
         """
         if self._register_rid is not None or self.state is not WorkerState.RUNNING:
             return
-        self._register_rid = self._next_rid()
         settings = self.settings
+        # An old broker would ignore the declaration, and the tasks would run without their limits.
+        if settings.declared_limits and not self._supports_limits:
+            self.attempts.is_waiting_for_upgrade = True
+            self._back_off(Unsupported(LIMITS_UNSUPPORTED))
+            return
+        self._register_rid = self._next_rid()
         # The worker lists its optional features as if they were task types. An old broker then treats each as a type
         # that no task has.
         types = [*self._handlers.types, *Feature][: limits.SESSION_TYPES_MAX]
         messages.append(
             m.RegisterWorker(
-                self._register_rid, self._next_session_id, settings.name, types, settings.queues, settings.info
+                self._register_rid, self._next_session_id, settings.name, types, settings.queues, settings.info,
+                limits=list(settings.declared_limits) or None,
             )
         )  # fmt: skip
         # Also ask for the list of queues, in order to warn if the worker's queue names look misspelled.
@@ -522,6 +539,7 @@ class WorkerCore:
             self._reports.has_in_flight
             or self.side_channel.checkpoints.has_in_flight
             or self.side_channel.step_writes.has_in_flight
+            or self.side_channel.limits.settlements.has_in_flight
             or self._register_rid is not None
             or self._deregister_rid is not None
         )
@@ -741,10 +759,9 @@ class WorkerCore:
 
         ``rid`` is the ID of the request, or None for an error that concerns the whole connection.
 
-        Four kinds of requests carry items for running or finished tasks: outcomes, checkpoints, step records, and
-        requests for the next page of a task's inputs or step history. ``_retry_or_drop`` queues such items again if a
-        retry may help. Otherwise it returns the item. A rejected outcome is then replaced with a failure, and for the
-        other kinds, the waiting handler receives the error.
+        Outcomes and the side channel's requests carry items for running or finished tasks. ``_retry_or_drop`` queues
+        such items again if a retry may help. Otherwise it returns the item. A rejected outcome is then replaced with a
+        failure, and for any other item, the waiting handler receives the error.
         """
         if rid is None:
             self._drop_connection("broker is closing the connection", error=error.message)
@@ -755,16 +772,8 @@ class WorkerCore:
                 self._replace_rejected_outcome(item, error)
         elif self._schedule_declarer.on_request_failed(rid, error, self._clock.monotonic_ms()):
             pass  # The request declared the app's schedules, and the declarer has handled the error.
-        elif rid in self.side_channel.checkpoints:
-            checkpoint = self._retry_or_drop(self.side_channel.checkpoints, rid, error)
-            if checkpoint is not None:
-                checkpoint.done(error)
-        elif rid in self.side_channel.step_writes:
-            write = self._retry_or_drop(self.side_channel.step_writes, rid, error)
-            if write is not None:
-                write.done(error)
-        elif rid in self.side_channel.page_requests:
-            request = self._retry_or_drop(self.side_channel.page_requests, rid, error)
+        elif (queue := next((queue for queue in self.side_channel.queues if rid in queue), None)) is not None:
+            request = self._retry_or_drop(queue, rid, error)
             if request is not None:
                 request.done(error)
         elif rid == self._register_rid:

@@ -8,19 +8,22 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context as Variables
 from contextvars import copy_context
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar, overload
 
+from tq.app.call_limits import CallLimits
 from tq.app.durable.serialization import decode
 from tq.app.durable.step_call import StepCall
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey
+from tq.app.durable.step_limits import StepLimits
 from tq.app.durable.step_retry import TryPolicy, run_tries
 from tq.app.durable.undo import find_compensated_step, is_undo
 from tq.app.effects import arun_effects, run_effects
 from tq.app.interfaces import codecs_of
+from tq.app.limit import Limit
 from tq.app.serialization.custom_codecs import ResultDecoder
 from tq.app.task import BoundTask
 from tq.client.task_records import Retry
@@ -51,6 +54,7 @@ class _BaseStep(Generic[P, R]):
         second_key: bytes = b"",
         retry: Retry | None = None,
         timeout: float | None = None,
+        limits: Sequence[Limit] | None = None,
     ) -> None:
         """Wrap ``function``. The options are those of ``step``.
 
@@ -64,8 +68,13 @@ class _BaseStep(Generic[P, R]):
         self.key = key
         self.undo = undo
         self.identity = StepIdentity(function, _step_name(function, key, name), key, second_key)
-        self._options: dict[str, Any] = {"name": name, "retry": retry, "timeout": timeout}
-        self._try_policy = TryPolicy.from_options(retry, timeout)  # None without `retry` and `timeout`.
+        self._options: dict[str, Any] = {"name": name, "retry": retry, "timeout": timeout, "limits": limits}
+        self._limits: CallLimits | None = None
+        if limits is not None:
+            self._limits = CallLimits(f"step {self.identity.name}", limits, self.identity.definition.parameters)
+            self._limits.check_functions()
+        has_try_options = retry is not None or timeout is not None or limits is not None
+        self._try_policy = TryPolicy.from_options(retry, timeout) if has_try_options else None
         # Threads that a task starts do not inherit its context. A step that is created inside a task therefore keeps
         # the creating coroutine or thread and its context variables, so that such threads can call the step.
         self._creator_branch: Branch | None = None
@@ -114,6 +123,14 @@ class _BaseStep(Generic[P, R]):
             )
         return None
 
+    def _bind_limits(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StepLimits | None:
+        """Return the limits of one call, or None if it has none or no worker is running it."""
+        context = CURRENT.get(None)
+        if self._limits is None or context is None or context.channel is None:
+            return None
+        bound = self._limits.bind(args, kwargs)
+        return StepLimits(context, self.identity.name, bound) if bound else None
+
     def _call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, R]:
         """Return the coroutine for an async step call, and warn if the calling code discards it without ``await``."""
         if (context := CURRENT.get(None)) is not None:
@@ -132,6 +149,8 @@ class _BaseStep(Generic[P, R]):
         """
         context = self._recording_context()
         if context is None:
+            if (limits := self._bind_limits(args, kwargs)) is not None:
+                return await arun_effects(limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
             with standalone_context(self.identity.name):
                 return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
         call = StepCall(self.identity, context, args, kwargs)
@@ -149,12 +168,12 @@ class _BaseStep(Generic[P, R]):
             # Warn if the task function returned during that wait, because the step will then never run.
             check_not_dropped(context, call.name)
             function = functools.partial(self.function, *args, **kwargs)
-            # A step without `retry` and `timeout` has a single try. `with call` marks the step as running.
+            # A step without `retry`, `timeout` and `limits` has a single try. `with call` marks the step as running.
             if self._try_policy is None:
                 with call:
                     value: R = call.record_result(await call.await_function(function))
             else:
-                value = await arun_effects(run_tries(call, self._try_policy, function))
+                value = await arun_effects(run_tries(call, self._try_policy, function, self._bind_limits(args, kwargs)))
         except BaseException as error:
             # Record the error. The exception to raise may be a different object than the one that was caught.
             delivered = await arun_effects(call.deliver_error(error))
@@ -213,7 +232,8 @@ class Step(_BaseStep[P, R]):
             # A decorator has wrapped an `async def` function in a `def` function that returns its coroutine.
             return self._call_async(args, kwargs)  # type: ignore[return-value]
         context = self._recording_context()
-        if context is None:
+        nested_limits = self._bind_limits(args, kwargs) if context is None else None
+        if context is None and nested_limits is None:
             with standalone_context(self.identity.name):
                 return self.function(*args, **kwargs)  # type: ignore[no-any-return]
         if current_loop_library():
@@ -222,6 +242,9 @@ class Step(_BaseStep[P, R]):
                 "block the event loop. Run it in a thread with `asyncio.to_thread(step(f), ...)`, or with "
                 "`to_thread.run_sync` from trio or anyio."
             )
+        if context is None:
+            assert nested_limits is not None
+            return run_effects(nested_limits.run_nested(functools.partial(self.function, *args, **kwargs)))  # type: ignore[no-any-return]
         # Reject a call inside a Django transaction, because a rollback would not remove the stored result.
         _check_transaction(self.identity.name)
         call = StepCall(self.identity, context, args, kwargs, self._creator_branch)
@@ -238,12 +261,13 @@ class Step(_BaseStep[P, R]):
             if self.undo is not None:
                 call.record_undo(self.undo, args, kwargs)
             flush(call.step_log)
-            # A step without `retry` and `timeout` has a single try. `with call` marks the step as running.
+            # A step without `retry`, `timeout` and `limits` has a single try. `with call` marks the step as running.
             if self._try_policy is None:
                 with call:
                     value: R = call.record_result(self.function(*args, **kwargs))
             else:
-                value = run_effects(run_tries(call, self._try_policy, lambda: self.function(*args, **kwargs)))
+                function = functools.partial(self.function, *args, **kwargs)
+                value = run_effects(run_tries(call, self._try_policy, function, self._bind_limits(args, kwargs)))
         except BaseException as error:
             # Record the error. The exception to raise may be a different object than the one that was caught.
             delivered = run_effects(call.deliver_error(error))
@@ -306,12 +330,18 @@ def step(
     name: str | None = None,
     retry: Retry | None = None,
     timeout: float | None = None,
+    limits: Sequence[Limit] | None = None,
 ) -> UndoStepDecorator[P]: ...
 
 
 @overload
 def step(
-    *, key: StepKey | None = None, name: str | None = None, retry: Retry | None = None, timeout: float | None = None
+    *,
+    key: StepKey | None = None,
+    name: str | None = None,
+    retry: Retry | None = None,
+    timeout: float | None = None,
+    limits: Sequence[Limit] | None = None,
 ) -> StepDecorator: ...
 
 
@@ -324,6 +354,7 @@ def step(
     name: str | None = None,
     retry: Retry | None = None,
     timeout: float | None = None,
+    limits: Sequence[Limit] | None = None,
 ) -> Any:
     """Make a function a step of a durable task, as ``@step`` or ``step(function)(...)``.
 
@@ -351,13 +382,15 @@ def step(
             task. Defaults to one try.
         timeout: The time limit for one try, in seconds, after which the try fails with ``TimeoutError``. A ``def`` step
             with a timeout runs in its own thread, which may still be blocked when the next try starts.
+        limits: The limits from ``App.limit`` to charge before each try. A step that must wait for them suspends the
+            task. The step's ``timeout`` starts after that wait, and a replayed step is free.
 
     Returns:
         A callable with the function's signature. Without ``function``, a decorator that returns one.
 
     Raises:
         InvalidRequest: The function has no stable name (it is a lambda or a nested function, for example), and
-            neither ``name`` nor ``key`` was given. Or ``retry`` or ``timeout`` is invalid.
+            neither ``name`` nor ``key`` was given. Or ``retry``, ``timeout`` or ``limits`` is invalid.
 
     Example:
         ```python
@@ -374,7 +407,7 @@ def step(
 
     def declare(function: Callable[..., Any]) -> _BaseStep[..., Any]:
         step_class = AsyncStep if is_async_callable(function) else Step
-        return step_class(function, key, undo, name=name, retry=retry, timeout=timeout)
+        return step_class(function, key, undo, name=name, retry=retry, timeout=timeout, limits=limits)
 
     return declare if function is None else declare(function)
 

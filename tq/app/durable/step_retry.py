@@ -12,6 +12,7 @@ the last try, a record resets the count of tries, so that the task's next attemp
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ from tq.app.durable.effects import flush_step_log
 from tq.app.durable.sleep import wait_until
 from tq.app.durable.step_call import StepCall
 from tq.app.durable.step_keys import digest
+from tq.app.durable.step_limits import Paused, StepLimits
 from tq.app.durable.step_timeout import await_with_timeout, call_with_timeout
 from tq.app.effects import Effect, Effects
 from tq.app.streams import CURRENT_TRY
@@ -43,10 +45,8 @@ class TryPolicy:
     timeout_ms: int | None
 
     @classmethod
-    def from_options(cls, retry: Retry | None, timeout: float | None) -> TryPolicy | None:
-        """Validate the options of ``step``, and return None if neither is set. Raises ``InvalidRequest``."""
-        if retry is None and timeout is None:
-            return None
+    def from_options(cls, retry: Retry | None, timeout: float | None) -> TryPolicy:
+        """Validate the options of ``step``. Raises ``InvalidRequest``."""
         if retry is not None:
             encode_retry(retry)  # This validates the policy.
         timeout_ms = None if timeout is None else duration_ms("timeout", timeout, 1)  # The minimum is 1 ms.
@@ -66,11 +66,15 @@ class TryPolicy:
         return round(min(seconds, retry.cap) * (1 + retry.jitter * (2 * fraction - 1)) * 1000)
 
 
-def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) -> Effects[Any]:
+def run_tries(
+    call: StepCall, policy: TryPolicy, function: Callable[[], Any], limits: StepLimits | None
+) -> Effects[Any]:
     """Call a step's function until it succeeds, and record and return its result. Raises the last call's error.
 
     Each failed call (a *try*) is stored before its backoff, which counts from the time at which the record was stored.
     A later run therefore resumes with the same count and wake-up time. The task may be suspended during a backoff.
+
+    Each try first waits for the step's ``limits``. A try that pauses a limit is repeated, and is not recorded.
     """
     step_log = call.step_log
     blocking = awaited = function  # It is called for a `def` step, and awaited for an `async def` step.
@@ -80,27 +84,33 @@ def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) ->
     one_try = Effect(blocking, partial(call.await_function, awaited))
     # If an earlier run stored a failed try, continue with its count and its wake-up time.
     failed_tries, wake_ms = (call.record.tries, call.ends_ms or 0) if call.kind is Kind.TRY else (0, 0)
+    has_paused = False
     while True:
-        if failed_tries:
-            try:
+        try:
+            if failed_tries or has_paused:
                 yield from wait_until(call, wake_ms)
-            except BaseException as error:
-                if not call.absorbs(error):
-                    raise
-                continue
-        # The step counts as running inside this block.
-        with call:
+            if limits is not None:
+                yield from limits.acquire(call)
+        except BaseException as error:
+            if not call.absorbs(error):
+                raise
+            continue
+        # The step counts as running inside `with call`.
+        with nullcontext() if limits is None else limits.refunding_if_unused(), call:
             # Partial results that the function streams are labelled with this count, so that readers notice a retry.
             token = CURRENT_TRY.set(failed_tries)
             try:
-                value = yield one_try
+                value = (yield one_try) if limits is None else (yield from limits.run_try(one_try))
             except Exception as error:
                 failed_tries += 1
                 backoff_ms = _record_failed_try(call, policy, failed_tries, error)
                 if backoff_ms is None:
                     raise
             else:
-                return call.record_result(value)
+                if value.__class__ is not Paused:
+                    return call.record_result(value)
+                has_paused, wake_ms = True, value.wake_ms
+                continue
             finally:
                 CURRENT_TRY.reset(token)
             # Store the failed try inside the block, because a task with a running step cannot be suspended.

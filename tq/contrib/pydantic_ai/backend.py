@@ -23,6 +23,7 @@ from pydantic_ai.durable_exec import (
 )
 from pydantic_ai.usage import RunUsage
 
+from tq.app.call_limits import CallLimits
 from tq.app.durable.step import AsyncStep
 from tq.app.durable.step_call import StepFailed
 from tq.contrib.pydantic_ai import records
@@ -34,11 +35,12 @@ from tq.worker.durable.branches import PREVIOUS_STEP_KEY
 class StepBackend(DurableOperationBackend[Any]):
     """Binds each kind of operation to steps. It has no configuration, and registers nothing."""
 
-    def __init__(self, runs: Runs) -> None:
+    def __init__(self, runs: Runs, limits: CallLimits | None) -> None:
         self._runs = runs
+        self._limits = limits
 
     def bind(self, operation: DurableOperation[Any, Any, Any]) -> _BoundOperation:
-        return _BoundOperation(operation, self._runs)
+        return _BoundOperation(operation, self._runs, self._limits)
 
     def config_for_tool(self, operation: DurableOperation[Any, Any, Any], *, tool: object, tool_name: str) -> Any:
         """Return an empty configuration, because tq's steps have no per-tool settings."""
@@ -54,9 +56,10 @@ class StepBackend(DurableOperationBackend[Any]):
 class _BoundOperation:
     """A Pydantic AI operation, such as a model request or a tool call, which runs as a tq step when called."""
 
-    def __init__(self, operation: DurableOperation[Any, Any, Any], runs: Runs) -> None:
+    def __init__(self, operation: DurableOperation[Any, Any, Any], runs: Runs, limits: CallLimits | None) -> None:
         self.operation = operation
         self._runs = runs
+        self._limits = limits  # Those of model requests.
 
     async def __call__(self, params: Any, *, config: object = None) -> Any:
         """Run a Pydantic AI operation as a durable step, or replay its stored result, and return the decoded result."""
@@ -85,7 +88,9 @@ class _BoundOperation:
             return strip_volatile_fields(ModelMessagesTypeAdapter.dump_python(params.messages, mode="json"))
 
         run = self._runs.get(ctx)
-        step: AsyncStep[[], Any] = AsyncStep(request, key, name=name, second_key=run.position(ctx, "model"))
+        limits = None if self._limits is None else self._limits.bind((ctx, params.messages), {})
+        position = run.position(ctx, "model")
+        step: AsyncStep[[], Any] = AsyncStep(request, key, name=name, second_key=position, limits=limits)
         stored = await step()
         # The step has just left its key in ``PREVIOUS_STEP_KEY``. If this was the run's first request, that key
         # identifies the run from now on, instead of the prompt.

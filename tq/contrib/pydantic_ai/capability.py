@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, Awaitable, Callable, Collection
+from collections.abc import AsyncIterable, Awaitable, Callable, Collection, Sequence
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -12,6 +12,9 @@ from pydantic_ai.durable_exec import BaseDurabilityCapability, DurabilityEngineS
 from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.output import OutputContext
 
+from tq.app.arguments import Parameters
+from tq.app.call_limits import CallLimits
+from tq.app.limit import Limit
 from tq.contrib.pydantic_ai.backend import StepBackend
 from tq.contrib.pydantic_ai.output_functions import call_output_function
 from tq.contrib.pydantic_ai.records import CODEC
@@ -46,7 +49,9 @@ class Steps(BaseDurabilityCapability[Any]):
         control_flow_error_types=(Stopped,),
     )
 
-    def __init__(self, waiting: Collection[str] = (), *, key: RunKey | None = None) -> None:
+    def __init__(
+        self, waiting: Collection[str] = (), *, key: RunKey | None = None, limits: Sequence[Limit] | None = None
+    ) -> None:
         """Create the capability.
 
         Args:
@@ -55,10 +60,20 @@ class Steps(BaseDurabilityCapability[Any]):
             key: Identifies an agent run instead of its user prompt. Either a value, or a function that takes the
                 ``RunContext`` and returns a value that can be serialized as JSON. Use it if the prompt contains text
                 that a deploy may change.
+            limits: The limits from ``App.limit`` to charge for each model request. The functions in ``cost`` and
+                ``per`` can take ``ctx``, the ``RunContext``, and ``messages``, the request's messages. To call
+                ``Limit.used`` or raise ``Snooze(pause=...)``, override ``request`` in a ``WrapperModel``.
+
+        Raises:
+            InvalidRequest: ``limits`` is invalid.
         """
         super().__init__(name="agent")  # The base class requires a name. Step names do not contain it.
         self._waiting = frozenset(waiting)
         self._runs = Runs(key)
+        self._limits: CallLimits | None = None
+        if limits is not None:
+            self._limits = CallLimits("Steps()", limits, Parameters(lambda ctx, messages: None, "Steps"))
+            self._limits.check_functions()
         # The model instances that agent runs are using, by `id()`. Steps reuse them instead of building their own.
         self._models_in_use: WeakValueDictionary[int, Model] = WeakValueDictionary()
 
@@ -74,7 +89,7 @@ class Steps(BaseDurabilityCapability[Any]):
         return task_context() is not None or (CURRENT.get(None) is None and is_worker())
 
     def get_durable_operation_backend(self) -> StepBackend:
-        return StepBackend(self._runs)
+        return StepBackend(self._runs, self._limits)
 
     def get_ordering(self) -> CapabilityOrdering | None:
         """Tell Pydantic AI where this capability belongs in the agent's list of capabilities.

@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.errors import NOT_AGAIN, PayloadTooLarge, TqError
-from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, SNOOZE, WAIT
+from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, SNOOZE, WAIT
+from tq.model.named_limits import uses_to_wire
 from tq.protocol import outcomes
 from tq.protocol.outcomes import (
     CONTENT_TYPE_RULE,
@@ -27,6 +28,7 @@ from tq.protocol.outcomes import (
     is_valid_content_type,
 )
 from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped, Verdict, deciding
+from tq.worker.attempts.limit_requests import Uses
 
 # Outcome kinds that exist only inside the worker.
 STOPPED: Final = -1  # The worker stopped the handler. The body may list child tasks to cancel.
@@ -68,6 +70,15 @@ class Continuation(NamedTuple):
 
     content_type: str
     payload: bytes
+
+
+class LimitsMissing(Snooze):
+    """Returns a task to the broker before its function starts, to add the limits that it was submitted without."""
+
+    def __init__(self, uses: Uses) -> None:
+        super().__init__(0)
+        self.args = (f"the task must first wait for its limits: {', '.join(use.name for use in uses)}",)
+        self.uses = uses
 
 
 # ---- results and exceptions of handlers ---------------------------------------------------------------
@@ -136,12 +147,14 @@ def _classify_error(error: BaseException, give_up_on: Callable[[BaseException], 
     """
     # Of an exception group, one member determines the outcome.
     decisive = deciding(error)
+    if isinstance(decisive, LimitsMissing):
+        return AttemptOutcome(LIMITED, [uses_to_wire(decisive.uses), None])
     message = error_message(decisive)
     after_ms: int | None = None
     is_permanent = isinstance(decisive, Fatal)
     give_up_reason: bool | str = "its handler raised Fatal" if type(decisive) is Fatal else ""
     if isinstance(decisive, (Snooze, RetryAfter)):
-        after_ms = _delay_ms(decisive)
+        after_ms = delay_ms_of(decisive)
         if after_ms is None:
             message = f"{message} ({INVALID_DELAY_MESSAGE})"
         elif isinstance(decisive, Snooze):
@@ -178,7 +191,7 @@ INVALID_DELAY_MESSAGE: Final = (
 )
 
 
-def _delay_ms(verdict: Snooze | RetryAfter) -> int | None:
+def delay_ms_of(verdict: Snooze | RetryAfter) -> int | None:
     """Return the delay that a handler requested by raising ``verdict``, in milliseconds, or None if it is invalid.
 
     The upper limit catches a common mistake: passing a point in time, such as ``time.time() + 60``, instead of a
@@ -267,7 +280,7 @@ def replace_rejected_outcome(kind: int, body: Any, error: TqError) -> AttemptOut
     the rejected outcome was already such a replacement. It also happens for kinds of outcome that the handler did not
     produce, such as a release.
     """
-    if kind not in (COMPLETE, FAIL, SNOOZE, FOLLOW, CONTINUE, WAIT):
+    if kind not in (COMPLETE, FAIL, SNOOZE, FOLLOW, CONTINUE, WAIT, LIMITED):
         return None
     # A retry would produce the same invalid result, whereas an error in the broker may be temporary.
     is_permanent = kind == COMPLETE and error.fault == "caller"

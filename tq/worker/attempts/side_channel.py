@@ -1,4 +1,4 @@
-"""Carries a running handler's requests to the broker: progress, checkpoints, step records and page fetches.
+"""Carries a running handler's requests to the broker: progress, checkpoints, step records, pages and limits.
 
 Progress reports may be lost, so only a task's latest report matters. Handlers store it in their context. Every
 ``PROGRESS_MS``, the changed reports are sent in one message, which is never retransmitted. A new connection may lead to
@@ -25,6 +25,8 @@ from tq.model.enums import ReportOutcome
 from tq.protocol import messages as m
 from tq.system import Clock
 from tq.worker.attempts.inputs import PageCallback
+from tq.worker.attempts.limit_channel import LimitChannel
+from tq.worker.attempts.limit_requests import LimitCallback, LimitRequest
 from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context
 from tq.worker.durable.writer import Row, WriteCallback
@@ -101,6 +103,7 @@ class SideChannel:
             lambda checkpoint: len(checkpoint.data or b""), limits.SESSION_TASKS_MAX
         )
         self.step_writes: RetransmitQueue[StepWrite] = RetransmitQueue(_step_write_bytes, STEP_BATCH_TASKS)
+        self.limits = LimitChannel()
 
     # ---- any thread --------------------------------------------------------------------------------
 
@@ -143,6 +146,11 @@ class SideChannel:
         self._new_step_writes.append(StepWrite(context, number, rows, done))
         self._wake()
 
+    def request_limits(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
+        """Queue a request about named limits. ``done`` is called on the thread of the worker's event loop."""
+        self.limits.add(context, request, done)
+        self._wake()
+
     def suspend(self, context: Context) -> None:
         """Tell the worker's event loop that a durable task has been suspended.
 
@@ -175,16 +183,14 @@ class SideChannel:
     @property
     def is_busy(self) -> bool:
         """Whether there may be something to collect or send."""
-        if self._is_woken or self._progress_pending:
+        if self._is_woken or self._progress_pending or self.limits.is_in_use:
             return True
         return self.checkpoints.has_unsent or self.page_requests.has_unsent or self.step_writes.has_unsent
 
     @property
-    def queues(
-        self,
-    ) -> tuple[RetransmitQueue[CheckpointWrite], RetransmitQueue[PageRequest], RetransmitQueue[StepWrite]]:
+    def queues(self) -> tuple[RetransmitQueue[Any], ...]:
         """The queues of requests that are sent again until the broker responds."""
-        return self.checkpoints, self.page_requests, self.step_writes
+        return self.checkpoints, self.page_requests, self.step_writes, self.limits.acquisitions, self.limits.settlements
 
     def collect(self) -> None:
         """Move the requests that handlers have made from other threads into the queues for sending to the broker.
@@ -210,6 +216,9 @@ class SideChannel:
             writes.add(self._new_step_writes.popleft())
         for write in writes.drop(lambda write: write.context.lost):
             write.done(_stale_fence_error(write.context, "the attempt lost its lease"))
+
+        if self.limits.is_in_use:
+            self.limits.collect()
 
     def wake_ms(self, now_ms: int) -> int | None:
         """Return when the worker's event loop must next send something for this channel, or None if nothing is waiting.
@@ -240,6 +249,8 @@ class SideChannel:
             messages.append(m.Checkpoint(rid, session, items))
         for rid, writes in self.step_writes.take_batches(next_rid, now_ms):
             messages.append(m.Remember(rid, session, [item for write in writes for item in _wire_items(write)]))
+        if self.limits.is_in_use:
+            messages += self.limits.take_messages(next_rid, session, now_ms)
         for rid, (request,) in self.page_requests.take_batches(next_rid, now_ms):
             context = request.context
             # A page holds either step history or the results of dependencies. `grant_index` is the log index of this

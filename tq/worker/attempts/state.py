@@ -12,7 +12,9 @@ from tq import limits
 from tq.errors import TqError
 from tq.util.interrupt_safe import Event, new_lock
 from tq.worker.attempts import checkpoints
+from tq.worker.attempts.charges import AttemptCharges
 from tq.worker.attempts.inputs import Inputs, PageCallback
+from tq.worker.attempts.limit_requests import LimitCallback, LimitRequest
 from tq.worker.attempts.log_capture import LogCapture
 from tq.worker.attempts.old_names import OldContextNames, OldSideStateNames
 from tq.worker.durable.step_log import StepLog
@@ -87,6 +89,10 @@ class Channel(Protocol):
         """Store step records. ``number`` is the number of the first one, counted across all attempts."""
         ...
 
+    def request_limits(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
+        """Acquire or settle named limits. ``done`` is called once, with the broker's response or an error."""
+        ...
+
     def suspend(self, context: Context) -> None:
         """Tell the worker that a durable task has been suspended.
 
@@ -127,9 +133,9 @@ class AttemptState(OldContextNames):
     """The internal state of one attempt, shared by the worker, the executors and ``tq.app``."""
 
     __slots__ = (
-        "_cancel_event", "_side_state", "cancelled", "channel", "codec", "compensated_steps", "continue_request",
-        "early_submissions", "function_branch", "give_up_on", "inputs", "lost", "step_log", "stream_publisher",
-        "task_waits", "timeout_ms",
+        "_cancel_event", "_side_state", "cancelled", "channel", "charges", "codec", "compensated_steps",
+        "continue_request", "early_submissions", "function_branch", "give_up_on", "inputs", "lost", "step_log",
+        "stream_publisher", "task_waits", "timeout_ms",
     )  # fmt: skip
 
     def __init__(self, channel: Channel | None, inputs: Inputs | None, give_up_on: PermanenceCheck | None) -> None:
@@ -139,6 +145,7 @@ class AttemptState(OldContextNames):
         self.cancelled = False  # Whether the handler should stop.
         self.lost = False  # Whether the attempt has lost its lease.
         self.step_log: StepLog | None = None  # The step history, or None while the task has none.
+        self.charges: AttemptCharges | None = None  # None while neither the task nor a step has named limits.
         # The task's codec, which also serializes its steps. None until the task's function is called.
         self.codec: Any = None
         # The tasks that the function submitted before its first step. They are added to the step history if one is

@@ -47,6 +47,7 @@ from tq.protocol.grants import GrantRow
 from tq.protocol.outcomes import AttemptOutcome, FailureBody, OutcomeItem, build_failure, split_log
 from tq.system import Clock
 from tq.worker.attempts.attempt import AttemptObserver, RunningAttempt, StopReason
+from tq.worker.attempts.charges import AttemptCharges
 from tq.worker.attempts.failure import PAST_DEADLINE, TIMED_OUT, Failure, FailureCallback
 from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.last_log_lines import SEND_EARLY_MS, LastLinesSender
@@ -361,6 +362,8 @@ class AttemptTracker:
             grant.checkpoint, self._channel, spec.content_type, inputs,
             spec.order_key, spec.retry.attempts_max, handler.give_up_on, grant.step_log,
         )  # fmt: skip
+        if grant.limits is not None:
+            context.charges = AttemptCharges.from_grant(context, grant.limits)
         return RunningAttempt(spec.id, fence, spec.payload, handler, context)
 
     # ---- finished handlers ----------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from uuid import UUID
 import attrs
 import trio
 
-from tq.errors import InvalidState, ResourceFailed
+from tq.errors import InvalidState, ResourceFailed, StaleFence
 from tq.model.divergence import Divergence
 from tq.model.enums import FAIL
 from tq.model.exported_history import ExportedHistory
@@ -28,6 +28,7 @@ from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.system import RealClock
 from tq.verdicts import Stopped
 from tq.worker.attempts.inputs import Inputs, PageCallback
+from tq.worker.attempts.limit_requests import LimitCallback, LimitRequest
 from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, error_type_name
 from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context
@@ -134,6 +135,9 @@ class _DryRunChannel:
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
         done(InvalidState("a dry run cannot store step records"))
+
+    def request_limits(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
+        done(StaleFence("a dry run cannot use limits"))
 
 
 @contextmanager

@@ -6,7 +6,7 @@ The blocking variants use ``InterruptibleWait``, so the handler can still be sto
 from __future__ import annotations
 
 from tq.model import handover_record, step_record
-from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, WAIT
+from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, WAIT
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.verdicts import Stopped
 from tq.worker.attempts.checkpoints import InterruptibleWait, afetch_page, create_loop_event, fetch_page
@@ -14,6 +14,7 @@ from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, is_futile, 
 from tq.worker.context import is_last_attempt, is_worker
 from tq.worker.durable.advice import recommend_durable_task
 from tq.worker.durable.step_log import StepLog
+from tq.worker.durable.suspension import EMPTY_SUSPENSION
 from tq.worker.durable.writer import Condition
 
 
@@ -119,11 +120,14 @@ def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
     """Return the outcome to report for a durable task that tq has stopped before its function finished.
 
     The outcome is PAUSE if the task's code no longer matches its step history. Otherwise the task was suspended, and
-    the outcome is WAIT, together with what the task is waiting for.
+    the outcome is WAIT, together with what the task is waiting for, or LIMITED if that includes a step's limits.
     """
     if step_log.divergence is not None:
         return AttemptOutcome(PAUSE, step_log.divergence.to_body())
-    return AttemptOutcome(WAIT, step_log.waits.suspension)
+    suspension = step_log.waits.suspension
+    if step_log.waits.is_limited:
+        return AttemptOutcome(LIMITED, [[], None if suspension == EMPTY_SUSPENSION else suspension])
+    return AttemptOutcome(WAIT, suspension)
 
 
 def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:

@@ -380,8 +380,12 @@ class StepLog:
         """Note the cluster time at which the broker stored a batch of records, and resynchronize the estimate of that
         clock.
         """
-        self.stored_ms = self._log_ms = log_ms
-        self._synced_at_ms = self.now_ms
+        self.stored_ms = log_ms
+        self.sync_clock(log_ms)
+
+    def sync_clock(self, log_ms: int) -> None:
+        """Correct the estimate of the cluster's clock with a time that the broker has just reported."""
+        self._log_ms, self._synced_at_ms = log_ms, self.now_ms
 
     # ---- new records ----------------------------------------------------------------------------------
 

@@ -7,6 +7,8 @@ are in durable waits, it is suspended earlier when:
 - it is only sleeping, and will be for longer than that;
 - waiting would use a noticeable part of the attempt's timeout, which restarts when the task resumes; or
 - other tasks are queued for its slot, and it has waited for longer than a replay would take.
+
+A step that is waiting for named limits counts as a sleep of unknown length.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from tq import limits
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import parts_of
 from tq.worker.durable.busy_branches import AGENT_MODULES, can_find_branches, find_busy_branch, is_handler_thread
+from tq.worker.durable.limit_lines import LimitLines
 from tq.worker.durable.loop_timers import has_loop_timeout
 from tq.worker.durable.mistakes import warn_interrupted_branch
 
@@ -34,6 +37,7 @@ CANNOT_SUSPEND_WARNING_MS: Final = 60_000  # A wait that cannot be suspended is 
 TIMEOUT_SHARE_MAX: Final = 0.02  # The part of an attempt's timeout that waits may use.
 REPLAY_MS_MIN: Final = 2  # With REPLAY_MS_PER_RECORD, a generous estimate of what a suspension costs.
 REPLAY_MS_PER_RECORD: Final = 1
+LIMIT_PATIENCE_MS: Final = 1_000  # A step keeps its slot if its limits may open this soon.
 IMMINENT_MS: Final = 200  # A wait that ends this soon keeps its slot, even if tasks are queued.
 
 
@@ -77,6 +81,7 @@ class WaitTracker:
     def __init__(self, step_log: StepLog, lock: threading.RLock) -> None:
         # Once the task is suspended, the report for the broker of what should wake it. Otherwise None.
         self.suspension: list[Any] | None = None
+        self.is_limited = False  # Whether the suspended task is also waiting for the limits of a step.
         # The tasks that the function submitted and is waiting for, or is about to wait for.
         self.children: set[bytes] = set()
         # The numbers of the signals that this run has received or is about to receive.
@@ -92,6 +97,7 @@ class WaitTracker:
         self.last_active_ms = 0  # The monotonic time at which the function last did anything other than wait.
         # Whether to log the next step or wait as lost work, because the task function has already returned.
         self.reports_dropped_branch = False
+        self.limit_lines = LimitLines(lock)  # The steps that are waiting for named limits.
         self._step_log = step_log
         self._lock = lock
         self._active: dict[ActiveWait, object] = {}  # Each wait in progress, with its coroutine or thread.
@@ -185,6 +191,12 @@ class WaitTracker:
         # Ignore times that have passed. Something prevented the suspension then, and checking at once would spin.
         return min([interval_ms, *[ms for ms in due_in_ms if ms > 0]])
 
+    def limit_patience_ms(self) -> int:
+        """Return how long a step may wait for its limits before the task can be suspended."""
+        channel = self._step_log.context.channel
+        assert channel is not None
+        return max(0, min(LIMIT_PATIENCE_MS, channel.suspend_after_ms, self._timeout_left_ms()))
+
     def suspend_if_idle(self) -> None:
         """Suspend the task, which frees its slot, if it is only waiting and the wait is long or costly enough.
 
@@ -193,6 +205,8 @@ class WaitTracker:
         step_log, channel = self._step_log, self._step_log.context.channel
         with self._lock:
             if channel is not None and self.is_only_waiting() and self._should_suspend(channel):
+                # Waiting for limits uses no attempt, so a run without progress must report an ordinary wait instead.
+                self.is_limited = bool(self.limit_lines.opening_times_ms()) and not step_log.is_rerun
                 self.suspension = self._build_suspension()
                 channel.suspend(step_log.context)
         step_log.check_open()
@@ -295,6 +309,11 @@ class WaitTracker:
         # Tasks and signals beyond the limit cannot wake the task, so it wakes on a timer to check them itself.
         if max(len(ids), len(signals)) > limits.AWAITED_MAX:
             wake_times_ms.append(self._step_log.log_ms + OVERFLOW_RECHECK_MS)
+        # The broker queues the task for one set of limits. A timer covers any other, which could open first after all.
+        opening_times_ms = self.limit_lines.opening_times_ms()[1 if self.is_limited else 0 :]
+        if opening_times_ms:
+            opens_in_ms = opening_times_ms[0] - self._step_log.now_ms
+            wake_times_ms.append(self._step_log.log_ms + max(OVERFLOW_RECHECK_MS, opens_in_ms))
         # The run counts as progress only if it got past all recorded steps. `is_rerun` means that it is still
         # replaying.
         has_replayed_history = not self._step_log.is_rerun
@@ -369,3 +388,7 @@ def _suspension_body(
     if signals:
         return [*body, extra_children, signals[: limits.AWAITED_MAX]]
     return [*body, extra_children] if extra_children else body
+
+
+EMPTY_SUSPENSION: Final = _suspension_body({}, None, [], has_progressed=True)
+"""The report of a task that waits for no task, signal or time."""

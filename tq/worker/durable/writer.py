@@ -54,6 +54,15 @@ def cluster_too_old() -> NeedsUpgrade:
     )
 
 
+def limits_need_upgrade() -> NeedsUpgrade:
+    """Return the exception that postpones a task until the brokers support named limits."""
+    return NeedsUpgrade(
+        "this task uses named limits, but the cluster does not support them yet. Upgrade every node. "
+        "`tq cluster-status` shows which nodes are outdated.",
+        seconds=60,
+    )
+
+
 def worker_too_old() -> NeedsUpgrade:
     """Return the exception that postpones a task briefly, so that a newer worker can take it."""
     return NeedsUpgrade(

@@ -22,6 +22,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from itertools import count
 from queue import SimpleQueue
 from typing import Any
 
@@ -34,7 +35,9 @@ from tq.system import RealClock
 from tq.util.interrupt_safe import Event, new_lock
 from tq.verdicts import Stopped
 from tq.worker.attempts.attempt import list_running_steps
+from tq.worker.attempts.charges import AttemptCharges
 from tq.worker.attempts.inputs import Inputs, PageCallback, Rows
+from tq.worker.attempts.limit_requests import Acquire, Acquired, LimitCallback, LimitRequest, Settled
 from tq.worker.attempts.outcomes import STOPPED, STOPPED_OUTCOME, outcome_of_error, outcome_of_mismatch
 from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context, running_as_worker
@@ -181,6 +184,8 @@ class ChildRunner:
         self._checkpoint_callbacks: dict[int, CheckpointCallback] = {}  # By request number.
         self._page_callbacks: dict[int, PageCallback] = {}  # By request number.
         self._step_callbacks: dict[tuple[int, int], WriteCallback] = {}  # By fence and record number.
+        self._limit_requests: dict[int, tuple[LimitRequest, LimitCallback]] = {}  # By request number.
+        self._limit_numbers = count()
         # A durable task that waits is suspended immediately, because it would otherwise occupy this whole process.
         self.suspend_after_ms = 0
         # Whether the brokers can store step records. The worker sends this with each attempt.
@@ -312,6 +317,21 @@ class ChildRunner:
         if done is not None:
             done((time_ms, statuses) if error is None else from_wire(error))
 
+    def request_limits(self, context: Context, request: LimitRequest, done: LimitCallback) -> None:
+        """Send a request about named limits to the worker. ``done`` receives the broker's response or the error."""
+        number = next(self._limit_numbers)
+        self._limit_requests[number] = request, done
+        try:
+            self._pipe.send([pipe_protocol.LIMITS, context.fence, number, *pipe_protocol.pack_limit_request(request)])
+        except OSError as error:
+            del self._limit_requests[number]
+            done(BrokerUnavailable(f"cannot send a request about limits to the worker's main process: {error}"))
+
+    def _on_limits_reply(self, number: int, fields: list[Any], error: list[Any] | None) -> None:
+        request, done = self._limit_requests.pop(number)
+        response_class = Acquired if isinstance(request, Acquire) else Settled
+        done(response_class(*fields) if error is None else from_wire(error))
+
     def has_backlog(self) -> bool:
         """Return False. A child process suspends waiting tasks immediately, so queued tasks make no difference."""
         return False
@@ -370,6 +390,8 @@ class ChildRunner:
                     self._on_page_reply(*frame[1:])
                 elif kind == pipe_protocol.APPEND_STEPS:
                     self._on_steps_stored(*frame[1:])
+                elif kind == pipe_protocol.LIMITS:
+                    self._on_limits_reply(*frame[1:])
                 else:
                     self._on_run_frame(frame)
 
@@ -401,7 +423,7 @@ class ChildRunner:
         """Handle the worker's request to run an attempt: build its context, and queue it for the main thread."""
         (
             _kind, id, type_, queue, attempt, crashes, fence, deadline, headers, payload, checkpoint, content_type, inputs, order_key,
-            max_attempts, history, self.supports_steps,
+            max_attempts, history, granted_limits, self.supports_steps,
         ) = frame  # fmt: skip
         handler = self._handlers.get(type_)
         if handler is None:  # The module registered different handlers in this process.
@@ -416,6 +438,8 @@ class ChildRunner:
             id, type_, queue, attempt, crashes, fence, deadline, headers, checkpoint, self, content_type,
             None if inputs is None else Inputs(inputs), order_key, max_attempts, handler.give_up_on, history,
         )  # fmt: skip
+        if granted_limits is not None:
+            context.charges = AttemptCharges.from_grant(context, granted_limits)
         with self._lock:
             self._context = context
             # Ignore late replies to the previous attempt's step writes.

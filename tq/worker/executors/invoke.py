@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from contextvars import copy_context
 
-from tq.model.enums import COMPLETE, FAIL
+from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.model.failure_facts import REPLAYED_ERROR
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.util.interrupt_safe import release_own_locks
@@ -63,6 +63,8 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
         outcome = finish_run(context.step_log, outcome)
         if outcome.kind == COMPLETE:
             warn_unused_steps(context)
+    if context.charges is not None:
+        context.charges.finish()
     # If the attempt failed, attach its most recent log lines to the error.
     return with_last_lines(context, outcome)
 
@@ -115,6 +117,8 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
         outcome = await afinish_run(context.step_log, outcome)
         if outcome.kind == COMPLETE:
             warn_unused_steps(context)
+    if context.charges is not None:
+        await context.charges.afinish()
     # If the attempt failed, attach its most recent log lines to the error.
     return with_last_lines(context, outcome)
 
@@ -154,6 +158,8 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
     # failure is permanent, needs the original exception with all its attributes.
     original = error if context.step_log is None else context.step_log.errors.original_of(error)
     kind, body = outcome_of_error(original, handler.give_up_on)
+    if kind == SNOOZE and context.channel is not None:
+        context.ensure_charges().note_pause(original)
     if kind == FAIL and context.step_log is not None:
         decoded = FailureBody.decode(body)
         failures = context.step_log.waits.failures_causing(error)

@@ -2,12 +2,13 @@
 
 From the worker to the child:
 - ``[RUN, id, type, queue, attempt, crashes, fence, deadline, headers, payload, checkpoint, content type, inputs, order
-  key, max attempts, step history, supports steps]`` starts an attempt. The deadline, checkpoint, inputs, order key and
-  step history may be null.
+  key, max attempts, step history, limits, supports steps]`` starts an attempt. The deadline, checkpoint, inputs, order
+  key, step history and limits may be null.
 - ``[STOP, is lease lost]`` stops the running handler.
 - ``[CHECKPOINT_REPLY, number, error | null]``
 - ``[PAGE, number, rows | null, cursor | null, error | null]`` returns dependency results or step history.
 - ``[APPEND_STEPS, fence, number, log time, statuses, error | null]`` acknowledges step records.
+- ``[LIMITS, number, response | null, error | null]``
 
 From the child to the worker:
 - ``[READY, error | null]`` reports that the app has been imported.
@@ -15,6 +16,7 @@ From the child to the worker:
 - ``[CHECKPOINT, fence, number, data | null]``
 - ``[PAGE, fence, number, cursor, is step log]`` requests the next page.
 - ``[APPEND_STEPS, fence, number, rows]``
+- ``[LIMITS, fence, number, is acquire, ...]`` acquires or settles named limits.
 - ``[RUNNING_STEPS, fence, [[name, monotonic start time], ...]]``
 - ``[OUTCOME, fence, kind, body, condition, ...]`` ends an attempt, and reports the ``ChildCondition``. The remaining
   items are ``[middleware position, error name]`` for each error that an observer saw.
@@ -28,6 +30,8 @@ from typing import Any, Final
 
 from tq import limits
 from tq.model import cbor
+from tq.model.named_limits import uses_from_wire, uses_to_wire
+from tq.worker.attempts.limit_requests import Acquire, LimitRequest, Pause, Settle
 
 RUN: Final = 0
 STOP: Final = 1
@@ -39,6 +43,7 @@ CHECKPOINT_REPLY: Final = 6
 PAGE: Final = 7
 APPEND_STEPS: Final = 8
 RUNNING_STEPS: Final = 9
+LIMITS: Final = 10
 
 READ_BYTES: Final = limits.SOCKET_READ_BYTES
 _LENGTH: Final = struct.Struct(">I")
@@ -86,3 +91,19 @@ class Unpacker:
         if start:
             del buffer[:start]
         return frames
+
+
+def pack_limit_request(request: LimitRequest) -> list[Any]:
+    """Return the fields of a LIMITS frame from the child that follow the request's number."""
+    if isinstance(request, Acquire):
+        return [True, request.charge_number, uses_to_wire(request.uses), request.wait_ms, request.is_idle, request.step]
+    return [False, request.charge_number, request.used, request.is_unused, request.pause and list(request.pause)]
+
+
+def unpack_limit_request(fields: list[Any]) -> LimitRequest:
+    is_acquire, charge_number, *others = fields
+    if is_acquire:
+        uses, wait_ms, is_idle, step = others
+        return Acquire(charge_number, uses_from_wire(uses), wait_ms, is_idle, step)
+    used, is_unused, pause = others
+    return Settle(charge_number, used, is_unused, pause and Pause(*pause))

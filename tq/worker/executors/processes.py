@@ -45,6 +45,7 @@ from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.system import Random
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, StopReason
 from tq.worker.attempts.inputs import Page
+from tq.worker.attempts.limit_requests import LimitResponse
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_crash, outcome_of_mismatch
 from tq.worker.durable.writer import Row, WriteResult
 from tq.worker.executors import pipe_protocol, shared_log_buffer
@@ -419,6 +420,8 @@ class ProcessExecutor:
             elif kind == pipe_protocol.APPEND_STEPS:
                 number, rows = fields
                 self._relay_step_write(attempt, child, fence, number, rows)
+            elif kind == pipe_protocol.LIMITS:
+                _relay_limit_request(attempt, child, fence, *fields)
             elif kind == pipe_protocol.CHECKPOINT:
                 number, data = fields
                 reply = partial(_send_checkpoint_reply, child, number)
@@ -623,6 +626,19 @@ def _outcome_after_exit(child: ChildProcess, attempt: RunningAttempt) -> Attempt
     return outcome_of_crash("WorkerCrashed", _describe_exit(child.process.returncode))
 
 
+def _relay_limit_request(attempt: RunningAttempt, child: ChildProcess, fence: int, number: int, *fields: Any) -> None:
+    """Forward a child's request about named limits to the broker, and send the response back to the child."""
+
+    def done(response: LimitResponse) -> None:
+        reply = [None, to_wire(response)] if isinstance(response, TqError) else [list(response), None]
+        _send_short_frame(child, [pipe_protocol.LIMITS, number, *reply])
+
+    if fence != attempt.fence or attempt.context.channel is None:
+        done(StaleFence("cannot use the limits: the attempt has already ended"))
+    else:
+        attempt.context.channel.request_limits(attempt.context, pipe_protocol.unpack_limit_request(list(fields)), done)
+
+
 def _send_checkpoint_reply(child: ChildProcess, number: int, error: TqError | None) -> None:
     """Tell a child process that its checkpoint ``number`` was saved, or send it the error."""
     _send_short_frame(child, [pipe_protocol.CHECKPOINT_REPLY, number, None if error is None else to_wire(error)])
@@ -687,12 +703,12 @@ async def _flush_send_queue(child: ChildProcess) -> None:
 def _pack_run_frame(attempt: RunningAttempt) -> bytes:
     """Encode the message that starts an attempt in a child process: the payload and all fields of its ``Context``."""
     context = attempt.context
-    # The last two fields are the first page of the step history, and whether the broker supports steps.
     return pipe_protocol.pack(
         [
             pipe_protocol.RUN, context.id_bytes, context.type, context.queue, context.attempt, context.crashes, context.fence, context.deadline, context.headers, attempt.payload,
             context.checkpoint_data, context.content_type, None if context.inputs is None else context.inputs.fields, context.order_key, context.max_attempts,
-            None if context.step_log is None else context.step_log.grant_fields, context.channel is None or context.channel.supports_steps,
+            None if context.step_log is None else context.step_log.grant_fields, None if context.charges is None else context.charges.grant_field,
+            context.channel is None or context.channel.supports_steps,
         ]
     )  # fmt: skip
 

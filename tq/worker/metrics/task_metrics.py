@@ -15,7 +15,7 @@ from typing import Final
 from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
-from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, SNOOZE, UNSTARTED, WAIT
+from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, LIMITED, PAUSE, SNOOZE, UNSTARTED, WAIT
 from tq.worker.attempts.attempt import RunningAttempt, StopReason
 from tq.worker.attempts.outcomes import CRASHED, STOPPED
 from tq.worker.lifecycle.health import WorkerHealth
@@ -33,6 +33,7 @@ OUTCOME_BY_KIND: Final = {
     CANCELLED: "cancelled",
     SNOOZE: "snoozed",
     WAIT: "suspended",
+    LIMITED: "suspended",
     FOLLOW: "suspended",
     CONTINUE: "continued",
     PAUSE: "paused",

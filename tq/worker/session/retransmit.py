@@ -36,15 +36,17 @@ class RejectedItem(Generic[T]):
 class RetransmitQueue(Generic[T]):
     """A queue that sends items in batches and keeps them until the broker acknowledges them.
 
-    ``size_of`` estimates an item's bytes, and ``count_max`` limits the items per message.
+    ``size_of`` estimates an item's bytes, and ``count_max`` limits the items per message. At most
+    ``in_flight_max`` messages await a response.
     """
 
-    def __init__(self, size_of: Callable[[T], int], count_max: int) -> None:
+    def __init__(self, size_of: Callable[[T], int], count_max: int, in_flight_max: int = IN_FLIGHT_MAX) -> None:
         """Create an empty queue. ``size_of`` returns an item's size in bytes, and a batch has at most ``count_max``
         items.
         """
         self._size_of = size_of
         self._count_max = count_max
+        self._in_flight_max = in_flight_max
         self._unsent: list[T] = []
         self._linger_until_ms: int | None = None  # Until when unsent items wait for more to join their batch.
         # The items of rejected requests, sorted by `due_ms`. Each is sent again in a message of its own.
@@ -76,7 +78,7 @@ class RetransmitQueue(Generic[T]):
 
         New items are delayed so that more can join their batch, and rejected items by their backoff.
         """
-        if len(self._in_flight) >= IN_FLIGHT_MAX:
+        if len(self._in_flight) >= self._in_flight_max:
             return None
         if self._unsent and self._linger_until_ms is not None:
             return self._linger_until_ms
@@ -99,7 +101,7 @@ class RetransmitQueue(Generic[T]):
             if now_ms < self._linger_until_ms:
                 return
         self._linger_until_ms = None
-        while len(self._in_flight) < IN_FLIGHT_MAX:
+        while len(self._in_flight) < self._in_flight_max:
             rejections = 0
             if self._unsent:
                 count = self._next_batch_size()

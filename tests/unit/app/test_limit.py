@@ -1,0 +1,208 @@
+"""Named limits on tasks: their declaration, and how workers charge, correct and pause them."""
+
+from __future__ import annotations
+
+import pickle
+from itertools import pairwise
+
+import pytest
+
+from tq import App, Fatal, Retry, Snooze, step
+from tq.errors import ConfigError, Conflict, InvalidRequest
+from tq.testing import inline, memory_broker
+
+each_runtime = pytest.mark.parametrize("runtime", ["def", "trio", "asyncio"])
+
+
+class Starts(list):
+    """The virtual times of some calls, in seconds after the first."""
+
+    def __init__(self, broker):
+        self._broker = broker
+
+    def note(self):
+        self.append(self._broker.now.timestamp())
+
+    @property
+    def gaps(self):
+        return [round(later - earlier) for earlier, later in pairwise(self)]
+
+
+def declare(app, runtime, body, name="job", **options):
+    def blocking(text: str = "", tenant: str = "") -> None:
+        body(text)
+
+    async def awaiting(text: str = "", tenant: str = "") -> None:
+        body(text)
+
+    if runtime == "def":
+        return app.task(name=name, **options)(blocking)
+    return app.task(name=name, runtime=runtime, **options)(awaiting)
+
+
+def work(text: str, tenant: str = "") -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("declaration", "words"),
+    [
+        (lambda app, _: app.limit("x"), ["exactly one", "`rate=`"]),
+        (lambda app, _: app.limit("x", rate="1/s", quota="1/d"), ["exactly one"]),
+        (lambda app, _: app.limit("x", rate="fast"), ["limit x", "rate", "100/s"]),
+        (lambda app, _: app.limit("x", concurrency=0), ["limit x", "concurrency"]),
+        (lambda app, _: app.limit("", rate="1/s"), ["name"]),
+        (lambda app, _: app.limit("x", concurrency=1).cost(2), ["`cost()`", "`rate=`"]),
+        (lambda app, _: app.limit("x", concurrency=1).used(2), ["`used()`", "`rate=`"]),
+        (lambda _, rate: rate.cost(-1), ["cost", "-1"]),
+        (lambda _, rate: rate.cost(float("nan")), ["cost"]),
+        (lambda _, rate: rate.per(7), ["per", "`str()`"]),
+        (lambda app, rate: app.task(limits=rate)(work), ["work", "`limits=[requests]`"]),
+        (lambda app, _: app.task(limits=["api"])(work), ["`app.limit()`"]),
+        (lambda app, rate: app.task(limits=[rate, rate.cost(2)])(work), ["api more than once"]),
+        (lambda app, rate: app.task(limits=[rate.per(lambda a, b, c: a)])(work), ["`per()`", "text, tenant"]),
+        (lambda _, rate: step(limits=[rate.cost(lambda a, b, c: 1)])(work), ["step work", "`cost()`"]),
+        (lambda app, _: step(limits=[app.limit(f"l{n}", rate="1/s") for n in range(5)])(work), ["at most 4"]),
+        (lambda app, rate: app.task(limits=[rate.per("a")], rate_key="b", concurrency_key="c")(work), ["at most 2"]),
+    ],
+)
+def test_invalid_declaration_is_rejected(declaration, words):
+    app = App()
+    with pytest.raises(InvalidRequest) as caught:
+        declaration(app, app.limit("api", rate="1/s"))
+    assert [word for word in words if word not in caught.value.message] == []
+
+
+def test_name_has_one_value_per_app():
+    app = App()
+    assert app.limit("api", rate="1/s") == app.limit("api", rate="1/s")
+    with pytest.raises(ConfigError, match="already declared"):
+        app.limit("api", rate="2/s")
+
+
+def test_snooze_takes_only_a_limit_and_can_be_pickled():
+    rate = App().limit("api", rate="1/s")
+    assert pickle.loads(pickle.dumps(Snooze(1, pause=rate))).pause == rate
+    with pytest.raises(TypeError, match=r"app\.limit"):
+        Snooze(1, pause="api")
+
+
+def test_submission_has_the_costs_and_keys_of_its_call():
+    app = App()
+    tokens, slots, daily = app.limit("t", rate="9/s"), app.limit("s", concurrency=1), app.limit("d", quota="1/d")
+    job = app.task(limits=[tokens.cost(lambda text: len(text) / 4), slots.per(lambda tenant: tenant or None)])(work)
+    assert job.spec("hello", "ana").limits == (("t", None, 2), ("s", "ana", 1))
+    assert job.spec(text="hello").limits == (("t", None, 2),)
+    assert job.options(limits=[daily, tokens.cost(7)]).spec("hello").limits == (("t", None, 7), ("d", None, 1))
+    tokens.used(5)  # This does nothing outside a worker.
+
+
+@each_runtime
+def test_rate_is_shared_across_queues_and_corrected_even_after_a_failure(runtime):
+    app = App()
+    tokens = app.limit("tokens", rate="1/s burst 1")
+
+    def body(text):
+        starts.note()
+        if text:
+            tokens.used(int(text) - 1)
+            tokens.used(1)
+            raise Fatal("failed after the call")
+
+    jobs = [declare(app, runtime, body, name, queue=name, limits=[tokens.cost(10)]) for name in "ab"]
+    with memory_broker() as broker:
+        starts = Starts(broker)
+        broker.run(app)
+        for job, text in zip(jobs * 2, ["", "30", "3", ""], strict=True):
+            job.submit(text).wait()
+    assert starts.gaps == [10, 30, 3]
+
+
+@each_runtime
+def test_pause_stops_other_tasks_and_doubles_for_its_own(runtime):
+    app, order = App(), []
+    requests = app.limit("requests", rate="100/s")
+
+    def body(text):
+        order.append(text)
+        starts.note()
+        if text == "unlucky" and order.count(text) <= 3:
+            raise Snooze(10, pause=requests)
+
+    job = declare(app, runtime, body, limits=[requests], retry=Retry(max_attempts=1))
+    with memory_broker() as broker:
+        starts = Starts(broker)
+        broker.run(app, concurrency=1)
+        handle = job.submit("unlucky")
+        broker.advance(15)
+        job.submit("other")
+        handle.result()
+    assert list(zip(order[1:], starts.gaps, strict=True)) == [
+        ("unlucky", 10), ("other", 10), ("unlucky", 10), ("unlucky", 40)
+    ]  # fmt: skip
+
+
+def test_pause_of_a_keyed_limit_stops_only_that_key():
+    app, done = App(), []
+    requests = app.limit("requests", rate="100/s")
+
+    @app.task(limits=[requests.per(lambda tenant: tenant)])
+    def job(tenant: str, is_rejected: bool) -> None:
+        if is_rejected:
+            raise Snooze(600, pause=requests)
+        done.append(tenant)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        job.submit("ana", True)
+        broker.advance(1)
+        job.submit_many([("ana", False), ("bob", False)])
+        broker.advance(60)
+        assert done == ["bob"]
+
+
+@pytest.mark.parametrize("decorator", ["task", "durable_task"])
+def test_worker_adds_the_limits_that_a_submission_lacks(decorator):
+    app = App()
+    tokens = app.limit("tokens", rate="1/s burst 1")
+
+    @app.task
+    def write() -> str:
+        return "x" * 20
+
+    @getattr(app, decorator)(name="read", limits=[tokens.cost(len)], retry=Retry(max_attempts=1))
+    def read(text: str) -> None:
+        starts.note()
+
+    with memory_broker() as broker:
+        starts = Starts(broker)
+        broker.run(app)
+        spec = read.options(limits=None, idempotency_key="once").spec("x" * 20)
+        assert not spec.limits
+        first = app.client.submit_spec(spec)
+        write.task().then(read).submit()
+        read.submit("x" * 20)
+        broker.run_until_done()
+        assert starts.gaps == [20, 20]
+        assert app.client.submit_spec(spec).id == first.id
+        assert broker.errors == []
+
+
+def test_inline_submission_returns_after_its_wait_for_a_limit():
+    app, done = App(), []
+    job = declare(app, "def", done.append, limits=[app.limit("daily", quota="1/d")])
+    with inline(app) as broker:
+        for text in "abc":
+            job.submit(text)
+        assert (done, broker.now.day) == (list("abc"), 3)
+
+
+def test_worker_exits_if_its_declaration_changes_the_kind():
+    old, new = App(), App()
+    declare(old, "def", print, limits=[old.limit("api", rate="1/s")])
+    declare(new, "def", print, limits=[new.limit("api", concurrency=1)])
+    with memory_broker() as broker:
+        broker.worker(old)
+        broker.advance(1)
+        with pytest.raises(Conflict, match="api"):  # noqa: PT012
+            broker.worker(new)
+            broker.advance(1)

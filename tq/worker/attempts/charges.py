@@ -1,0 +1,188 @@
+"""The named limits that an attempt and its steps have been charged for.
+
+A *charge* is one payment for a set of limits. The broker charges an estimate when it assigns the task or lets a step
+start. *Settling* a charge corrects that estimate, and frees a step's concurrency slots. The broker accepts a settlement
+only while the attempt holds its lease, so the attempt waits for its settlements before it reports its outcome.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextvars import ContextVar
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+
+from tq import limits
+from tq.errors import StaleFence, TqError
+from tq.model.named_limits import FIRST_REQUEST, PREPAID_CHARGE, TASK_CHARGE, GrantedLimits
+from tq.protocol.outcomes import replace_surrogates
+from tq.util.interrupt_safe import new_lock
+from tq.verdicts import Snooze, deciding
+from tq.worker.attempts.handoff import Handoff
+from tq.worker.attempts.limit_requests import (
+    Acquire,
+    LimitRequest,
+    LimitResponse,
+    Pause,
+    Settle,
+    Uses,
+    limit_set,
+)
+from tq.worker.attempts.outcomes import delay_ms_of
+
+if TYPE_CHECKING:
+    from tq.worker.context import Context
+
+
+@attrs.define(eq=False)
+class Charge:
+    """One payment for a set of limits.
+
+    Attributes:
+        number: Identifies the charge within its attempt.
+        uses: The limits, with the estimated costs.
+        paid: The same limits with the costs that the broker has charged, which can be those of another step.
+        enclosing: The charge of the step inside which this step runs, if that has one.
+        used: The units that ``Limit.used`` has reported, by limit name.
+    """
+
+    number: int
+    uses: Uses
+    paid: Uses
+    enclosing: Charge | None = None
+    used: dict[str, int] = attrs.field(factory=dict)
+
+    @property
+    def corrections(self) -> dict[str, int]:
+        """The units to charge instead of the paid ones, by limit name."""
+        units = {use.name: self.used.get(use.name, use.cost) for use in self.uses}
+        return {use.name: units[use.name] for use in self.paid if units[use.name] != use.cost}
+
+
+STEP_CHARGE: Final[ContextVar[Charge | None]] = ContextVar("tq_step_charge", default=None)
+"""The charge of the innermost running step that has limits."""
+_USED_LOCK: Final = new_lock()
+
+
+class AttemptCharges:
+    """The charges of one attempt. The methods may be called from any thread.
+
+    Args:
+        task_uses: The task's own limits.
+        prepaid: The limits that the broker charged in advance, for the step for which the task was suspended.
+    """
+
+    def __init__(self, context: Context, task_uses: Uses = (), prepaid: Uses = ()) -> None:
+        self.task_charge = Charge(TASK_CHARGE, task_uses, task_uses)
+        self.grant_field: list[Any] | None = None  # Kept for passing it on to a child process.
+        self._prepaid = prepaid
+        self._pause: Pause | None = None
+        self._context = context
+        self._unused_prepaid = {limit_set(prepaid): prepaid} if prepaid else {}  # Removal from a dict needs no lock.
+        self._numbers = count(FIRST_REQUEST)
+        self._settlements: set[Handoff[LimitResponse]] = set()  # Those that the broker has not responded to.
+
+    @classmethod
+    def from_grant(cls, context: Context, field: list[Any]) -> AttemptCharges:
+        """Create the charges of an attempt from the ``limits`` field of its grant."""
+        granted = GrantedLimits.from_wire(field)
+        charges = cls(context, granted.own, granted.prepaid)
+        charges.grant_field = field
+        return charges
+
+    def in_scope(self) -> Iterator[Charge]:
+        """Yield the charges that cover the calling code, from the innermost step to the task."""
+        charge = STEP_CHARGE.get()
+        while charge is not None:
+            yield charge
+            charge = charge.enclosing
+        yield self.task_charge
+
+    def record_use(self, name: str, units: int) -> bool:
+        """Add to the actual cost of the innermost charge for this limit. Return False if there is no such charge."""
+        for charge in self.in_scope():
+            if any(use.name == name for use in charge.uses):
+                with _USED_LOCK:
+                    charge.used[name] = charge.used.get(name, 0) + units
+                return True
+        return False
+
+    def find_pause(self, error: BaseException) -> Pause | None:
+        """Return the pause that an exception asks for, if any. Its key defaults to that of the caller's charge."""
+        snooze = deciding(error)
+        if not isinstance(snooze, Snooze) or snooze.pause is None or (for_ms := delay_ms_of(snooze)) is None:
+            return None
+        name, key = snooze.pause.name, snooze.pause.fixed_key
+        if key is None:
+            key = next((use.key for charge in self.in_scope() for use in charge.uses if use.name == name), None)
+        return Pause(name, key, for_ms)
+
+    def note_pause(self, error: BaseException) -> None:
+        """Remember the pause that the task's own exception asks for, which ``finish`` sends to the broker."""
+        self._pause = self.find_pause(error)
+
+    def take_prepaid(self, uses: Uses) -> Charge | None:
+        """Return the charge that was made in advance, if it is for these limits and no other step has taken it."""
+        paid = self._unused_prepaid.pop(limit_set(uses), None)
+        return None if paid is None else Charge(PREPAID_CHARGE, uses, paid, STEP_CHARGE.get())
+
+    def create_charge(self, uses: Uses) -> Charge:
+        """Return a charge for a step. It takes effect when the broker grants ``acquire``."""
+        return Charge(next(self._numbers), uses, uses, STEP_CHARGE.get())
+
+    def acquire(self, charge: Charge, step: str, wait_ms: int, *, is_idle: bool) -> Handoff[LimitResponse]:
+        shown_step = replace_surrogates(step[: limits.NAME_CHARS_MAX])
+        return self._send(Acquire(charge.number, charge.uses, wait_ms, is_idle, shown_step))
+
+    def refund(self, charge: Charge) -> None:
+        """End a charge whose step never started, or withdraw the request for it."""
+        self._send_settlement(Settle(charge.number, {}, is_unused=True, pause=None))
+
+    def settle(self, charge: Charge, pause: Pause | None) -> Handoff[LimitResponse]:
+        """End a charge whose step or task has run, without waiting for the broker."""
+        return self._send_settlement(Settle(charge.number, charge.corrections, is_unused=False, pause=pause))
+
+    def _send_settlement(self, request: Settle) -> Handoff[LimitResponse]:
+        settlement = self._send(request)
+        self._settlements.add(settlement)
+        settlement.when_set(lambda response: self._on_settled(settlement, response))
+        return settlement
+
+    def _on_settled(self, settlement: Handoff[LimitResponse], response: LimitResponse) -> None:
+        self._settlements.discard(settlement)
+        if isinstance(response, TqError) and not isinstance(response, StaleFence):
+            warn(self._context, "could not correct or pause a limit", error=response.message)
+
+    def _send(self, request: LimitRequest) -> Handoff[LimitResponse]:
+        context, response = self._context, Handoff[LimitResponse]()
+        assert context.channel is not None, "only the attempts of a worker have charges"
+        context.channel.request_limits(context, request, response.set)
+        return response
+
+    # ---- the end of the attempt -----------------------------------------------------------------------
+
+    def finish(self) -> None:
+        """Settle the remaining charges, and block until the broker has stored all settlements."""
+        for settlement in self._settle_remaining():
+            settlement.wait(self._context)
+
+    async def afinish(self) -> None:
+        """Do what ``finish`` does, without blocking the event loop."""
+        for settlement in self._settle_remaining():
+            await settlement.await_value()
+
+    def _settle_remaining(self) -> list[Handoff[LimitResponse]]:
+        """Refund an unused prepaid charge and settle the task's own. Return the settlements that are in progress."""
+        if (unused := self.take_prepaid(self._prepaid)) is not None:
+            self.refund(unused)
+        if self._pause is not None or self.task_charge.corrections:
+            self.settle(self.task_charge, self._pause)
+        return list(self._settlements)
+
+
+def warn(context: Context, event: str, **fields: object) -> None:
+    from tq.worker.log import get_log  # Submit-only installations lack structlog.
+
+    get_log().warning(event, task_id=context.id, type=context.type, **fields)
