@@ -15,7 +15,7 @@ import anyio
 
 from tests.combination.journal import Journal
 from tests.combination.setup import Release, Setup
-from tq import App, Fatal, Retry, Workflow, current, step
+from tq import App, Fatal, Retry, Snooze, Workflow, current, step
 
 CHILD_QUEUE = "children"
 MAY_STAY = "may-stay"
@@ -109,6 +109,23 @@ def build_library(app: App, setup: Setup, release: Release, journal: Journal, co
         if journal.is_first_time("reconnect", current().step_id):
             raise ConnectionError("try again")
         return work("reconnect", item, current().step_id)
+
+    # A restricted API key may use only the limits whose names match its queues.
+    requests = app.limit(CHILD_QUEUE, rate=f"1/{round(LONG_WAIT_S[setup.broker] * 1000)}ms burst 1")
+
+    @a_step(limits=[requests])
+    def ask(item: Item) -> Item:
+        return work("ask", item, current().step_id)
+
+    @a_step(limits=[requests])
+    def back_off(item: Item) -> Item:
+        if journal.is_first_time("back_off", current().step_id):
+            raise Snooze(LONG_WAIT_S[setup.broker], pause=requests)
+        return work("back_off", item, current().step_id)
+
+    @a_task(delay=delay_s, limits=[requests])
+    def quote(item: Item) -> Item:
+        return work("quote", item, current().id)
 
     def publish(item: Item) -> None:
         journal.write("streamed")

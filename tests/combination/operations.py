@@ -69,6 +69,12 @@ async def collect(s, handles):
         s.see("result", await s.method(handle, "result"))
 
 
+async def limited_steps(s):
+    """Call two steps that share a limit, so that the second must wait."""
+    for number in range(2):
+        s.see("result", await s.call(s.ask, s.Item(s.name, s.item.amount + number)))
+
+
 async def batch(s):
     await collect(s, await s.send(s.double, "submit_many", [(s.item,), (s.item,)]))
 
@@ -139,6 +145,8 @@ def doubles(s, count: int = 2):
 OPERATIONS: dict[str, Operation] = {
     "step":                 calls("charge"),
     "step:failing":         calls("decline"),
+    "step:limited":         limited_steps,
+    "step:pausing-limit":   calls("back_off"),
     "step:retried":         calls("reconnect"),
     "step:compensated":     calls("book"),
     "step:uncancellable":   calls("persist"),
@@ -151,6 +159,7 @@ OPERATIONS: dict[str, Operation] = {
     "await:promise":        awaits(lambda s: s.approval.task(s.name)),
     "await:keyed-promise":  awaits(lambda s: s.shared_approval.task(s.name, key=s.key)),
     "await:shared-promise": await_shared_promise,
+    "await:limited-task":   awaits(lambda s: s.quote.task(s.item)),
     "submit:child":         submits(lambda s: s.double.task(s.item)),
     "submit:chain":         submits(lambda s: s.double.task(s.item).then(s.double)),
     "submit:batch":         batch,
