@@ -101,6 +101,14 @@ groups:
           summary: "A limit has blocked tasks in {{ $labels.queue }} for {{ $value | humanizeDuration }}"
           description: More workers will not help. Run `tq doctor`, which gives the command that explains the oldest blocked task.
 
+      - alert: TqLimitPaused # TqTasksBlocked covers long waits for a limit
+        expr: max by (job, name) (avg_over_time(tq_limit_paused[30m])) > 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The limit {{ $labels.name }} is paused most of the time"
+          description: The provider keeps rejecting calls, or an operator paused the limit. Run `tq limits {{ $labels.name }}`, and lower its value if necessary.
+
       - alert: TqTasksPaused # a rolling deploy can pause tasks briefly
         expr: max by (job, queue) (tq_tasks_paused) > 0
         for: 5m

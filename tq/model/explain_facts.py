@@ -18,13 +18,17 @@ IdT = TypeVar("IdT", bytes, str)
 class LimitFacts(TypedDict, Generic[IdT], total=False):
     """The limit that blocks a pending task."""
 
-    name: str  # order_key, concurrency_key, rate_key, or the queue's concurrency or rate.
-    value: str | int | None  # The key, or the queue's setting.
+    name: str  # order_key, concurrency_key, rate_key, named, or the queue's concurrency or rate.
+    value: str | int | None  # The key, the queue's setting, or a named limit's value.
     most: int | None  # The number of slots that a concurrency key has.
     running: int
     held_by: list[IdT]  # Some of the tasks that hold the key.
     rate: str
     opens_in_ms: int
+    limit: str  # The name of a named limit.
+    key: str | None
+    step: str | None
+    is_paused: bool
 
 
 class AttemptFacts(TypedDict):

@@ -18,6 +18,7 @@ from prometheus_client.core import GaugeMetricFamily as Gauge
 from prometheus_client.core import HistogramMetricFamily
 from prometheus_client.exposition import choose_encoder
 
+from tq.model.named_limits import LimitView
 from tq.model.status import HistogramValues, NodeStats
 
 OPENMETRICS_TYPE: Final = "application/openmetrics-text"
@@ -80,6 +81,7 @@ def render(
     queues: Rows,
     problems: Mapping[str, int],
     may_fail: int | None,
+    limits: Sequence[LimitView] = (),
 ) -> Generator[None, None, bytes]:
     """Return the text that Prometheus scrapes. This generator yields regularly, so that the event loop can run.
 
@@ -89,9 +91,11 @@ def render(
         queues: Pages of queues, as in a QUEUES response.
         problems: The number of problems by code.
         may_fail: How many more node failures the cluster tolerates, or None until all nodes have reported.
+        limits: The named limits.
     """
     parts = yield from _encode_pages(encoder, events, _event_metrics)
     parts += yield from _encode_pages(encoder, queues, _queue_metrics)
+    parts += yield from _encode_pages(encoder, [limits], _limit_metrics)
     if stats is not None:
         for families in (_lease_metrics, _latency_metrics, _node_metrics, _listener_metrics, _peer_metrics):
             parts += map(encoder.encode, families(stats))
@@ -181,6 +185,22 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Metric]:
         if settings["max_length"] is not None:
             bound.add_metric([name], settings["max_length"])
     yield from (pending, running, scheduled, diverged, oldest, blocked, oldest_blocked, paused, bound)
+
+
+def _limit_metrics(limits: Sequence[LimitView]) -> Iterable[Metric]:
+    """Yield the metrics of each named limit. Keys are not labels, because there can be any number of them."""
+    units = Counter("tq_limit_units", "Units that a limit has charged or refunded", labels=["name", "event"])
+    waiting = Gauge("tq_limit_waiting", "Pending tasks and steps that need the limit", labels=["name"])
+    oldest = Gauge("tq_limit_oldest_wait_seconds", "Longest wait of a task that needs the limit", labels=["name"])
+    paused = Gauge("tq_limit_paused", "1 if the whole limit is paused", labels=["name"])
+    for limit in limits:
+        name = limit["name"]
+        units.add_metric([name, "charged"], limit["units_charged"])
+        units.add_metric([name, "refunded"], limit["units_refunded"])
+        waiting.add_metric([name], limit["waiting"])
+        oldest.add_metric([name], (limit["oldest_wait_ms"] or 0) / 1000)
+        paused.add_metric([name], int(limit["paused_until_ms"] is not None))
+    yield from (units, waiting, oldest, paused)
 
 
 def _lease_metrics(stats: NodeStats) -> Iterable[Metric]:

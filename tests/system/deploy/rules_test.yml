@@ -167,6 +167,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="TqTasksBlocked", queue="mail"}', value: 1}
 
+  - name: one limit stays paused, and another is paused briefly
+    interval: 1m
+    input_series:
+      - {series: 'tq_limit_paused{job="tq", instance="a", name="llm"}', values: "0x30 1x40"}
+      - {series: 'tq_limit_paused{job="tq", instance="a", name="mail"}', values: "0x30 1x5 0x34"}
+    promql_expr_test:
+      - {eval_time: 55m, expr: 'ALERTS{alertstate="firing"}', exp_samples: []}
+      - eval_time: 65m
+        expr: count by (alertname, name) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="TqLimitPaused", name="llm"}', value: 1}
+
   - name: a queue's first dead task and a later one
     interval: 15s
     input_series:

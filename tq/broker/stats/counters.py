@@ -14,8 +14,9 @@ from tq.broker.stats.queue_summary import QueueSummaryCache
 from tq.broker.stats.run_times import RunTimes
 from tq.broker.stats.timeseries import TimeSeries
 from tq.model.enums import EventKind
+from tq.model.named_limits import LimitView
 from tq.statemachine.results import GROUP_EVENTS, QUEUE_EVENTS, ApplyResult
-from tq.statemachine.views import queries
+from tq.statemachine.views import limit_views, queries
 
 REFRESH_INTERVAL_MS: Final = 10_000
 PAGE_QUEUES: Final = 25
@@ -112,6 +113,9 @@ class Statistics:
         # Record the current values in the time series now. Without new log entries nothing else would, and the whole
         # idle period would later be filled with the values from its end.
         self.advance_time()
+
+    def list_limits(self) -> list[LimitView]:
+        return limit_views.list_limits(self._applier.txn, self.now_ms())
 
     def now_ms(self) -> int:
         """Return the current time on the clock that timestamps the Raft log's entries, in Unix milliseconds."""

@@ -40,11 +40,12 @@ def render_metrics(
     failures_tolerated = None if cluster is None else cluster["may_lose"]
     # Both are iterators over pages of rows, so that rendering can yield after each page.
     events, queues = statistics.counters.pages(), summary.pages()
+    limits = [limit for limit in statistics.list_limits() if limit["name"] in visible]
     if visible.is_unrestricted:
-        return (yield from render(encoder, status.node_stats(), events, queues, problems, failures_tolerated))
+        return (yield from render(encoder, status.node_stats(), events, queues, problems, failures_tolerated, limits))
     visible_events = ([[queue, *rest] for queue, *rest in page if str(queue) in visible] for page in events)
     visible_queues = ([row for row in page if row["name"] in visible] for page in queues)
-    return (yield from render(encoder, None, visible_events, visible_queues, problems, failures_tolerated))
+    return (yield from render(encoder, None, visible_events, visible_queues, problems, failures_tolerated, limits))
 
 
 def _count_problems(

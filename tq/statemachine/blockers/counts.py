@@ -18,14 +18,19 @@ from collections import Counter
 from typing import Final, NamedTuple
 
 from tq.model.enums import State
+from tq.model.named_limits import LimitKind
 from tq.statemachine.blockers.find import check_queue
 from tq.statemachine.limits import key_limits, queue_limits
+from tq.statemachine.limits.definitions import read_definitions
+from tq.statemachine.limits.gated_lanes import GatedLane, read_lanes
 from tq.statemachine.limits.key_limits import KeyLimit
+from tq.statemachine.limits.named_limit import NamedLimit, read_named_limit
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.queues.queue_settings import QueueSettings
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import KeyLimitIds
+from tq.statemachine.views.limit_views import lane_capacities
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -66,15 +71,43 @@ def count_blocked(txn: ReadTxn, queue: int, now_ms: int) -> Blocked:
         free_slots = queue_limits.UNLIMITED if settings.concurrency is None else settings.concurrency - running
         capacity = min(max(capacity, running), free_slots)
     claimable = sum([keys.unpack_u64(count) for _key, count in scan(txn, Table.COUNTS, keys.ready_counts(queue))])
-    ready = claimable
+    gated = [lane for lane in read_lanes(txn) if lane.queue == queue]
+    ready_by_lane: Counter[int] = Counter()
     lines: list[bytes] = []
     if claimable < pending:
-        heads = _sample_heads(txn, queue_prefix)
-        startable, lines = _count_startable(txn, heads, settings, running, now_ms)
-        ready = min(pending, claimable - len(heads) + startable)
+        ready_by_lane, lines = _count_startable(txn, _sample_heads(txn, queue_prefix), settings, running, now_ms)
+    ready = claimable + ready_by_lane.total()
+    capacities = lane_capacities(txn, now_ms) if gated else {}
+    taken: Counter[tuple[str, ...]] = Counter()  # Lanes with the same shared limits share their capacity.
+    for lane in gated:
+        in_lane = ready_by_lane[lane.number] + keys.unpack_u64(
+            txn.get(Table.COUNTS, keys.count_ready(queue, lane.number))
+        )
+        allowed = capacities.get(lane.number, 0)
+        if allowed:
+            allowed = max(0, max(allowed, _running_at_rates(txn, lane, now_ms)) - taken[lane.shared])
+        taken[lane.shared] += min(allowed, in_lane)
+        if allowed < in_lane:
+            ready -= in_lane - allowed
+            lines.append(keys.READY_PAIR.pack(queue, lane.number))
+    ready = min(ready, pending)
     if capacity < ready:
         ready, lines = capacity, [queue_prefix]
-    return Blocked(pending - ready, lines, is_limited=claimable < pending or capacity < queue_limits.UNLIMITED)
+    is_limited = claimable < pending or capacity < queue_limits.UNLIMITED or bool(gated)
+    return Blocked(pending - ready, lines, is_limited)
+
+
+def _running_at_rates(txn: ReadTxn, lane: GatedLane, now_ms: int) -> int:
+    """Return how many tasks a lane's open shared limits count as allowing."""
+    definitions = read_definitions(txn)
+    limits = [read_named_limit(txn, id, definitions) for id in lane.shared_ids]
+    return min([_named_capacity(limit, limit.running, now_ms) for limit in limits], default=0)
+
+
+def _named_capacity(limit: NamedLimit, running: int, now_ms: int) -> int:
+    capacity = limit.capacity(now_ms)
+    is_rate = limit.value is not None and limit.value.kind is LimitKind.RATE
+    return max(capacity, running) if capacity and is_rate else capacity
 
 
 def _count_state(txn: ReadTxn, queue: int, state: State) -> int:
@@ -90,13 +123,22 @@ def _sample_heads(txn: ReadTxn, prefix: bytes) -> list[_Head]:
 
 def _count_startable(
     txn: ReadTxn, heads: list[_Head], settings: QueueSettings, running: int, now_ms: int
-) -> tuple[int, list[bytes]]:
-    """Return how many tasks the limits of these claimable heads allow to start, and the heads that have more tasks."""
+) -> tuple[Counter[int], list[bytes]]:
+    """Apply the keyed limits of these claimable heads.
+
+    Returns how many more tasks than the heads may start in each lane, and the heads with blocked tasks behind them.
+    """
     head_counts = Counter([id for head in heads for id in head.limit_ids.counted_ids])
-    limits = {id: key_limits.read_limit(txn, id, settings) for id in head_counts}
+    named_ids = {id for head in heads for id in head.limit_ids.named}
+    definitions = read_definitions(txn) if named_ids else {}
+    named = {id: read_named_limit(txn, id, definitions) for id in named_ids}
+    limits = {id: key_limits.read_limit(txn, id, settings) for id in head_counts if id not in named}
     running_per_rate = running // max(1, sum([limit.is_rate for limit in limits.values()]))
     capacity = {id: _key_capacity(limit, running_per_rate, now_ms) for id, limit in limits.items()}
-    startable, lines, row_budget = 0, [], SUBQUEUE_ROWS_MAX
+    capacity |= {id: _named_capacity(limit, limit.running, now_ms) for id, limit in named.items()}
+    extra: Counter[int] = Counter()
+    lane_of_limit: dict[bytes, int] = {}
+    lines, row_budget = [], SUBQUEUE_ROWS_MAX
     for ready_key, limit_ids in heads:
         allowed = min([capacity[id] for id in limit_ids.counted_ids])
         subqueue = keys.subqueue(limit_ids.subqueue, ready_key[keys.READY_KEY_LANE_AND_PRIORITY])
@@ -107,12 +149,16 @@ def _count_startable(
         count = min(allowed, max(length, running) if length == rows_max else length)
         if length > allowed:
             lines.append(ready_key)
-        startable += count
+        _queue, lane = keys.READY_PAIR.unpack_from(ready_key)
+        extra[lane] += count - 1
         for id in limit_ids.counted_ids:
             capacity[id] -= count
+            lane_of_limit[id] = lane
     # An open limit keeps only a few of its heads in READY.
-    unseen = [min(capacity[id], limit.head_count - head_counts[id]) for id, limit in limits.items()]
-    return startable + sum(unseen), lines
+    for id, lane in lane_of_limit.items():
+        head_count = named[id].head_count if id in named else limits[id].head_count
+        extra[lane] += min(capacity[id], head_count - head_counts[id])
+    return extra, lines
 
 
 def _key_capacity(limit: KeyLimit, running: int, now_ms: int) -> int:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
+from tq.model.enums import Feature
 from tq.model.task_spec import parse
-from tq.statemachine.attempts.feature_queues import lanes_of
+from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS, lanes_of, required_features
 from tq.statemachine.blockers import kinds
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.limits import key_limits, queue_limits
+from tq.statemachine.limits.gated_lanes import read_lanes
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.queues.queue_settings import QueueSettings
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
+from tq.statemachine.views.limit_views import find_obstacle
 from tq.statemachine.workflows import inputs
 from tq.store import keys
 from tq.store.tables import Table
@@ -34,12 +37,33 @@ def find_blockers(txn: ReadTxn, task: Task, now_ms: int, workers: Workers | None
     capacity = check_queue(txn, task.queue, settings, now_ms)
     if not isinstance(capacity, int):
         blockers.append(capacity)
+    _queue, lane = inputs.queue_and_lane(txn, task)
     if workers is not None:
-        _queue, lane = inputs.queue_and_lane(txn, task)
         names = find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
-        if (blocker := workers.find_blocker(*names, lane)) is not None:
+        if (blocker := workers.find_blocker(*names, _features_of(txn, lane))) is not None:
             return [*blockers, blocker]
-    return [*blockers, _find_key_blocker(txn, task, settings, now_ms) or _count_ahead(txn, task)]
+    key_blocker = _find_key_blocker(txn, task, settings, now_ms)
+    if key_blocker is not None and not isinstance(key_blocker, kinds.BehindSameKey):
+        return [*blockers, key_blocker]
+    return [*blockers, find_limit_wait(txn, task, now_ms) or key_blocker or _count_ahead(txn, task, lane)]
+
+
+def find_limit_wait(txn: ReadTxn, task: Task, now_ms: int) -> kinds.LimitWait | None:
+    """Return the named limit for which a pending task, or a step of a running task, waits longest."""
+    found = find_obstacle(txn, task, now_ms)
+    if found is None:
+        return None
+    name, key, _cost = found.use
+    return kinds.LimitWait(
+        name, key, found.step or None, found.value, found.running, found.start_ms, found.is_paused, found.is_outranked
+    )
+
+
+def _features_of(txn: ReadTxn, lane: int) -> list[Feature]:
+    if not lane & NEEDS_LIMITS:
+        return required_features(lane)
+    [base] = [gated.base for gated in read_lanes(txn) if gated.number == lane]
+    return [*required_features(base), Feature.LIMITS]
 
 
 def check_queue(txn: ReadTxn, queue: int, settings: QueueSettings, now_ms: int) -> int | kinds.QueueBlocker:
@@ -57,7 +81,9 @@ def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms:
         assert holder is not None, f"task {task.id.hex()} is blocked by an order key that no task holds"
         return kinds.OrderKeyHeld(spec.order_key or "", holder, t.state_of(txn.get(Table.TASKS, holder) or b""))
     # Even a task in READY can have a closed limit, which the next claim would discover.
-    for id in limit_ids.counted_ids:
+    for id in (limit_ids.slots, limit_ids.rate):
+        if id == t.NO_LIMIT:
+            continue
         limit = key_limits.read_limit(txn, id, settings)
         if limit.is_open(now_ms):
             continue
@@ -72,9 +98,9 @@ def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms:
     return None if task.state_value == key_limits.READY else kinds.BehindSameKey()
 
 
-def _count_ahead(txn: ReadTxn, task: Task) -> kinds.Queued:
-    """Count the claimable tasks of the same type that sort before the task, in all lanes of that type."""
+def _count_ahead(txn: ReadTxn, task: Task, own_lane: int) -> kinds.Queued:
+    """Count the claimable tasks of the same type that sort before the task, in its own and the ordinary lanes."""
     position = keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
-    lane_keys = [keys.READY_PAIR.pack(task.queue, lane) for lane in lanes_of(task.type)]
+    lane_keys = [keys.READY_PAIR.pack(task.queue, lane) for lane in {own_lane, *lanes_of(task.type)}]
     ahead = sum([len(txn.scan(Table.READY, lane_key, lane_key + position, AHEAD_MAX + 1)) for lane_key in lane_keys])
     return kinds.Queued(min(ahead, AHEAD_MAX), is_more=ahead > AHEAD_MAX)

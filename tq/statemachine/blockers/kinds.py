@@ -11,6 +11,7 @@ from __future__ import annotations
 import attrs
 
 from tq.model.enums import Feature, State
+from tq.model.named_limits import LimitValue
 from tq.model.rates import Rate
 from tq.statemachine.queues.queue_settings import Pause
 
@@ -86,6 +87,30 @@ class BehindSameKey:
     """The task's limits are open, but other tasks with the same keys come first."""
 
 
+# ---- Named limits ----
+
+
+@attrs.frozen
+class LimitWait:
+    """A named limit does not allow the task, or its ``step``, to start yet.
+
+    Attributes:
+        key: None for a shared limit.
+        value: None if the limit has no value, and is only paused.
+        opens_ms: None while the limit waits for a slot.
+        is_outranked: Whether other tasks come first when the limit opens.
+    """
+
+    name: str
+    key: str | None
+    step: str | None
+    value: LimitValue | None
+    running: int
+    opens_ms: int | None
+    is_paused: bool
+    is_outranked: bool
+
+
 # ---- Nothing but a free worker slot ----
 
 
@@ -100,4 +125,4 @@ class Queued:
 QueueBlocker = QueuePaused | QueueSlotsFull | QueueRateReached
 WorkerBlocker = NoWorker | WorkersOutdated | WorkersDraining
 KeyBlocker = OrderKeyHeld | KeySlotsFull | KeyRateReached | BehindSameKey
-Blocker = QueueBlocker | WorkerBlocker | KeyBlocker | Queued
+Blocker = QueueBlocker | WorkerBlocker | KeyBlocker | LimitWait | Queued

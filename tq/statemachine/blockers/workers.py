@@ -8,7 +8,7 @@ from typing import Final
 import attrs
 
 from tq.model import cbor
-from tq.statemachine.attempts import feature_queues
+from tq.model.enums import Feature
 from tq.statemachine.attempts.session_state import Session
 from tq.statemachine.blockers.kinds import NoWorker, WorkerBlocker, WorkersDraining, WorkersOutdated
 from tq.statemachine.table_scan import scan
@@ -30,8 +30,8 @@ class Workers:
     _txn: ReadTxn
     _reports_draining: Callable[[bytes], bool] = lambda _session: False
 
-    def find_blocker(self, queue: str, type_: str, lane: int) -> WorkerBlocker | None:
-        """Return why no worker will claim from a lane, or None if one will."""
+    def find_blocker(self, queue: str, type_: str, features: list[Feature]) -> WorkerBlocker | None:
+        """Return why no worker will claim a task that requires ``features``, or None if one will."""
         has_session = False
         draining: list[str] = []
         queue_bytes, type_bytes = cbor.dumps(queue), cbor.dumps(type_)
@@ -43,14 +43,14 @@ class Workers:
             if queue not in session.queues or type_ not in session.types:
                 continue
             has_session = True
-            if not session.features.issuperset(feature_queues.required_features(lane)):
+            if not session.features.issuperset(features):
                 continue
             if not self._is_draining(session.id):
                 return None
             draining.append(session.name)
         if draining:
             return WorkersDraining(sorted(draining)[:LISTED_WORKERS_MAX])
-        return WorkersOutdated(feature_queues.required_features(lane)) if has_session else NoWorker()
+        return WorkersOutdated(features) if has_session else NoWorker()
 
     def _is_draining(self, session: bytes) -> bool:
         is_requested = self._txn.get(Table.SESSIONS, keys.drain_request(session)) is not None

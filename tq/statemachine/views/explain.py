@@ -14,7 +14,7 @@ from tq.model.explain_facts import WireFacts
 from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.model.task_spec import ON_NAMES
 from tq.statemachine.attempts import history
-from tq.statemachine.blockers.find import AHEAD_MAX
+from tq.statemachine.blockers.find import AHEAD_MAX, find_limit_wait
 from tq.statemachine.blockers.workers import Workers
 from tq.statemachine.durable import mailbox, step_log, suspension_record
 from tq.statemachine.duration_format import format_duration
@@ -25,7 +25,7 @@ from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views import explain_undo
-from tq.statemachine.views.explain_pending import describe_pause, explain_pending
+from tq.statemachine.views.explain_pending import describe_limit_wait, describe_pause, explain_pending
 from tq.statemachine.views.failures import find_last_error
 from tq.statemachine.views.group_view import explain_group
 from tq.statemachine.views.task_view import PART_HISTORY, queue_and_type, task_view
@@ -76,6 +76,8 @@ def explain(
         sentence = explain_pending(txn, task, now_ms, workers, facts)
     elif state is State.RUNNING:
         sentence = _explain_running(task, now_ms)
+        if (wait := find_limit_wait(txn, task, now_ms)) is not None:
+            sentence += f"; {describe_limit_wait(wait, now_ms, facts)}"
     else:
         sentence = _explain_finished(
             txn, task, facts, is_visible, _explain_compensation(txn, task, now_ms, facts, is_visible)

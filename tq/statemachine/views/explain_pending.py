@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final, assert_never
 
 from tq.model.enums import Feature
-from tq.model.explain_facts import WireFacts
+from tq.model.explain_facts import LimitFacts, WireFacts
+from tq.model.named_limits import LimitKind
 from tq.statemachine.blockers import kinds
 from tq.statemachine.blockers.find import find_blockers
 from tq.statemachine.blockers.workers import Workers
@@ -19,6 +20,7 @@ _FEATURE_DESCRIPTIONS: Final = {
     Feature.INPUTS: "receiving results from other tasks",
     Feature.STEPS: "resuming from stored steps",
     Feature.DURABLE: "replaying durable tasks",
+    Feature.LIMITS: "named limits",
 }
 
 
@@ -37,6 +39,27 @@ def describe_pause(queue: str, pause: Pause, now_ms: int) -> str:
     return f"queue {queue!r} was paused by {pause.by} {since} ago" + (f": {pause.reason}" if pause.reason else "")
 
 
+def describe_limit_wait(wait: kinds.LimitWait, now_ms: int, facts: WireFacts) -> str:
+    limit: LimitFacts[bytes] = {"name": "named", "limit": wait.name, "key": wait.key, "step": wait.step}
+    limit["value"], limit["is_paused"] = None if wait.value is None else str(wait.value), wait.is_paused
+    facts["limit"] = limit
+    clauses = [f"{f'step {wait.step!r} is ' if wait.step else ''}waiting for limit {wait.name!r}"]
+    if wait.key is not None:
+        clauses.append(f" with key {wait.key!r}")
+    if wait.is_paused:
+        clauses.append(", which is paused")
+    elif wait.value is not None and wait.value.kind is LimitKind.CONCURRENCY:
+        clauses.append(f" ({_slots_in_use(wait.running, wait.value.units)})")
+    elif wait.value is not None:
+        clauses.append(f" ({wait.value.kind} of {wait.value})")
+    if wait.opens_ms is not None:
+        limit["opens_in_ms"] = max(0, wait.opens_ms - now_ms)
+        clauses.append(f"; it reopens in {format_duration(limit['opens_in_ms'])}")
+    if wait.is_outranked:
+        clauses.append("; other tasks that need the limit come first")
+    return "".join(clauses)
+
+
 def _describe(blocker: kinds.Blocker, now_ms: int, facts: WireFacts) -> str:
     if isinstance(blocker, kinds.QueueBlocker):
         return _describe_queue(blocker, now_ms, facts)
@@ -44,6 +67,8 @@ def _describe(blocker: kinds.Blocker, now_ms: int, facts: WireFacts) -> str:
         return _describe_workers(blocker, facts)
     if isinstance(blocker, kinds.KeyBlocker):
         return _describe_key(blocker, now_ms, facts)
+    if isinstance(blocker, kinds.LimitWait):
+        return describe_limit_wait(blocker, now_ms, facts)
     return _describe_position(blocker, facts)
 
 
