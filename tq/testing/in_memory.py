@@ -7,12 +7,16 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, Final
 
-from tq.errors import NotFound, TqError
+from tq.errors import TqError
 from tq.model.enums import State
 from tq.model.task_spec import Spec, parse_each
 from tq.protocol import messages as m
 from tq.statemachine.durable import signals, suspension_record
+from tq.statemachine.tasks.task import unpack
 from tq.statemachine.views import queries
+from tq.statemachine.views.limit_views import find_obstacle
+from tq.store import keys
+from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 from tq.testing.simulation import LEASE_DEFAULT, Simulation, default_queues
 
@@ -154,14 +158,17 @@ def _submitted_ids(message: m.Message) -> list[bytes]:
 
 
 def _is_due_by(txn: ReadTxn, id: bytes, end_ms: float) -> bool:
-    """Return whether a task is delayed or sleeping, and becomes due by ``end_ms``. Awaiting a signal does not count."""
-    try:
-        task = queries.get_task(txn, id, 0)
-    except NotFound:
+    """Return whether a delay, a sleep or a named limit holds a task until ``end_ms`` at most, and no signal does."""
+    raw = txn.get(Table.TASKS, id)
+    if raw is None:
         return False
-    suspension = suspension_record.read(txn, id) if task["state"] == "waiting" else None
-    if suspension is not None and suspension.signals:
+    task = queries.get_task(txn, id, 0)
+    header = unpack(id, raw)
+    if suspension_record.awaited_signals(txn, header):
         return False  # The test must get the chance to send a signal before the wait times out.
+    if task["state"] == "pending" and header.named is not None:
+        obstacle = find_obstacle(txn, header, keys.unpack_u64(txn.get(Table.META, keys.LOG_TIME)))
+        return obstacle is not None and obstacle.start_ms is not None and obstacle.start_ms <= end_ms
     due_ms = task["due_ms"]  # A waiting task has a due time while it is sleeping.
     return task["state"] in ("scheduled", "waiting") and due_ms is not None and due_ms <= end_ms
 

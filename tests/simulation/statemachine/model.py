@@ -867,6 +867,7 @@ class Model:
             self.queue_limits.refund(task)
             self.key_limits.refund(task)
         if keeps_position and not task.cancelling:
+            self.fairness.keep_position(task)
             task.state = State.PENDING
         else:
             self._requeue(task)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from tests.simulation.statemachine.model_key_limits import Key, keys_of
 from tq.model.enums import State
 from tq.model.task_spec import Spec
 
@@ -13,6 +15,15 @@ if TYPE_CHECKING:
 FIRST_ORDINAL = 1 << 20
 
 
+@dataclass
+class Line:
+    """The rounds of the tasks that wait for one key limit at one priority."""
+
+    current: int
+    top: int = 0
+    last_rounds: dict[str | None, int] = field(default_factory=dict)
+
+
 class Fairness:
     def __init__(self, model: Model) -> None:
         self.model = model
@@ -20,6 +31,7 @@ class Fairness:
         self.current_rounds: dict[tuple[str, int], int] = {}  # Keyed by (queue, priority)
         self.grants_while_overdue: dict[str, int] = {}  # Grants made while a task has exceeded wait_max
         self.last_rounds: dict[tuple[str, int, str | None], int] = {}  # Keyed by (queue, priority, fair key)
+        self.lines: dict[tuple[Key, int], Line] = {}  # Keyed by (limit, priority)
 
     def submit(self, spec: Spec) -> None:
         if spec.fair_key is not None:
@@ -37,11 +49,51 @@ class Fairness:
             self.current_rounds[line] = min(rounds, default=model.index)
             self.last_rounds[*line, None] = model.index - 1
         last = self.last_rounds.get((*line, spec.fair_key), -1)
-        round_ = self.last_rounds[*line, spec.fair_key] = max(self.current_rounds[line], last + 1)
+        round_ = self._round_in_backlog(task, self.current_rounds[line]) or max(self.current_rounds[line], last + 1)
+        self.last_rounds[*line, spec.fair_key] = max(last, round_)
+        for key in keys_of(spec):
+            limit_line = self.lines[key, spec.priority]
+            limit_line.top, limit_line.last_rounds[spec.fair_key] = max(limit_line.top, round_), round_
         self.next_ordinals[spec.queue] += 1
         return round_, self.next_ordinals[spec.queue] - 1
 
+    def _round_in_backlog(self, task: Task, queue_round: int) -> int | None:
+        """Return the task's round in the backlog of a limit that its queue has passed by, if it falls within that."""
+        floors, tops, turns = [], [], []
+        for key in keys_of(task.spec):
+            rounds = self._waiting_rounds(task, key)
+            if not rounds or (key, task.spec.priority) not in self.lines:
+                self.lines[key, task.spec.priority] = Line(queue_round if rounds else 0)
+                continue
+            line = self.lines[key, task.spec.priority]
+            if (last := line.last_rounds.get(task.spec.fair_key, -1)) >= line.current:
+                turns.append(last + 1)
+            if (floor := max(min(rounds), line.current)) < queue_round:
+                floors.append(floor)
+                tops.append(line.top)
+        round_ = max([min(floors, default=queue_round), *turns])
+        return round_ if round_ <= max(tops, default=-1) else None
+
+    def _waiting_rounds(self, task: Task, key: Key) -> list[int]:
+        return [
+            other.position[0]
+            for other in self.model.tasks.values()
+            if other is not task
+            and other.state is State.PENDING
+            and other.spec.priority == task.spec.priority
+            and key in keys_of(other.spec)
+            and self.model.key_limits.holds_order_key(other)
+        ]
+
+    def keep_position(self, task: Task) -> None:
+        for key in keys_of(task.spec):
+            if not self._waiting_rounds(task, key):
+                self.lines.pop((key, task.spec.priority), None)
+
     def start(self, task: Task) -> None:
+        for key in keys_of(task.spec):
+            if (limit_line := self.lines.get((key, task.spec.priority))) is not None:
+                limit_line.current = max(limit_line.current, task.position[0])
         line = (task.spec.queue, task.spec.priority)
         if line in self.current_rounds:
             self.current_rounds[line] = max(task.position[0], self.current_rounds[line])
@@ -71,3 +123,4 @@ class Fairness:
         del self.next_ordinals[queue]
         self.current_rounds = {line: now for line, now in self.current_rounds.items() if line[0] != queue}
         self.last_rounds = {key: last for key, last in self.last_rounds.items() if key[0] != queue}
+        self.lines = {key: line for key, line in self.lines.items() if key[0][1] != queue}

@@ -99,7 +99,7 @@ def test_submission_has_the_costs_and_keys_of_its_call():
 @each_runtime
 def test_rate_is_shared_across_queues_and_corrected_even_after_a_failure(runtime):
     app = App()
-    tokens = app.limit("tokens", rate="1/s burst 1")
+    tokens = app.limit("tokens", rate="3600/h burst 1")
 
     def body(text):
         starts.note()
@@ -113,7 +113,8 @@ def test_rate_is_shared_across_queues_and_corrected_even_after_a_failure(runtime
         starts = Starts(broker)
         broker.run(app)
         for job, text in zip(jobs * 2, ["", "30", "3", ""], strict=True):
-            job.submit(text).wait()
+            job.submit(text)
+            broker.run_until_done()
     assert starts.gaps == [10, 30, 3]
 
 
@@ -163,7 +164,7 @@ def test_pause_of_a_keyed_limit_stops_only_that_key():
 @pytest.mark.parametrize("decorator", ["task", "durable_task"])
 def test_worker_adds_the_limits_that_a_submission_lacks(decorator):
     app = App()
-    tokens = app.limit("tokens", rate="1/s burst 1")
+    tokens = app.limit("tokens", rate="3600/h burst 1")
 
     @app.task
     def write() -> str:

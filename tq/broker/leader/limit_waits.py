@@ -42,7 +42,7 @@ class _Wait:
 
     Attributes:
         parked_at: The ID of the limit at which it is parked, or None while it is proposed.
-        start_ms: The log time before which it cannot start.
+        start_ms: The monotonic time before which it cannot start, if that is known.
         is_over: Whether it must get its response as soon as its command is applied.
     """
 
@@ -51,7 +51,7 @@ class _Wait:
     deadline_ms: int
     position: bytes = b""
     parked_at: bytes | None = None
-    start_ms: int = NEVER
+    start_ms: int | None = None
     is_over: bool = False
     deadline: Deadline | None = None
 
@@ -104,6 +104,10 @@ class LimitWaits:
         for wait in list(self._waits.values()):
             self._end(wait)
 
+    def __len__(self) -> int:
+        """Return the number of requests that have no response yet."""
+        return len(self._waits)
+
     def _submit(self, wait: _Wait, command: LimitsAcquire, source: bytes | None) -> None:
         """Propose a request. ``source`` is the limit at which it was parked."""
         if source is not None:
@@ -138,9 +142,10 @@ class LimitWaits:
             self._reply(wait)
             return
         obstacles = gates.waits(request.uses, request.place)
-        wait.start_ms = obstacles[0].start_ms if obstacles else gates.now_ms
-        remaining_ms = wait.deadline_ms - self._clock.monotonic_ms()
-        is_too_late = gates.now_ms + remaining_ms < wait.start_ms < NEVER
+        now_ms, start_ms = self._clock.monotonic_ms(), obstacles[0].start_ms if obstacles else gates.now_ms
+        wait.start_ms = now_ms + start_ms - gates.now_ms if start_ms < NEVER else None
+        remaining_ms = wait.deadline_ms - now_ms
+        is_too_late = wait.start_ms is not None and wait.start_ms > wait.deadline_ms
         is_hopeless = message.is_idle and (is_too_late or any(obstacle.is_outranked for obstacle in obstacles))
         # A request that has only been queued behind others gets its try even if it may not wait.
         if is_hopeless or (remaining_ms <= 0 and (is_retry or obstacles)):
@@ -182,7 +187,7 @@ class LimitWaits:
             if request is None or obstacles:
                 self._park(wait, gates)
             else:
-                self._submit(wait, LimitsAcquire(*wait.key, []), id)
+                self._submit(wait, LimitsAcquire(*wait.key, uses=[]), id)
         self._to_review[id] = None
         self._deadlines.call_later(0, self._review_limits)
 
@@ -197,8 +202,8 @@ class LimitWaits:
     def _reply(self, wait: _Wait, outcome: AcquireOutcome = AcquireOutcome.WAITING) -> None:
         self._forget(wait)
         delay_ms = None
-        if outcome is AcquireOutcome.WAITING and wait.start_ms < NEVER:
-            delay_ms = max(0, wait.start_ms - self._applier.machine.time_ms)
+        if outcome is AcquireOutcome.WAITING and wait.start_ms is not None:
+            delay_ms = max(0, wait.start_ms - self._clock.monotonic_ms())
         wait.requester.send(m.AcquireLimitsReply(wait.message.rid, self._applier.applied_index, int(outcome), delay_ms))
 
     def _forget(self, wait: _Wait) -> None:

@@ -60,8 +60,8 @@ class GatedLane:
     number: int
     queue: int
     base: int
-    shared: Names = attrs.field(converter=tuple)
-    keyed: Names = attrs.field(converter=tuple)
+    shared: Names
+    keyed: Names
     pending: int = 0
     first: Place | None = None
     group: bytes = attrs.field(init=False)
@@ -183,7 +183,11 @@ class LaneIndex:
 
 def read_lanes(txn: ReadTxn) -> list[GatedLane]:
     """Return all gated lanes, without their ``first``."""
-    return [GatedLane(*cbor.loads(raw)) for _, raw in scan(txn, Table.KEYS, keys.gated_lane())]
+    rows = [cbor.loads(raw) for _, raw in scan(txn, Table.KEYS, keys.gated_lane())]
+    return [
+        GatedLane(number, queue, base, tuple(shared), tuple(keyed), pending)
+        for number, queue, base, shared, keyed, pending in rows
+    ]
 
 
 def lanes_of(txn: ReadTxn, type_: int) -> list[int]:

@@ -109,7 +109,7 @@ def test_branches_take_turns_in_one_run(runtime):
 @each_runtime
 def test_prepaid_charge_is_corrected_to_the_cost_of_its_step(runtime):
     app = App()
-    tokens = app.limit("tokens", rate="1/s burst 1")
+    tokens = app.limit("tokens", rate="3600/h burst 1")
 
     def spend(number):
         starts.note()

@@ -18,7 +18,7 @@ from tq.testing import memory_broker
 
 def test_model_requests_are_charged_corrected_and_paused():
     app, tool_calls = App(), []
-    tokens = app.limit("tokens", rate="1/s burst 1")
+    tokens = app.limit("tokens", rate="3600/h burst 1")
 
     class Metered(WrapperModel):
         async def request(self, *args):

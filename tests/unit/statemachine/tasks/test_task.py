@@ -114,6 +114,7 @@ ID = st.binary(min_size=16, max_size=16)
 @st.composite
 def tasks(draw: st.DrawFn) -> Task:
     task = Task()
+    task.named = None
     task.id = draw(st.binary(min_size=16, max_size=16))
     task.state = draw(st.sampled_from(State))
     task.flags = draw(U16)
@@ -174,7 +175,7 @@ def test_header_front_and_back_are_contiguous(task: Task) -> None:
 
 
 def test_a_header_of_a_later_version_stops_the_node() -> None:
-    raw = bytes((t.RECORD_VERSION + 1,)) + bytes(HEADER_BYTES - 1)
+    raw = bytes((t.NAMED_RECORD_VERSION + 1,)) + bytes(HEADER_BYTES - 1)
     with pytest.raises(AssertionError, match="record version"):
         unpack(bytes(16), raw)
 
