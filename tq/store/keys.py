@@ -516,8 +516,8 @@ def limit_order(limit: bytes, position: bytes = b"") -> bytes:
 LIMIT_ORDER_PREFIX: Final = slice(-POSITION.size)
 
 
-KEY_LIMIT_PREFIXES: Final = (b"lh", b"la", b"lr", b"lw", b"o")
-"""The prefixes of the rows that unfinished tasks with keyed limits occupy."""
+KEY_LIMIT_PREFIXES: Final = (b"lh", b"la", b"lr", b"lw", b"ll", b"lp", b"o")
+"""The prefixes of the rows that unfinished tasks with limits occupy."""
 
 
 def fair_mark(queue: int | None = None) -> bytes:

@@ -21,14 +21,22 @@ COMMANDS = {
     "NotesChange NotesExpire",
     4: "Remember Settle RunAgain",
     5: "FormatRaise Resolve SubmitScoped Signal",
-    6: "FormatUpgrade FinishedBytesSet UndosHold",
+    6: "FormatUpgrade FinishedBytesSet UndosHold LimitsDeclare LimitChange LimitsAcquire LimitsSettle",
 }
 FORMAT_BY_COMMAND = {name: format_ for format_, names in COMMANDS.items() for name in names.split()}
 TASK_OPTIONS = {
     3: ("depends_on", "inputs", "order_key", "concurrency_key", "rate_key", "fair_key", "unique_ms", "debounce"),
     4: ("promise", "kept_for", "undo_after_ms"),
+    6: ("limits",),
 }
-OUTCOMES = {Outcome.UNSTARTED: 3, Outcome.FOLLOW: 3, Outcome.WAIT: 4, Outcome.PAUSE: 5, Outcome.CONTINUE: 5}
+OUTCOMES = {
+    Outcome.UNSTARTED: 3,
+    Outcome.FOLLOW: 3,
+    Outcome.WAIT: 4,
+    Outcome.PAUSE: 5,
+    Outcome.CONTINUE: 5,
+    Outcome.LIMITED: 6,
+}
 LONGER_BODIES = {(Outcome.FAIL, 4): 4, (Outcome.WAIT, 5): 5}  # By outcome and length
 FILTERS = {5: 1, 12: 2, 13: 3, 14: 4}  # By length
 FORMAT_3_SETTINGS = ("concurrency", "key_concurrency", "rate", "key_rate", "wait_max_ms")

@@ -19,6 +19,8 @@ from tq.model.rates import parse as parse_rate
 from tq.model.task_spec import Spec, parse
 from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.limits import key_limits
+from tq.statemachine.limits.definitions import NAMED_MARK
+from tq.statemachine.limits.named_limit import read_named_limit
 from tq.statemachine.results import ApplyResult
 from tq.store import keys
 from tq.store.tables import Table
@@ -154,7 +156,8 @@ def find_leftover_limits(txn: ReadTxn) -> list[str]:
     ]
     prefix = keys.key_limit(b"")
     for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1_000):
-        limit = key_limits.read_limit(txn, key[keys.KEY_LIMIT_ID])
+        id = key[keys.KEY_LIMIT_ID]
+        limit = read_named_limit(txn, id, {}) if id[0] == NAMED_MARK else key_limits.read_limit(txn, id)
         if limit.running:
             leftovers.append(f"limit {key!r} still counts {limit.running} running tasks")
     return leftovers

@@ -125,7 +125,7 @@ def test_unused_keys_leave_no_rows() -> None:
     d.now_ms += d.machine.settings.tombstone_keep_ms
     fire_key_timers(d)
     remaining = {key[:2] for key, _ in d.txn.scan(Table.KEYS, b"\0", None, 1_000)}
-    assert remaining == {keys.fair_mark()[:2], b"fk"}, "of turns, until the name of the queue is forgotten"
+    assert remaining == {keys.fair_mark()[:2], b"fk", b"fl"}, "of turns, until the name of the queue is forgotten"
 
 
 def test_blocked_task_is_listed_as_pending() -> None:
