@@ -222,6 +222,13 @@ FIELDS: Final = (
     Field("rate_key", "KEY", "Limit the rate at which tasks that share this key start. Set the limit with --rate."),
     Field("rate", "RATE", "Set the rate limit for all tasks that share the --rate-key, such as 100/s or 5/m."),
     Field(
+        "limits",
+        "NAME[=COST][@KEY]",
+        "Named limit that the task needs, with its cost (default 1) and an optional key. Can be repeated.",
+        flag="limit",
+        is_repeatable=True,
+    ),
+    Field(
         "fair_key",
         "KEY",
         "Key for fair scheduling, such as a customer ID. Tasks of equal priority start in round-robin order by key.",

@@ -62,7 +62,7 @@ class CommandGenerator:
     long sequences of steps, signals, pauses and runs.
     """
 
-    outcomes = tuple(Outcome)
+    outcomes = tuple(outcome for outcome in Outcome if outcome is not Outcome.LIMITED)  # See test_named_limits.py.
 
     def __init__(self, seed: int, nodes: Nodes, *, is_durable: bool) -> None:
         self.random = random.Random(seed)

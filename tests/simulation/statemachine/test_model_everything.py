@@ -27,7 +27,9 @@ ENTRIES = 200
 DRAINED_EVERY = 100
 CHECKED_EVERY = 5 if LONG else 40  # Responses are compared immediately.
 SMALL = {"MAILBOX_SIGNALS_MAX": 3, "STEP_LOG_ROWS_MAX": 6}
-UNMODELLED_OUTCOMES = {Outcome.FOLLOW}  # test_everything.py checks delegation against invariants.
+# test_everything.py checks delegation against invariants, and test_named_limits.py does the same for named limits.
+UNMODELLED_OUTCOMES = {Outcome.FOLLOW, Outcome.LIMITED}
+UNMODELLED_COMMANDS = {c.Op.LIMITS_DECLARE, c.Op.LIMIT_CHANGE, c.Op.LIMITS_ACQUIRE, c.Op.LIMITS_SETTLE}
 
 
 class Nodes(Harness):
@@ -89,5 +91,5 @@ def test_every_command_matches_the_model_and_declares_its_format(first_seed: int
         print("seed", seed)
         seen += run(seed).seen
     if first_seed == 0:  # Other seeds may lack a rare command by chance.
-        expected = [*[op.name for op in c.Op], *map(repr, ModelledGenerator.outcomes)]
+        expected = [*[op.name for op in c.Op if op not in UNMODELLED_COMMANDS], *map(repr, ModelledGenerator.outcomes)]
         assert [name for name in expected if not seen[name]] == [], "add these to generator.py and to the model"

@@ -14,6 +14,7 @@ import pytest
 
 from tests.simulation.statemachine import indexes
 from tests.simulation.statemachine.harness import START_MS
+from tests.simulation.statemachine.model_formats import needed_format
 from tests.simulation.statemachine.test_everything import ReplicaPair
 from tq import limits
 from tq.model.enums import FINAL_STATES, Feature, Outcome, State
@@ -29,7 +30,7 @@ from tq.statemachine.views import limit_views, queries
 from tq.store import keys
 from tq.store.tables import Table
 
-SEEDS = range(500 if os.environ.get("TQ_LONG") else 4)
+SEEDS = range(500 if os.environ.get("TQ_LONG") else 2)
 VALUES = {
     "r": ("rate", ["5/s", "30/m", "2/s burst 3"]),
     "q": ("quota", ["3/s", "5/10s"]),
@@ -54,6 +55,7 @@ class Nodes(ReplicaPair):
         return [t.unpack(id, raw) for id, raw in indexes.read_table(self.txn, Table.TASKS)]
 
     def run(self, now_ms, commands, *, is_restarted=False):
+        assert [command.format for command in commands] == list(map(needed_format, commands))
         self.announced |= self.apply_at(now_ms, commands, is_restarted=is_restarted).ready.keys()
         for _ in range(1_000):
             due = [

@@ -612,6 +612,45 @@ CASES: list[tuple[Message, str]] = [
         "656669656c64626964",
     ),
     (
+        m.RegisterWorker(2, SESSION, "w", ["echo", " limits"], ["default"], {}, [["api", "rate", "5/s"]]),
+        "0000003d 06 870250aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa617782646563686f67206c696d697473816764656661756c74a081"
+        "8363617069647261746563352f73",
+    ),
+    (
+        m.AcquireLimits(22, SESSION, ID, 14336, 2, [["api", None, 3]], 1000, True, "ask"),
+        "00000039 1c 891650aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa50000102030405060708090a0b0c0d0e0f19380002818363617069"
+        "f6031903e8f56361736b",
+    ),
+    (
+        m.AcquireLimitsReply(22, 42, 1, 200),
+        "00000008 9c 8416182a0118c8",
+    ),
+    (
+        m.SettleLimits(23, SESSION, [[ID, 14336, 2, [["api", 7]], False, None]]),
+        "00000034 1e 831750aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818650000102030405060708090a0b0c0d0e0f1938000281826361"
+        "706907f4f6",
+    ),
+    (
+        m.SettleLimitsReply(23, 42, 1700000000000, [0]),
+        "00000010 9e 8417182a1b0000018bcfe568008100",
+    ),
+    (
+        m.Limits(24, "api"),
+        "0000000a 2d 84181863617069f600",
+    ),
+    (
+        m.LimitsReply(24, 42, [{"name": "api", "kind": "rate", "value": "5/s"}]),
+        "00000025 ad 831818182a81a3646e616d6563617069646b696e6464726174656576616c756563352f73",
+    ),
+    (
+        m.ChangeLimit(25, "api", "pause", "tenant", None, None, 60000),
+        "0000001a 2e 871819636170696570617573656674656e616e74f6f619ea60",
+    ),
+    (
+        m.ChangeLimitReply(25, 42, None),
+        "00000007 ae 831819182af6",
+    ),
+    (
         m.Tell(21, [["celeryev", "task.sent", b"hi"]]),
         "0000001b 38 821581836863656c6572796576697461736b2e73656e74426869",
     ),

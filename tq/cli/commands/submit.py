@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -215,6 +216,7 @@ def _build_parsers(now: float) -> dict[str, Callable[[Any], Any]]:
         "not_before": lambda text: times.parse_future_time("--not-before", text, now),
         "retry": lambda attempts: Retry(max_attempts=attempts),
         "depends_on": _parse_dependencies,
+        "limits": lambda texts: list(map(_parse_limit, texts)),
         "tags": lambda texts: list(dict.fromkeys(texts)),
         "headers": _parse_headers,
         "id": strip_id,
@@ -232,6 +234,17 @@ def _parse_dependencies(texts: list[str]) -> list[After]:
             raise typer.BadParameter(f"{text!r} must have the form ID, ID:failure or ID:done", param_hint="--after")
         dependencies.append(After(strip_id(id), on or "success"))  # type: ignore[arg-type]
     return dependencies
+
+
+def _parse_limit(text: str) -> tuple[str, str | None, int]:
+    """Parse a ``--limit`` value of the form ``NAME[=COST][@KEY]``."""
+    match = re.fullmatch("([^=@]+)(?:=([0-9]{1,9}))?(?:@(.+))?", text)
+    if match is None:
+        raise typer.BadParameter(
+            f"{text!r} must have the form NAME, NAME=COST, NAME@KEY or NAME=COST@KEY", param_hint="--limit"
+        )
+    name, cost, key = match.groups()
+    return name, key, int(cost or 1)
 
 
 def _parse_headers(texts: list[str]) -> dict[str, str]:

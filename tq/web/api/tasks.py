@@ -29,7 +29,7 @@ from tq.errors import (
     WaitTimeout,
 )
 from tq.model.enums import EVENT_KINDS, STATE_GROUPS, STATE_NAMES
-from tq.model.task_options import FIELDS
+from tq.model.task_options import FIELDS, LimitUse
 from tq.model.task_spec import JSON
 from tq.model.views import AttemptError
 from tq.web.api.operations import endpoint
@@ -150,6 +150,11 @@ _VALIDATORS: Final[dict[str, Validator]] = {
     "concurrency": Integer(1, limits.CONCURRENCY_MAX),
     "rate_key": SingleLine(),
     "rate": RATE,
+    "limits": Array(
+        Record(LimitUse, name=NAME, key=SingleLine(), cost=Integer(0, limits.LIMIT_UNITS_MAX)),
+        0,
+        limits.SHARED_LIMITS_MAX + limits.KEYED_LIMITS_MAX,
+    ),
     **build_validators(FIELDS),
 }
 _ALTERNATIVE_FIELDS: Final = {"payload": ("payload_base64", "content_type"), "unique": ("debounce",)}
@@ -166,6 +171,7 @@ EXECUTION_FIELDS: Final = (
     "concurrency_key",
     "rate_key",
     "fair_key",
+    "limits",
 )
 """The fields that control when a task runs. A promise cannot have them, because no worker runs it."""
 TASK: Final = Record(

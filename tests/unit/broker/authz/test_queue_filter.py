@@ -261,3 +261,23 @@ def test_submit_permission_on_its_queue_allows_completing_a_promise(both: Both) 
     assert both.ana.call(m.Settle, task_id(8), yes).outcome == 0
     assert both.ana.call(m.Settle, visible, yes).outcome == 1
     assert both.admin.call(m.GetTask, task_id(8)).task["worker"] == "ana"
+
+
+def test_restricted_key_can_use_only_the_limits_that_match_its_queues():
+    rig = Guarded()
+    admin = rig.connect_with_key(ADMIN)
+    ana = rig.connect_with_key(make_key(admin, "ana", "submit", "read", "work", queues=["mail*"]))
+    for name in ("mail.api", "payroll"):
+        admin.call(m.ChangeLimit, name, "set", None, "rate", "5/s")
+    assert [view["name"] for view in ana.call(m.Limits).limits] == ["mail.api"]
+    assert ana.submit(task(1, queue="mail", limits=(("mail.api", None, 1),))).items == [0]
+    assert ana.submit(task(2, queue="mail", limits=(("payroll", None, 1),))).items[0][3][0] == PermissionDenied.code
+    session = ana.register(queues=("mail",))
+    for kind, *fields in (
+        (m.RegisterWorker, session, "worker-1", ["work"], ["mail"], {}, [["payroll", "rate", "9/s"]]),
+        (m.AcquireLimits, session, task_id(1), 1, 2, [["payroll", None, 1]]),
+        (m.SettleLimits, session, [[task_id(1), 1, 2, [], False, ["payroll", None, 5]]]),
+        (m.TaskResult, session, [[task_id(1), 1, int(Outcome.LIMITED), [[["payroll", None, 1]], None]]]),
+    ):
+        with pytest.raises(PermissionDenied):
+            ana.call(kind, *fields)

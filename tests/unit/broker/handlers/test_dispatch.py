@@ -46,6 +46,10 @@ REQUESTS = {
     m.PeekSignal: (task_id(1), "pay"),
     m.Settle: (task(9, promise=True), [0, ["text/plain", b"yes"]]),
     m.DeclareCrons: (SESSION, [["hourly", {"expression": "@hourly", "task": cron_task()}]]),
+    m.ChangeLimit: ("api", "set", None, "rate", "5/s"),
+    m.Limits: (),
+    m.AcquireLimits: (SESSION, task_id(1), 1, 2, [["api", None, 1]]),
+    m.SettleLimits: (SESSION, [[task_id(1), 1, 2, [], False, None]]),
     m.GetInputs: (SESSION, task_id(1), 1, b""),
     m.DeregisterWorker: (SESSION,),
     m.Queues: (),
@@ -77,6 +81,7 @@ LEADERS = {
     m.SubmitTask, m.CancelTask, m.RetryTasks, m.PurgeTasks, m.RegisterWorker, m.ClaimTask, m.TaskResult, m.Heartbeat,
     m.Progress, m.Checkpoint, m.Remember, m.Settle, m.RunAgain, m.Resolve, m.DeregisterWorker, m.SetQueue, m.Workers, m.ChangeCluster, m.Keys, m.SetCron, m.DeclareCrons,
     m.GetInputs, m.Tell, m.Hear, m.ReadStream, m.DrainWorker, m.ChangeNotes, m.BeginJob, m.StopJob, m.DryRun, m.Signal, m.PeekSignal,
+    m.ChangeLimit, m.AcquireLimits, m.SettleLimits,
 }  # fmt: skip
 WRITES = LEADERS - {
     m.Heartbeat,

@@ -186,7 +186,7 @@ def test_overdue_task_ignores_head_starts():
     while len(started) < 12:
         started += d.start()
         d.wait(10)
-    assert started.index(1) == 10
+    assert started.index(1) == 11  # It is overdue from the third start on, and gets the tenth of those.
 
 
 @pytest.mark.parametrize(
