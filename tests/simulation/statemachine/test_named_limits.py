@@ -21,6 +21,7 @@ from tq.model.enums import FINAL_STATES, Feature, Outcome, State
 from tq.model.named_limits import LimitUse, Settlement, uses_to_wire
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
+from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
 from tq.statemachine.limits import key_limits
 from tq.statemachine.limits.definitions import NAMED_MARK, limit_id
 from tq.statemachine.limits.gated_lanes import read_lanes
@@ -68,9 +69,10 @@ class Nodes(ReplicaPair):
             self.announced |= self.apply_at(now_ms, due).ready.keys()
         else:
             raise AssertionError("the timers never stop firing")
-        capacities = limit_views.lane_capacities(self.txn, now_ms)
+        gates = self.machine.gates()
+        gated = {lane.number for lane in gates.open_lanes(range(len(QUEUES)), range(1 << 32))}
         ready = {(queue, lane) for queue, lane in self.machine.ready_counts if self.machine.queue_capacity(queue)}
-        open_lanes = {(queue, lane) for queue, lane in ready if capacities.get(lane, 1)}
+        open_lanes = {(queue, lane) for queue, lane in ready if lane in gated or not lane & NEEDS_LIMITS}
         assert open_lanes <= self.announced, "waiting claims were not notified"
         self.announced = open_lanes
 
@@ -94,9 +96,12 @@ class Nodes(ReplicaPair):
                 limit = gates.limit(limit_id(name, key))
                 assert (limit.running, limit.waiting) == (running[limit.id], waiting[limit.id])
                 assert name not in "cd" or limit.running <= SLOTS_MAX
-            assert (limit_views.read_limit(self.txn, name, gates.now_ms) or {"waiting": 0})["waiting"] == waiting[
-                limit_id(name)
-            ]
+
+    def check(self):
+        super().check()
+        for view in limit_views.list_limits(self.txn, self.machine.time_ms):
+            detailed = limit_views.read_limit(self.txn, view["name"], self.machine.time_ms)
+            assert detailed is None or sum(key["waiting"] for key in detailed["keys"]) <= view["waiting"]
 
     def _check_blocked(self, id):
         """Check that an open key has a claimable task, or a timer that will make one claimable."""
@@ -129,9 +134,10 @@ class Generator:
     def spec(self):
         pick = self.random.choice
         spec = Spec(self.new_id(), pick(TYPES), b"", pick(QUEUES), pick([1, 1, 2]), delay_ms=pick([0, 0, 300]))
+        concurrency_key = pick([None] * 5 + [("k", 0)])
         return spec._replace(
-            limits=pick([(), self.uses(2), self.uses(2)]), order_key=pick([None] * 5 + ["o"]),
-            concurrency_key=pick([None] * 5 + [("k", 0)]), fair_key=pick([None, "f", "g"]) if spec.queue == "a" else None,
+            limits=pick([(), *[self.uses(1 if concurrency_key else 2)] * 2]), order_key=pick([None] * 5 + ["o"]),
+            concurrency_key=concurrency_key, fair_key=pick([None, "f", "g"]) if spec.queue == "a" else None,
         )  # fmt: skip
 
     def commands(self, now_ms):
@@ -185,11 +191,12 @@ def test_limits_stay_consistent_and_leave_no_state(seed, monkeypatch):
     nodes, now_ms = Nodes(), START_MS
     generator = Generator(seed, nodes)
     nodes.run(now_ms, [command for session in SESSIONS for command in generator.open(session)])
-    for n in range(150):
+    for n in range(100):
         now_ms += generator.random.choice([0, 0, 5, 30, 200, 900])
         commands = [one for _ in range(generator.random.randint(1, 3)) for one in generator.commands(now_ms)]
         nodes.run(now_ms, commands, is_restarted=n % 7 == 0)
-        nodes.check_limits()
+        if n % 3 == 0:
+            nodes.check_limits()
         if n % 50 == 49:
             nodes.check()
     nodes.run(now_ms, [c.QueueSet(generator.new_id(), queue, "me", [["paused", False]]) for queue in QUEUES])

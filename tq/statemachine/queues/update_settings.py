@@ -70,6 +70,8 @@ def _save_settings(ctx: ApplyContext, command: QueueSet, before: QueueSettings, 
     if before.pause != after.pause:
         if after.pause is not None:
             _emit(ctx, EventKind.QUEUE_PAUSED, number, [command.by, after.pause.reason])
+            # The queue's lanes lose their head starts at named limits, which can open the lanes of other queues.
+            ctx.named_limits.lanes.changed.update(ctx.named_limits.lanes.by_queue.get(number, ()))
         else:
             _emit(ctx, EventKind.QUEUE_RESUMED, number, [command.by])
             _wake_claims(ctx, number)

@@ -143,9 +143,9 @@ def test_paused_queue_gets_no_head_start():
     d.add([1, 2], use(), queue="a")
     d.start()
     d.add([3], use(), queue="b", priority=200)
-    d.execute(c.QueueSet(d.new_operation_id(), "b", "me", [["paused", True]]))
     d.wait(5_000)
     d.end(1)
+    assert d.apply(c.QueueSet(d.new_operation_id(), "b", "me", [["paused", True]])).ready
     assert d.start() == [2]
 
 
