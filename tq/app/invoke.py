@@ -36,6 +36,7 @@ from tq.client.specs import CONTENT_TYPE_DEFAULT
 from tq.errors import InvalidRequest
 from tq.model.enums import GROUP
 from tq.verdicts import Fatal
+from tq.worker.attempts.charges import charges_of
 from tq.worker.attempts.inputs import (
     INPUT_STATE,
     Inputs,
@@ -353,7 +354,7 @@ def _require_limits(limits: CallLimits, context: Context, args: list[Any], kwarg
     """
     if context.channel is None or (context.step_log is not None and context.step_log.is_dry_run):
         return
-    present = [] if context.charges is None else [use.name for use in context.charges.task_charge.uses]
+    present = [] if context.charges is None else [use.name for use in charges_of(context).task_charge.uses]
     if missing := limits.bind(args, kwargs, skipped=present):
         raise LimitsMissing(to_uses(missing))
 

@@ -11,7 +11,7 @@ import attrs
 from tq.errors import ConfigError, InvalidRequest
 from tq.limits import LIMIT_UNITS_MAX
 from tq.model import named_limits
-from tq.worker.attempts.charges import warn
+from tq.worker.attempts.charges import charges_of, warn
 from tq.worker.context import CURRENT
 
 Kind = Literal["rate", "concurrency", "quota"]
@@ -96,7 +96,7 @@ class Limit:
         whole_units, context = self.to_units("used", units), CURRENT.get(None)
         if context is None or context.channel is None:
             return
-        if context.charges is None or not context.charges.record_use(self.name, whole_units):
+        if context.charges is None or not charges_of(context).record_use(self.name, whole_units):
             hint = "add the limit to `limits=` of the step or task that calls `used()`."
             warn(
                 context, "usage was not recorded because the caller does not have the limit", limit=self.name, hint=hint

@@ -45,7 +45,6 @@ from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.attempts.outcomes import MISMATCHED
-from tq.worker.durable.suspension import EMPTY_SUSPENSION
 
 CLIENT = "client"
 BROKER_SUBMITTED_HEADERS = {CRON_HEADER, STEP_HEADER, RUN_AGAIN_HEADER}
@@ -197,7 +196,7 @@ class HistoryRecorder:
         id, fence, outcome, body = item
         if outcome == LIMITED:  # To the checkers, this is a suspension that uses no attempt.
             _adopted, wait = body
-            outcome, body = WAIT, wait or EMPTY_SUSPENSION
+            outcome, body = WAIT, wait or [[], None, True]
         # FOLLOW means that the task delegated to another task, and WAIT that it was suspended. Either can tie its fate
         # to that of another task, which the final checks must allow for.
         self._has_task_awaited_another |= outcome in (FOLLOW, WAIT)

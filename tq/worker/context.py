@@ -20,7 +20,6 @@ from tq.model.enums import CRON_TIME_HEADER, FAIL, RUN_HEADER, STEP_HEADER
 from tq.protocol.outcomes import FailureBody, replace_surrogates
 from tq.util.interrupt_safe import Event
 from tq.worker.attempts import checkpoints, state
-from tq.worker.attempts.charges import AttemptCharges
 from tq.worker.attempts.inputs import Inputs, Parent
 from tq.worker.attempts.old_names import Channel, Teller
 from tq.worker.attempts.outcomes import outcome_of_error
@@ -303,13 +302,6 @@ class Context(AttemptState):
                     raise cluster_too_old()
                 self.step_log = StepLog(self, None)
             return self.step_log
-
-    def ensure_charges(self) -> AttemptCharges:
-        """Return the attempt's charges for named limits, creating them on first use."""
-        with LAZY_INIT_LOCK:
-            if self.charges is None:
-                self.charges = AttemptCharges(self)
-            return self.charges
 
 
 def is_last_attempt(context: Context) -> bool:

@@ -29,6 +29,10 @@ WITHOUT = {
     Op.RESOLVE,
     Op.SUBMIT_SCOPED,
     Op.SIGNAL,
+    Op.LIMITS_DECLARE,
+    Op.LIMIT_CHANGE,
+    Op.LIMITS_ACQUIRE,
+    Op.LIMITS_SETTLE,
 }
 """The commands that need no script, because they have their own tests."""
 

@@ -24,7 +24,7 @@ from tq.app.effects import Effect, Effects
 from tq.app.limit import Limit
 from tq.errors import StaleFence, TqError, Unsupported
 from tq.verdicts import Stopped
-from tq.worker.attempts.charges import STEP_CHARGE, Charge
+from tq.worker.attempts.charges import STEP_CHARGE, Charge, charges_of
 from tq.worker.attempts.handoff import Handoff
 from tq.worker.attempts.limit_requests import Acquired, LimitResponse, Settled
 from tq.worker.context import Context
@@ -55,7 +55,7 @@ class StepLimits:
         self._context = context
         self._name = name
         self._uses = to_uses(limits)
-        self._charges = context.ensure_charges()
+        self._charges = charges_of(context)
         self._step_log = context.ensure_step_log()
         self._charge: Charge | None = None  # The charge for the next try, from its grant until the try starts.
         self._request: Handoff[LimitResponse] | None = None  # The latest request for that charge.
@@ -68,8 +68,12 @@ class StepLimits:
         if self._charge is not None:
             return
         step_log, waits = self._step_log, self._step_log.waits
-        with waits.limit_lines.join(self._uses) as place, waits.awaiting(ActiveWait({}, None, has_scope_deadline())):
-            yield self._wait_for(place.turn)
+        turn = Handoff[None]()
+        with (
+            waits.limit_lines.join(self._uses, turn) as place,
+            waits.awaiting(ActiveWait({}, None, has_scope_deadline())),
+        ):
+            yield self._wait_for(turn)
             with self._requesting() as charge:
                 with waits.working():
                     until_ms = step_log.now_ms + waits.limit_patience_ms()
@@ -83,7 +87,7 @@ class StepLimits:
 
     def run_nested(self, function: Callable[[], Any]) -> Effects[Any]:
         """Call the function of a step that runs inside another step, and so can only wait in the worker."""
-        step_log, place = self._step_log, Place()
+        step_log, place = self._step_log, Place(Handoff[None]())
         while True:
             with self._requesting() as charge:
                 while self._charge is None:

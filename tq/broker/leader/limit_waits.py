@@ -174,7 +174,7 @@ class LimitWaits:
         for _ in range(REVIEWED_PER_TURN_MAX):
             if id not in self._parked:
                 return
-            wait = self._parked[id][0]
+            wait: _Wait = self._parked[id][0]
             request = read_charge(self._applier.txn, wait.message.id, wait.message.number)
             obstacles = [] if request is None else gates.waits(request.uses, request.place)
             if any(obstacle.limit.id == id for obstacle in obstacles):

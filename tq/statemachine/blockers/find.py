@@ -101,6 +101,6 @@ def _find_key_blocker(txn: ReadTxn, task: Task, settings: QueueSettings, now_ms:
 def _count_ahead(txn: ReadTxn, task: Task, own_lane: int) -> kinds.Queued:
     """Count the claimable tasks of the same type that sort before the task, in its own and the ordinary lanes."""
     position = keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
-    lane_keys = [keys.READY_PAIR.pack(task.queue, lane) for lane in {own_lane, *lanes_of(task.type)}]
+    lane_keys = [keys.READY_PAIR.pack(task.queue, lane) for lane in sorted({own_lane, *lanes_of(task.type)})]
     ahead = sum([len(txn.scan(Table.READY, lane_key, lane_key + position, AHEAD_MAX + 1)) for lane_key in lane_keys])
     return kinds.Queued(min(ahead, AHEAD_MAX), is_more=ahead > AHEAD_MAX)

@@ -16,12 +16,14 @@ A line has a row for each priority, and a row with the last round of each fair k
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final
 
 from tq.model.named_limits import LimitUse
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.limits import fairness
 from tq.statemachine.limits.definitions import NAMED_MARK, limit_id
+from tq.statemachine.limits.fair_line_rows import Line, read_line
 from tq.statemachine.limits.gated_lanes import GROUP_MARK, group_id, signature_of
 from tq.statemachine.limits.gates import RANKED_LANES_MAX
 from tq.statemachine.tasks.task import NO_LIMIT, Task
@@ -29,20 +31,8 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-if TYPE_CHECKING:
-    from tq.statemachine.apply_context import ApplyContext
-
-_LINE: Final = struct.Struct(">QQI")
 _LAST: Final = struct.Struct(">QI")  # A fair key's last round, and the epoch.
 _SWEEP_ROWS: Final = 3  # Each new row checks this many others for deletion.
-
-
-class _Line(NamedTuple):
-    """One line at one priority. ``current`` is the latest round that was granted, and ``top`` that was assigned."""
-
-    current: int
-    top: int
-    epoch: int
 
 
 def assign_position(ctx: ApplyContext, task: Task, uses: Sequence[LimitUse]) -> tuple[int, int]:
@@ -54,8 +44,8 @@ def assign_position(ctx: ApplyContext, task: Task, uses: Sequence[LimitUse]) -> 
     _queue, _base, shared, _keyed = signature_of(queue, 0, uses)
     if shared:
         id = group_id(queue, shared)
-        line = _read_line(ctx.txn, queue, priority, id) if _has_members(ctx, queue, priority, id) else None
-        lines = {id: line or _Line(queue_round, 0, epoch)}
+        line = read_line(ctx.txn, queue, priority, id) if _has_members(ctx, queue, priority, id) else None
+        lines = {id: line or Line(queue_round, 0, epoch)}
         round_ = max(lines[id].current, _next_round(ctx.txn, task, lines, fair_key))
         position = round_, fairness.next_ordinal(ctx, queue)
     else:
@@ -76,14 +66,6 @@ def keep_position(ctx: ApplyContext, task: Task) -> None:
             ctx.txn.delete(Table.KEYS, keys.fair_line(task.queue, task.priority, id))
 
 
-def advance(ctx: ApplyContext, queue: int, priority: int, ids: Iterable[bytes], round_: int) -> None:
-    """Record that a task or request of these lines has started."""
-    for id in ids:
-        line = _read_line(ctx.txn, queue, priority, id)
-        if line is not None and round_ > line.current:
-            ctx.txn.put(Table.KEYS, keys.fair_line(queue, priority, id), _LINE.pack(round_, line.top, line.epoch))
-
-
 def _keyed_ids(task: Task, uses: Sequence[LimitUse]) -> list[bytes]:
     own = () if task.limits is None else (task.limits.slots, task.limits.rate)
     return [*[id for id in own if id != NO_LIMIT], *[limit_id(name, key) for name, key, _cost in uses]]
@@ -91,7 +73,7 @@ def _keyed_ids(task: Task, uses: Sequence[LimitUse]) -> list[bytes]:
 
 def _read_keyed_lines(
     ctx: ApplyContext, task: Task, ids: list[bytes], queue_round: int, epoch: int
-) -> tuple[dict[bytes, _Line], int, int]:
+) -> tuple[dict[bytes, Line], int, int]:
     """Return a task's lines, and the lowest and highest round of the backlog that the queue has passed by.
 
     The highest round is -1 if there is no such backlog.
@@ -99,10 +81,10 @@ def _read_keyed_lines(
     lines, floor, top = {}, queue_round, -1
     for id in ids:
         first_round = _first_round(ctx.txn, task.queue, task.priority, id)
-        line = None if first_round is None else _read_line(ctx.txn, task.queue, task.priority, id)
+        line = None if first_round is None else read_line(ctx.txn, task.queue, task.priority, id)
         if first_round is None or line is None:
             # The keys of a backlog without a line are unknown, so no task may overtake it.
-            lines[id] = _Line(0 if first_round is None else queue_round, 0, epoch)
+            lines[id] = Line(0 if first_round is None else queue_round, 0, epoch)
             continue
         lines[id] = line
         if (line_round := max(first_round, line.current)) < queue_round:
@@ -110,7 +92,7 @@ def _read_keyed_lines(
     return lines, floor, top
 
 
-def _next_round(txn: ReadTxn, task: Task, lines: dict[bytes, _Line], fair_key: str) -> int:
+def _next_round(txn: ReadTxn, task: Task, lines: dict[bytes, Line], fair_key: str) -> int:
     """Return the first round after all tasks that a fair key has in these lines."""
     round_, key_hash = 0, keys.hash_key(fair_key)
     for id, line in lines.items():
@@ -122,12 +104,12 @@ def _next_round(txn: ReadTxn, task: Task, lines: dict[bytes, _Line], fair_key: s
     return round_
 
 
-def _record(ctx: ApplyContext, line_key: bytes, line: _Line, fair_key: str, round_: int) -> None:
+def _record(ctx: ApplyContext, line_key: bytes, line: Line, fair_key: str, round_: int) -> None:
     """Store a fair key's new last round in a line. A new row pays for itself by deleting obsolete ones."""
     txn, row_key = ctx.txn, line_key + keys.hash_key(fair_key)
     is_new = txn.get(Table.KEYS, row_key) is None
     if round_ > line.top:
-        txn.put(Table.KEYS, line_key, _LINE.pack(line.current, round_, line.epoch))
+        txn.put(Table.KEYS, line_key, line._replace(top=round_).pack())
     txn.put(Table.KEYS, row_key, _LAST.pack(round_, line.epoch))
     if is_new:
         ctx.fair_rows_to_sweep.append(row_key)
@@ -141,7 +123,7 @@ def sweep(ctx: ApplyContext) -> None:
         stop = keys.prefix_end(keys.fair_lines(queue))
         for key, raw in txn.scan(Table.KEYS, keys.after(row_key), stop, _SWEEP_ROWS):
             _queue, priority, id = keys.unpack_fair_line(key)
-            line = _read_line(txn, queue, priority, id)
+            line = read_line(txn, queue, priority, id)
             if key == keys.fair_line(queue, priority, id):
                 is_obsolete = not _has_members(ctx, queue, priority, id)
             else:
@@ -149,11 +131,6 @@ def sweep(ctx: ApplyContext) -> None:
                 is_obsolete = line is None or epoch != line.epoch or last_round < line.current
             if is_obsolete:
                 txn.delete(Table.KEYS, key)
-
-
-def _read_line(txn: ReadTxn, queue: int, priority: int, id: bytes) -> _Line | None:
-    raw = txn.get(Table.KEYS, keys.fair_line(queue, priority, id))
-    return None if raw is None else _Line(*_LINE.unpack(raw))
 
 
 def _has_members(ctx: ApplyContext, queue: int, priority: int, id: bytes) -> bool:

@@ -58,8 +58,8 @@ from tq.model.rates import Rate
 from tq.model.task_spec import Spec
 from tq.statemachine.attempts.feature_queues import NEEDS_LIMITS
 from tq.statemachine.commands import LIMITS_FORMAT, Timer
-from tq.statemachine.limits import fair_lines
 from tq.statemachine.limits.definitions import NAMED_MARK
+from tq.statemachine.limits.fair_line_rows import advance_lines
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.named_limit import NEVER, NamedLimit, read_named_limit
 from tq.statemachine.queues.queue_settings import DEFAULT, QueueSettings
@@ -355,7 +355,7 @@ def leave_subqueue(
     if is_granted and ctx.queue_settings.fair_ordinals and ctx.state_format >= LIMITS_FORMAT:
         queue, _lane, inverted_priority, round_, _ordinal = keys.READY.unpack(lane_key + position)
         if queue in ctx.queue_settings.fair_ordinals:
-            fair_lines.advance(ctx, queue, 255 - inverted_priority, limit_ids.counted_ids, round_)
+            advance_lines(ctx.txn, queue, 255 - inverted_priority, limit_ids.counted_ids, round_)
     # `slots` is the ID of the concurrency limit, which lists the running tasks that hold its slots.
     if is_granted and limit_ids.slots != NO_LIMIT:
         txn.put(Table.KEYS, keys.limit_holder(limit_ids.slots, id), b"")

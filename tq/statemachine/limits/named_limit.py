@@ -195,7 +195,7 @@ class NamedLimit:
 
     def save_rank(self, txn: Txn, *, is_kept: bool) -> None:
         """Update the key's row in the index that lists the most blocked keys first."""
-        rank = self._rank() if is_kept else None
+        rank = self.rank() if is_kept else None
         if rank != self.stored_rank:
             if self.stored_rank is not None:
                 txn.delete(Table.KEYS, keys.ranked_key(self.id, self.stored_rank))
@@ -203,7 +203,7 @@ class NamedLimit:
                 txn.put(Table.KEYS, keys.ranked_key(self.id, rank), b"")
             self.stored_rank = rank
 
-    def _rank(self) -> int | None:
+    def rank(self) -> int | None:
         """Return the key's rank in that index. It changes only when the number of waiting tasks doubles or halves."""
         if self.key is None or not (self.waiting or self.override or self.paused_until_ms):
             return None
@@ -230,7 +230,7 @@ def read_named_limit(txn: ReadTxn, id: bytes, definitions: dict[bytes, Definitio
     """Read the state of a limit or key. One without a row is idle."""
     raw = txn.get(Table.KEYS, keys.key_limit(id))
     limit = NamedLimit(id) if raw is None else NamedLimit(id, None, raw, None, False, *cbor.loads(raw))
-    limit.stored_rank = limit._rank()
+    limit.stored_rank = limit.rank()
     limit.use_definition(definitions.get(without_key(id)))
     return limit
 

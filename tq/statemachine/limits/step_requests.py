@@ -19,6 +19,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import LimitsAcquire, LimitsSettle
 from tq.statemachine.durable import suspend, suspension_record
 from tq.statemachine.limits import charges, fair_lines, key_limits, task_limits
+from tq.statemachine.limits.fair_line_rows import advance_lines
 from tq.statemachine.limits.gates import Gates
 from tq.statemachine.limits.limit_index import Charge, read_charge, read_charges
 from tq.statemachine.tasks.task import NO_LIMIT, Event, Task
@@ -154,7 +155,7 @@ def _grant(ctx: ApplyContext, task: Task, number: int, request: Charge) -> None:
             key_limits.reevaluate_heads(ctx, charges.load(ctx, name, key))
     if task.queue in ctx.queue_settings.fair_ordinals:
         _priority, round_, _ordinal = keys.READY_POSITION.unpack(request.position)
-        fair_lines.advance(ctx, task.queue, task.priority, [request.group], round_)
+        advance_lines(ctx.txn, task.queue, task.priority, [request.group], round_)
 
 
 def _settle(ctx: ApplyContext, item: Settlement) -> int:

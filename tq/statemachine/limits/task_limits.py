@@ -11,8 +11,9 @@ from tq.model.named_limits import PREPAID_CHARGE, TASK_CHARGE, LimitKind, LimitU
 from tq.model.task_spec import Spec
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Timer
-from tq.statemachine.limits import charges, fair_lines, key_limits
+from tq.statemachine.limits import charges, key_limits
 from tq.statemachine.limits.definitions import limit_id
+from tq.statemachine.limits.fair_line_rows import advance_lines
 from tq.statemachine.limits.gated_lanes import group_id, signature_of
 from tq.statemachine.limits.limit_index import Charge
 from tq.statemachine.tasks import task as t
@@ -96,7 +97,7 @@ def dequeue(ctx: ApplyContext, task: Task, named: NamedLimits, *, is_granted: bo
             if uses:
                 charges.save(ctx, task.id, number, Charge(charges.take(ctx, uses, lane.group), ctx.time_ms))
         if lane.shared and task.queue in ctx.queue_settings.fair_ordinals:
-            fair_lines.advance(ctx, task.queue, task.priority, [lane.group], task.ready_index)
+            advance_lines(ctx.txn, task.queue, task.priority, [lane.group], task.ready_index)
     key_limits.dequeue(ctx, task, is_granted=is_granted)
     if lane is not None:
         lanes.count_task(lane, -1)

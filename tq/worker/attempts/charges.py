@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextvars import ContextVar
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import attrs
 
@@ -31,9 +31,8 @@ from tq.worker.attempts.limit_requests import (
     limit_set,
 )
 from tq.worker.attempts.outcomes import delay_ms_of
-
-if TYPE_CHECKING:
-    from tq.worker.context import Context
+from tq.worker.attempts.state import LAZY_INIT_LOCK
+from tq.worker.context import Context
 
 
 @attrs.define(eq=False)
@@ -180,6 +179,14 @@ class AttemptCharges:
         if self._pause is not None or self.task_charge.corrections:
             self.settle(self.task_charge, self._pause)
         return list(self._settlements)
+
+
+def charges_of(context: Context) -> AttemptCharges:
+    """Return an attempt's charges, creating them on first use."""
+    with LAZY_INIT_LOCK:
+        if not isinstance(context.charges, AttemptCharges):
+            context.charges = AttemptCharges(context)
+        return context.charges
 
 
 def warn(context: Context, event: str, **fields: object) -> None:

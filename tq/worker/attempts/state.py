@@ -12,7 +12,6 @@ from tq import limits
 from tq.errors import TqError
 from tq.util.interrupt_safe import Event, new_lock
 from tq.worker.attempts import checkpoints
-from tq.worker.attempts.charges import AttemptCharges
 from tq.worker.attempts.inputs import Inputs, PageCallback
 from tq.worker.attempts.limit_requests import LimitCallback, LimitRequest
 from tq.worker.attempts.log_capture import LogCapture
@@ -129,6 +128,15 @@ class StreamPublisher(Protocol):
     def publish(self, context: Context, part: Any) -> None: ...
 
 
+class Charges(Protocol):
+    """What the executors need of an attempt's charges for named limits. ``charges.charges_of`` returns the rest."""
+
+    grant_field: list[Any] | None
+
+    def finish(self) -> None: ...
+    async def afinish(self) -> None: ...
+
+
 class AttemptState(OldContextNames):
     """The internal state of one attempt, shared by the worker, the executors and ``tq.app``."""
 
@@ -145,7 +153,7 @@ class AttemptState(OldContextNames):
         self.cancelled = False  # Whether the handler should stop.
         self.lost = False  # Whether the attempt has lost its lease.
         self.step_log: StepLog | None = None  # The step history, or None while the task has none.
-        self.charges: AttemptCharges | None = None  # None while neither the task nor a step has named limits.
+        self.charges: Charges | None = None  # None while neither the task nor a step has named limits.
         # The task's codec, which also serializes its steps. None until the task's function is called.
         self.codec: Any = None
         # The tasks that the function submitted before its first step. They are added to the step history if one is

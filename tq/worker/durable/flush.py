@@ -14,7 +14,6 @@ from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, is_futile, 
 from tq.worker.context import is_last_attempt, is_worker
 from tq.worker.durable.advice import recommend_durable_task
 from tq.worker.durable.step_log import StepLog
-from tq.worker.durable.suspension import EMPTY_SUSPENSION
 from tq.worker.durable.writer import Condition
 
 
@@ -126,7 +125,7 @@ def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
         return AttemptOutcome(PAUSE, step_log.divergence.to_body())
     suspension = step_log.waits.suspension
     if step_log.waits.is_limited:
-        return AttemptOutcome(LIMITED, [[], None if suspension == EMPTY_SUSPENSION else suspension])
+        return AttemptOutcome(LIMITED, [[], suspension])
     return AttemptOutcome(WAIT, suspension)
 
 

@@ -10,11 +10,19 @@ import threading
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Protocol
 
 import attrs
 
-from tq.worker.attempts.handoff import Handoff
 from tq.worker.attempts.limit_requests import LimitSet, Uses, limit_set
+
+
+class Turn(Protocol):
+    """The event for which a step waits until it is first in its line."""
+
+    @property
+    def is_set(self) -> bool: ...
+    def set(self, value: None) -> None: ...
 
 
 @attrs.define(eq=False)
@@ -26,7 +34,7 @@ class Place:
         opens_ms: The monotonic time at which the broker expects the limits to be open at the earliest.
     """
 
-    turn: Handoff[None] = attrs.field(factory=Handoff)
+    turn: Turn
     opens_ms: int = 0
 
 
@@ -38,9 +46,9 @@ class LimitLines:
         self._lines: dict[LimitSet, OrderedDict[Place, None]] = {}
 
     @contextmanager
-    def join(self, uses: Uses) -> Iterator[Place]:
+    def join(self, uses: Uses, turn: Turn) -> Iterator[Place]:
         """Keep a step in the line for these limits during the block, and then give the next step its turn."""
-        place, key = Place(), limit_set(uses)
+        place, key = Place(turn), limit_set(uses)
         try:
             with self._lock:
                 self._lines.setdefault(key, OrderedDict())[place] = None

@@ -388,7 +388,3 @@ def _suspension_body(
     if signals:
         return [*body, extra_children, signals[: limits.AWAITED_MAX]]
     return [*body, extra_children] if extra_children else body
-
-
-EMPTY_SUSPENSION: Final = _suspension_body({}, None, [], has_progressed=True)
-"""The report of a task that waits for no task, signal or time."""

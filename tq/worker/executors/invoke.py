@@ -19,6 +19,7 @@ from tq.model.failure_facts import REPLAYED_ERROR
 from tq.protocol.outcomes import AttemptOutcome, FailureBody
 from tq.util.interrupt_safe import release_own_locks
 from tq.verdicts import Stopped, parts_of
+from tq.worker.attempts.charges import charges_of
 from tq.worker.attempts.inputs import afetch_all_inputs, fetch_all_inputs
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_error, outcome_of_result
 from tq.worker.context import CURRENT, Context, is_last_attempt
@@ -159,7 +160,7 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
     original = error if context.step_log is None else context.step_log.errors.original_of(error)
     kind, body = outcome_of_error(original, handler.give_up_on)
     if kind == SNOOZE and context.channel is not None:
-        context.ensure_charges().note_pause(original)
+        charges_of(context).note_pause(original)
     if kind == FAIL and context.step_log is not None:
         decoded = FailureBody.decode(body)
         failures = context.step_log.waits.failures_causing(error)
