@@ -22,7 +22,7 @@ import attrs
 from tq import limits
 from tq.model.divergence import is_durable_row
 from tq.model.enums import CONTINUE, FAIL, FOLLOW, JOB_OPERATIONS, LIMITED, PAUSE, UNSTARTED, WAIT
-from tq.model.positions import ITEM_BODY, ITEM_OUTCOME
+from tq.model.positions import ITEM_BODY, ITEM_OUTCOME, STEP_ITEM_UNDO
 from tq.model.task_spec import PREFERRED_FORMAT, PROMISE_ID_PREFIX, format_of
 from tq.statemachine import command_fields as f
 from tq.statemachine.queues.queue_settings import required_format as required_settings_format
@@ -382,6 +382,13 @@ class Signal(Command):
     data: f.SignalData
     queue: f.Text = ""
 
+    @property
+    def format(self) -> int:
+        """The oldest version of the log format that has this command and all options of the task that it may start."""
+        if isinstance(self.to, bytes) and len(self.to) != limits.ID_BYTES:
+            return max(format_of([self.to]), self.SINCE)
+        return self.SINCE
+
 
 @attrs.frozen
 class LeasesExpire(Command):
@@ -629,9 +636,12 @@ class Remember(Command):
         """The oldest version of the log format that can hold this command.
 
         ``item[3]`` is an encoded step record. Some kinds of records exist only since ``DURABLE_FORMAT``. For all
-        others, the version that introduced this command (``SINCE``) is enough.
+        others, the version that introduced this command (``SINCE``) is enough, unless an undo has a newer option.
         """
         items: list[list[Any]] = self.items
+        undos = [item[STEP_ITEM_UNDO] for item in items if item[STEP_ITEM_UNDO] is not None]
+        if undos and format_of(undos) >= LIMITS_FORMAT:
+            return format_of(undos)
         return DURABLE_FORMAT if any(is_durable_row(item[3]) for item in items) else self.SINCE
 
 
@@ -774,7 +784,7 @@ class SubmitScoped(Submit):
     @property
     def format(self) -> int:
         """The oldest version of the log format that has this command and supports its tasks and groups."""
-        return max(self.SINCE, format_of(self.specs), _format_of_groups(self.groups))
+        return max(self.SINCE, super().format, _format_of_groups(self.groups))
 
 
 # ---- API keys, draining and the audit log ----

@@ -431,7 +431,7 @@ MUTANTS = (
     # ---- suspension and promises ----------------------------------------------------------------
     _broker(
         "a suspending task misses outcomes in the same report",
-        ("statemachine/attempts/report.py", "not {FOLLOW, WAIT}.isdisjoint", "not {FOLLOW}.isdisjoint"),
+        ("statemachine/attempts/report.py", "not {FOLLOW, WAIT, LIMITED}.isdisjoint", "not {FOLLOW}.isdisjoint"),
     ),
     _broker(
         "a task suspends on a finished task",

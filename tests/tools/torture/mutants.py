@@ -143,8 +143,8 @@ MUTANTS = (
             ),
             (
                 "tq/statemachine/attempts/claim.py",
-                "assert (version, state) == (RECORD_VERSION, _PENDING)",
-                "assert version == RECORD_VERSION",
+                "assert state == _PENDING",
+                "assert True",
             ),
         ),
     ),

@@ -10,6 +10,7 @@ from tq import limits
 from tq.errors import Conflict, InvalidRequest, NotFound
 from tq.model.enums import Outcome, ReportOutcome
 from tq.model.positions import GRANT_LIMITS
+from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine
 
@@ -366,3 +367,16 @@ def test_number_of_lanes_is_bounded(monkeypatch):
     d.add([1], use())
     assert d.submit(2, limits=(use(key=None, cost=5),)) == [0]
     assert d.submit(3, limits=(use("db"),)) != [0]
+
+
+def test_every_command_that_carries_a_task_with_limits_declares_their_format():
+    spec = encode(Spec(id_of(1), "echo", b"", unique=("key", 1), limits=(use(),)))
+    commands = [
+        c.Submit([spec]),
+        c.SubmitScoped([spec]),
+        c.SubmitGroups([spec], []),
+        c.Signal(id_of(2), spec, "note", "", b""),
+        c.Remember([[id_of(2), 1, 0, b"", spec, False]]),
+        c.CronSet(id_of(2), "nightly", {"task": spec}, "me"),
+    ]
+    assert {command.format for command in commands} == {c.LIMITS_FORMAT}
