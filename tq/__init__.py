@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from tq.client.operations.api_keys import Change, KeyInfo, Visitor
     from tq.client.operations.durable_tasks import DurablePage, Resolved
     from tq.client.operations.groups import GroupInfo, GroupSpec
+    from tq.client.operations.named_limits import LimitInfo, LimitKeyInfo
     from tq.client.operations.promises import Settled
     from tq.client.operations.schedules import CronInfo, CronSpec
     from tq.client.operations.signals import Signalled
@@ -160,6 +161,8 @@ __all__ = [
     "JsonCodec",
     "KeyInfo",
     "Limit",
+    "LimitInfo",
+    "LimitKeyInfo",
     "MessageBatch",
     "Middleware",
     "NotDone",
@@ -286,6 +289,7 @@ _NAMES_BY_MODULE = {
     "tq.client.operations.api_keys": ("Change", "KeyInfo", "Visitor"),
     "tq.client.operations.groups": ("GroupInfo", "GroupSpec"),
     "tq.client.operations.promises": ("Settled",),
+    "tq.client.operations.named_limits": ("LimitInfo", "LimitKeyInfo"),
     "tq.client.operations.schedules": ("CronInfo", "CronSpec"),
     "tq.client.operations.durable_tasks": ("DurablePage", "Resolved"),
     "tq.client.task_records": ("DivergenceInfo", "RunningStep"),

@@ -107,7 +107,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The limit {{ $labels.name }} is paused most of the time"
-          description: The provider keeps rejecting calls, or an operator paused the limit. Run `tq limits {{ $labels.name }}`, and lower its value if necessary.
+          description: The provider keeps rejecting calls, or an operator paused the limit. Run `tq limits show {{ $labels.name }}`, and lower its value if necessary.
 
       - alert: TqTasksPaused # a rolling deploy can pause tasks briefly
         expr: max by (job, queue) (tq_tasks_paused) > 0

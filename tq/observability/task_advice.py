@@ -99,7 +99,7 @@ def _describe_blocking_limit(facts: ExplainFacts) -> Suggestion | None:
         case "rate_key":
             return Suggestion("when the rate limit of its key allows")
         case "named":
-            return Suggestion(f"when the limit {limit['limit']} allows", command("tq limits {}", limit["limit"]))
+            return Suggestion(f"when the limit {limit['limit']} allows", command("tq limits show {}", limit["limit"]))
         case "concurrency":
             text = "when a running task of the queue finishes, or when you raise the concurrency limit"
             return Suggestion(text, command("tq queues set {} --concurrency N", queue))

@@ -99,6 +99,7 @@ class FakeClient:
                 "nodes": [{"id": "n1", "role": "leader", "reachable": True, "term": 3, "leader": "n1", "applied": 88}],
             },
             "transfer_leadership": "n2",
+            "limits": [],
             **answers,
         }
         self.requests: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = []

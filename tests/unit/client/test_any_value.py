@@ -54,6 +54,10 @@ class Broker(MachineBroker):
                 return m.CronsReply(request.rid, 1, [CRON])
             case m.DeclareCrons():
                 return m.DeclareCronsReply(request.rid, 1, [None] * len(request.crons))
+            case m.Limits():
+                return m.LimitsReply(request.rid, 1, [])
+            case m.ChangeLimit():
+                return m.ChangeLimitReply(request.rid, 1, None)
             case m.SetCron():
                 return m.SetCronReply(request.rid, 1, CRON)
             case m.ClusterStatus():
@@ -175,7 +179,7 @@ def needed(verbs: type, method: str) -> dict[str, Any]:
     ]
     for name in expected:
         assert name in NEEDED, f"{name} of {method}: add a value that is right to NEEDED"
-    return {name: NEEDED[name] for name in expected}
+    return {name: NEEDED[name] for name in expected} | ({"concurrency": 1} if method == "set_limit" else {})
 
 
 def deep() -> list[Any]:

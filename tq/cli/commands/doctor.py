@@ -23,7 +23,7 @@ from tq.cli.provisioning.file_owner import as_owner
 from tq.cli.provisioning.node_access import use_node_credentials
 from tq.cli.retention_check import check_retention
 from tq.cli.wait_ready import normalize_status
-from tq.errors import BrokerUnavailable, ConfigError, TqError
+from tq.errors import BrokerUnavailable, ConfigError, PermissionDenied, TqError, Unsupported
 from tq.model.status import ClusterStatus
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import command as quote_command
@@ -206,6 +206,7 @@ def _check_cluster(
         yield _build_finding(None, subject, text, is_problem=is_problem, state_otherwise="note")
     yield from _check_retention(client, status)
     yield from _check_schedules(client)
+    yield from _check_limits(client)
 
 
 def _check_retention(client: Any, status: ClusterStatus) -> Iterator[Row]:
@@ -217,6 +218,24 @@ def _check_retention(client: Any, status: ClusterStatus) -> Iterator[Row]:
         return
     if warning is not None:
         yield _build_finding(None, "retention", warning, is_problem=True)
+
+
+def _check_limits(client: Any) -> Iterator[Row]:
+    """Yield a problem for each limit that tasks use but nobody has declared, because such a name limits nothing."""
+    try:
+        limits = client.limits()
+    except (PermissionDenied, Unsupported):  # The API key may not list limits, or the broker has none.
+        return
+    except TqError as error:
+        yield _build_finding(None, "limits", f"Limits were not checked: {error.message}", state_otherwise="note")
+        return
+    for limit in limits:
+        if limit.kind is None:
+            text = (
+                f"Tasks use the limit {limit.name}, but no worker declares it, so it limits nothing. Check the spelling, "
+                f"declare it with `app.limit`, or run `{quote_command('tq limits set {} --rate RATE', limit.name)}`"
+            )
+            yield _build_finding(None, "limits", text, is_problem=True)
 
 
 def _check_schedules(client: Any) -> Iterator[Row]:

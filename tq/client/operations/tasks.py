@@ -30,6 +30,7 @@ from tq.client.operations.bulk_jobs import BulkOperations
 from tq.client.operations.cluster import ClusterOperations
 from tq.client.operations.durable_tasks import DurableTaskOperations
 from tq.client.operations.groups import GroupOperations
+from tq.client.operations.named_limits import LimitOperations
 from tq.client.operations.promises import PromiseOperations
 from tq.client.operations.queues import QueueOperations
 from tq.client.operations.schedules import ScheduleOperations
@@ -66,6 +67,7 @@ class Operations(
     QueueOperations,
     BulkOperations,
     ScheduleOperations,
+    LimitOperations,
     ClusterOperations,
     ApiKeyOperations,
     StreamOperations,

@@ -1,0 +1,57 @@
+"""Tests for ``tq limits``, and for the client methods that it calls, against a broker in memory."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.unit.cli.fake import FakeClient, run
+from tq.testing import memory_broker
+
+METHODS = ("limits", "set_limit", "unset_limit", "pause_limit", "resume_limit")
+
+
+@pytest.fixture
+def broker():
+    with memory_broker() as broker:
+        yield broker
+
+
+def tq(broker, *args):
+    return run(FakeClient(**{name: getattr(broker.client, name) for name in METHODS}), "limits", *args)
+
+
+def shown(broker, *args):
+    return json.loads(tq(broker, *args, "-o", "json").stdout)
+
+
+def test_limit_is_set_paused_resumed_and_deleted(broker):
+    assert shown(broker, "set", "api", "--rate", "60/min")["value"] == "60/m"
+    assert shown(broker, "set", "api", "--key", "acme", "--rate", "5/s")["keys"][0]["value"] == "5/s"
+    assert shown(broker, "pause", "api", "--for", "10m")["is_open"] is False
+    assert broker.client.limits()[0].resumes_at == pytest.approx(broker.now.timestamp() + 600, abs=1)
+    assert shown(broker, "resume", "api")["is_open"] is True
+    assert [line.split("\t")[0] for line in tq(broker, "show", "api").stdout.splitlines()] == [
+        "name",
+        "api",
+        "",
+        "key",
+        "acme",
+    ]
+    assert (shown(broker, "unset", "api"), shown(broker)) == (None, [])
+
+
+@pytest.mark.parametrize(
+    "args", [("set", "api"), ("set", "api", "--concurrency", "2"), ("show", "typo"), ("pause", "api", "--for", "2d")]
+)
+def test_invalid_change_fails_and_changes_nothing(broker, args):
+    before = broker.client.set_limit("api", rate="5/s")
+    assert tq(broker, *args).exit_code != 0
+    assert broker.client.limits() == [before]
+
+
+def test_undeclared_name_is_listed_with_its_waiting_tasks(broker):
+    broker.client.submit("echo", limits=[("typo", "acme", 1)])
+    (limit,) = broker.client.limits("typo")
+    assert (limit.kind, limit.waiting, [key.key for key in limit.keys]) == (None, 1, ["acme"])

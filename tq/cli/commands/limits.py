@@ -1,0 +1,132 @@
+"""``tq limits``: list, override, pause and resume named limits."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from tq.cli import times
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, has_no_subcommand, reports_errors
+from tq.cli.console import echo_line, print_message
+from tq.cli.output import render
+
+STATE_COLUMNS = ("value", "source", "used", "running", "waiting", "resumes_at", "opens_at")
+LIMIT_COLUMNS = ("name", "kind", *STATE_COLUMNS)
+KEY_COLUMNS = ("key", *STATE_COLUMNS)
+
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the limit.")]
+Key = Annotated[str | None, typer.Option("--key", metavar="KEY", help="Apply the command only to this key.")]
+
+
+def register(app: typer.Typer) -> None:
+    group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
+    group.callback()(list_limits)
+    group.command("list", hidden=True)(list_limits)
+    for name, command in (("show", show), ("set", set_), ("unset", unset), ("pause", pause), ("resume", resume)):
+        group.command(name)(command)
+    app.add_typer(group, name="limits", short_help="List, override, pause or resume named limits.")
+
+
+@reports_errors
+def list_limits(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS) -> None:
+    """List and manage named limits.
+
+    Without a subcommand, this lists each limit with its value, usage and waiting tasks.
+
+    Example: tq limits
+    """
+    if not has_no_subcommand(context):
+        return
+    with connect(context, common) as client:
+        rows = [render.to_json(limit) for limit in client.limits()]
+    render.print_rows(get_env(context), common.output, rows, LIMIT_COLUMNS, LIMIT_COLUMNS)
+    if not rows and common.output is Format.TABLE:
+        print_message("there are no named limits. Declare one with `app.limit`, and start a worker")
+
+
+@reports_errors
+def show(context: typer.Context, name: Name, key: Key = None, common: CommonOptions = DEFAULT_OPTIONS) -> None:
+    """Show a limit and its most blocked keys.
+
+    Example: tq limits show tenant.slots
+    """
+    with connect(context, common) as client:
+        (limit,) = client.limits(name, key=key)
+    _print_limit(context, common, name, limit)
+
+
+@reports_errors
+def set_(
+    context: typer.Context,
+    name: Name,
+    key: Key = None,
+    rate: Annotated[str | None, typer.Option(metavar="RATE", help="Rate, such as 100/s or 5000/m.")] = None,
+    concurrency: Annotated[int | None, typer.Option(metavar="N", help="Number of slots.")] = None,
+    quota: Annotated[str | None, typer.Option(metavar="QUOTA", help="Units per UTC period, such as 1000/d.")] = None,
+    common: CommonOptions = DEFAULT_OPTIONS,
+) -> None:
+    """Override the value in the workers' code, or create a limit.
+
+    Example: tq limits set llm.requests --rate 9000/m
+    """
+    if [rate, concurrency, quota].count(None) != 2:
+        raise typer.BadParameter("pass exactly one of --rate, --concurrency and --quota")
+    with connect(context, common) as client:
+        limit = client.set_limit(name, key=key, rate=rate, concurrency=concurrency, quota=quota)
+    _print_limit(context, common, name, limit)
+
+
+@reports_errors
+def unset(context: typer.Context, name: Name, key: Key = None, common: CommonOptions = DEFAULT_OPTIONS) -> None:
+    """Remove an override.
+
+    Without --key, this also deletes the limit if no running worker declares it.
+
+    Example: tq limits unset llm.requests
+    """
+    with connect(context, common) as client:
+        limit = client.unset_limit(name, key=key)
+    _print_limit(context, common, name, limit)
+
+
+@reports_errors
+def pause(
+    context: typer.Context,
+    name: Name,
+    duration: Annotated[str, typer.Option("--for", metavar="DURATION", help="Length of the pause, up to 1d.")],
+    key: Key = None,
+    common: CommonOptions = DEFAULT_OPTIONS,
+) -> None:
+    """Stop the tasks and steps that need a limit from starting.
+
+    Example: tq limits pause llm.requests --for 10m
+    """
+    seconds = times.parse_duration("--for", duration)
+    with connect(context, common) as client:
+        limit = client.pause_limit(name, seconds, key=key)
+    _print_limit(context, common, name, limit)
+
+
+@reports_errors
+def resume(context: typer.Context, name: Name, key: Key = None, common: CommonOptions = DEFAULT_OPTIONS) -> None:
+    """End a pause, and clear the units that count toward a rate or quota.
+
+    Example: tq limits resume llm.requests
+    """
+    with connect(context, common) as client:
+        limit = client.resume_limit(name, key=key)
+    _print_limit(context, common, name, limit)
+
+
+def _print_limit(context: typer.Context, common: CommonOptions, name: str, limit: Any) -> None:
+    row = None if limit is None else render.to_json(limit)
+    if common.output is not Format.TABLE:
+        render.print_document(row, common.output)
+    elif row is None:
+        echo_line(f"limit {name} no longer exists")
+    else:
+        render.print_rows(get_env(context), Format.TABLE, [row], LIMIT_COLUMNS, LIMIT_COLUMNS)
+        if row["keys"]:
+            echo_line("")
+            render.print_rows(get_env(context), Format.TABLE, row["keys"], KEY_COLUMNS, KEY_COLUMNS)
