@@ -35,11 +35,11 @@ def test_old_publish_and_subscribe_methods():
 
 def test_old_key_value_methods():
     async def read(client):
-        with warns_in_favor_of("get_values"):
+        with warns_in_favor_of("get_key_values"):
             return await client.notes(["key"])
 
     with memory_broker() as broker:
-        with warns_in_favor_of("update_values"):
+        with warns_in_favor_of("update_key_values"):
             assert broker.client.change_notes([("set", "key", b"value", 60)]) == [0]
         assert trio.run(read, broker.client.async_client)[1] == [b"value"]
 

@@ -534,11 +534,17 @@ def test_transient_messages_and_notes(kind: ClientKind, broker: Broker, queue: s
             assert (await client.subscribe(subscriber, topics)).last == 0
             assert await client.publish([(queue, "key", b"hello")]) == 1
             assert (await client.subscribe(subscriber, topics, 0, 20)).messages == ((queue, "key", b"hello"),)
-            assert await client.update_values([("set", queue, b"x", 60), ("count", f"{queue}+", "one", 60)]) == [0, 1]
-            index, values = await client.get_values([queue, f"{queue}+", "none"])
+            assert await client.update_key_values([("set", queue, b"x", 60), ("count", f"{queue}+", "one", 60)]) == [
+                0,
+                1,
+            ]
+            index, values = await client.get_key_values([queue, f"{queue}+", "none"])
             assert values == [b"x", b"1", None]
-            assert (await client.get_values([queue], after=index - 1, wait=20))[1] == [b"x"]
-            assert await client.update_values([("set", queue, b"end", 60, 2), ("set", queue, b"late", 60, 1)]) == [1, 2]
+            assert (await client.get_key_values([queue], after=index - 1, wait=20))[1] == [b"x"]
+            assert await client.update_key_values([("set", queue, b"end", 60, 2), ("set", queue, b"late", 60, 1)]) == [
+                1,
+                2,
+            ]
 
     kind.run(scenario)
 

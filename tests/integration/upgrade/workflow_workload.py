@@ -74,8 +74,10 @@ def populate(client: Client, name: str) -> dict[str, str]:
     cron_task = client.run_cron(f"{name}-nightly")
     assert run(1) == [cron_task]
 
-    update_values = getattr(client, "update_values", None) or client.change_notes  # Old releases run this file too.
-    update_values([("set", f"{name}-note", b"remembered", HOUR_S), ("count", f"{name}-count", "one", HOUR_S)])
+    update_key_values = (
+        getattr(client, "update_key_values", None) or client.change_notes
+    )  # Old releases run this file too.
+    update_key_values([("set", f"{name}-note", b"remembered", HOUR_S), ("count", f"{name}-count", "one", HOUR_S)])
     key = client.create_key(f"{name}-key", "viewer", queues=[queue])
     client.rotate_key(key.id)
     client.revoke_key(client.create_key(f"{name}-leaked", "app").id)
@@ -97,8 +99,8 @@ def verify(client: Client, name: str, ids: dict[str, str]) -> None:
     assert (group.total, group.members["completed"], group.is_open) == (2, 1, True), group
     assert {cron.name for cron in client.crons()} >= {f"{name}-nightly", f"{name}-rare"}
     assert client.get_cron(f"{name}-rare").paused is not None
-    get_values = getattr(client, "get_values", None) or client.notes
-    assert get_values([f"{name}-note"])[1] == [b"remembered"]
+    get_key_values = getattr(client, "get_key_values", None) or client.notes
+    assert get_key_values([f"{name}-note"])[1] == [b"remembered"]
     assert {key.name: key.ended_at is None for key in client.list_keys() if key.name.startswith(name)} == {
         f"{name}-key": True, f"{name}-leaked": False,
     }  # fmt: skip

@@ -16,7 +16,7 @@ from tq.client.validation import as_bytes, check_integer, check_list, check_text
 from tq.errors import InvalidRequest, Unsupported
 from tq.protocol import messages as m
 
-ValueChange = tuple[str, str, bytes | str | None, float] | tuple[Literal["set"], str, bytes | str, float, int]
+KeyValueChange = tuple[str, str, bytes | str | None, float] | tuple[Literal["set"], str, bytes | str, float, int]
 CHANGES: Final = ("set", "remove", "keep", "count")
 MESSAGES_FORMAT: Final = "a list of (topic, key, data)"
 TOPICS_FORMAT: Final = "a list of (topic, key), where a key of None matches all keys"
@@ -80,9 +80,9 @@ class KeyValueOperations(BaseOperations):
         response = expect_reply(reply, m.HearReply)
         return MessageBatch(response.last, tuple((topic, key, data) for topic, key, data in response.words))
 
-    def update_values(
+    def update_key_values(
         self,
-        changes: Iterable[ValueChange],
+        changes: Iterable[KeyValueChange],
         *,
         timeout: float | None = None,
     ) -> Operation[list[int]]:
@@ -108,8 +108,8 @@ class KeyValueOperations(BaseOperations):
 
         Example:
             ```python
-            client.update_values([("set", "greeting", b"hello", 3600)])
-            index, (value,) = client.get_values(["greeting"])
+            client.update_key_values([("set", "greeting", b"hello", 3600)])
+            index, (value,) = client.get_key_values(["greeting"])
             ```
         """
         rows, ranks = [], []
@@ -137,10 +137,10 @@ class KeyValueOperations(BaseOperations):
                 return reply.items
         return (yield from self.request(lambda rid: m.ChangeNotes(rid, rows), m.ChangeNotesReply, timeout)).items
 
-    def get_values(
+    def get_key_values(
         self, keys: Sequence[str], *, after: int = 0, wait: float = 0, timeout: float | None = None
     ) -> Operation[tuple[int, list[bytes | None]]]:
-        """Read values from the broker's key-value store (see ``update_values``), optionally waiting for a change.
+        """Read values from the broker's key-value store (see ``update_key_values``), optionally waiting for a change.
 
         Args:
             keys: Up to 1,000 keys.
@@ -188,17 +188,17 @@ class KeyValueOperations(BaseOperations):
         warn_renamed("hear", "subscribe", depth=2)
         return self.subscribe(ear, topics, after, wait, timeout=timeout)
 
-    def change_notes(self, changes: Iterable[ValueChange], *, timeout: float | None = None) -> Operation[list[int]]:
-        """Deprecated. Use ``update_values`` instead."""
-        warn_renamed("change_notes", "update_values", depth=2)
-        return self.update_values(changes, timeout=timeout)
+    def change_notes(self, changes: Iterable[KeyValueChange], *, timeout: float | None = None) -> Operation[list[int]]:
+        """Deprecated. Use ``update_key_values`` instead."""
+        warn_renamed("change_notes", "update_key_values", depth=2)
+        return self.update_key_values(changes, timeout=timeout)
 
     def notes(
         self, keys: Sequence[str], *, after: int = 0, wait: float = 0, timeout: float | None = None
     ) -> Operation[tuple[int, list[bytes | None]]]:
-        """Deprecated. Use ``get_values`` instead."""
-        warn_renamed("notes", "get_values", depth=2)
-        return self.get_values(keys, after=after, wait=wait, timeout=timeout)
+        """Deprecated. Use ``get_key_values`` instead."""
+        warn_renamed("notes", "get_key_values", depth=2)
+        return self.get_key_values(keys, after=after, wait=wait, timeout=timeout)
 
 
 def _validate_rows(field: str, value: Any, size_min: int, expected: str, size_max: int = 0) -> list[Any]:

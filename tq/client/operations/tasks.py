@@ -120,7 +120,7 @@ class Operations(
         """
         assert info.celery is not None
         try:
-            _index, (stored_result,) = yield from self.get_values(
+            _index, (stored_result,) = yield from self.get_key_values(
                 [celery_tasks.RESULT_KEY + info.celery.id], timeout=timeout
             )
         # The Celery ID is invalid, the API key is restricted to some queues, or the broker is old.

@@ -77,10 +77,10 @@ class Bindings:
             text = json.dumps(binding)
             # The "count" operation gives each new value the next number, and returns the same number for a repeated
             # value. Passing the binding's hash therefore gives all processes the same number for this binding.
-            (number,) = self._client.update_values(
+            (number,) = self._client.update_key_values(
                 [("count", _build_key(exchange), blake2b(text.encode(), digest_size=16).hexdigest(), MAX_TTL_S)]
             )
-            self._client.update_values([("set", _build_key(exchange, number), text.encode(), MAX_TTL_S)])
+            self._client.update_key_values([("set", _build_key(exchange, number), text.encode(), MAX_TTL_S)])
             del self._cache[exchange]
 
     def remove(self, exchange: str, binding: Binding) -> None:
@@ -92,7 +92,7 @@ class Bindings:
         number = self._read(exchange).bindings.get(binding)
         if number is not None:
             # A change is `(operation, key, value, time to live)`. A removal ignores the last two.
-            self._client.update_values([("remove", _build_key(exchange, number), None, 0)])
+            self._client.update_key_values([("remove", _build_key(exchange, number), None, 0)])
             del self._cache[exchange]
 
     def add_fanout(self, exchange: str) -> None:
@@ -105,7 +105,7 @@ class Bindings:
         if not self._read(exchange).is_fanout:
             # If this API key may not write the entry, senders have to declare the exchange themselves.
             with suppress(PermissionDenied):
-                self._client.update_values([("set", _build_key(exchange, "kind"), FANOUT, MAX_TTL_S)])
+                self._client.update_key_values([("set", _build_key(exchange, "kind"), FANOUT, MAX_TTL_S)])
             del self._cache[exchange]
 
     def is_fanout(self, exchange: str) -> bool:
@@ -148,14 +148,14 @@ class Bindings:
         if snapshot is None or now_s - snapshot.read_s >= CACHE_TTL_S:
             try:
                 # A second key, which ends in "kind", holds the exchange's type if that is fanout.
-                _index, (count, exchange_type) = self._client.get_values(
+                _index, (count, exchange_type) = self._client.get_key_values(
                     [_build_key(exchange), _build_key(exchange, "kind")]
                 )
             except PermissionDenied:  # An API key that is restricted to queues cannot read bindings.
                 count = exchange_type = None
             newest = range(1, int(count or 0) + 1)[-limits.BATCH_TASKS_MAX :]
             _index, rows = (
-                self._client.get_values([_build_key(exchange, number) for number in newest]) if newest else (0, [])
+                self._client.get_key_values([_build_key(exchange, number) for number in newest]) if newest else (0, [])
             )
             number_by_binding = {
                 _decode_binding(row): n for n, row in zip(newest, rows, strict=True) if row is not None

@@ -110,7 +110,7 @@ class Results(KeyValueStoreBackend):
 
     def get(self, key: str) -> bytes | None:
         """Return a key's value in the cluster's key-value store (whose entries are called notes), or None."""
-        _index, (value,) = self.client.get_values([key])
+        _index, (value,) = self.client.get_key_values([key])
         return value
 
     def mget(self, keys: Sequence[str]) -> list[bytes | None]:
@@ -118,7 +118,7 @@ class Results(KeyValueStoreBackend):
 
     def set(self, key: str, value: str | bytes) -> None:
         """Store a value with Celery's expiry time in the cluster's key-value store, whose entries are called notes."""
-        self.client.update_values([("set", key, _to_bytes(value), self.expires or MAX_TTL_S)])
+        self.client.update_key_values([("set", key, _to_bytes(value), self.expires or MAX_TTL_S)])
 
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
         """Store a task's state or a group in the cluster's key-value store, with the expiry time for that state.
@@ -131,7 +131,7 @@ class Results(KeyValueStoreBackend):
         changes: list[Any] = [("set", key, _to_bytes(value), seconds or MAX_TTL_S, RANKS.get(state, LOWEST_RANK))]
         if state == states.STARTED and self._decode_if_final(self.get(key)):  # A finished task is running again.
             changes.insert(0, ("remove", key, None, 0))
-        self.client.update_values(changes)
+        self.client.update_key_values(changes)
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **kwargs: Any
@@ -157,7 +157,7 @@ class Results(KeyValueStoreBackend):
     def delete(self, key: str) -> None:
         """Delete a key from the cluster's key-value store, whose entries are called notes."""
         # A change is `(operation, key, value, time to live)`. A removal ignores the last two.
-        self.client.update_values([("remove", key, None, 0)])
+        self.client.update_key_values([("remove", key, None, 0)])
 
     def expire(self, key: str, value: float | None) -> None:
         """Give a key a longer time to live of ``value`` seconds, with the key-value store's "keep" operation.
@@ -166,7 +166,7 @@ class Results(KeyValueStoreBackend):
         """
         if (value or MAX_TTL_S) <= (self.expires or MAX_TTL_S):
             return
-        self.client.update_values([("keep", key, None, value or MAX_TTL_S)])
+        self.client.update_key_values([("keep", key, None, value or MAX_TTL_S)])
 
     def _read_keys(
         self, client: Client, keys: Sequence[str], after: int = 0, wait: float = 0
@@ -180,7 +180,7 @@ class Results(KeyValueStoreBackend):
         index, values = 0, []
         for start in range(0, len(keys), limits.BATCH_TASKS_MAX):
             chunk = keys[start : start + limits.BATCH_TASKS_MAX]
-            chunk_index, chunk_values = client.get_values(chunk, after=after, wait=0 if start else wait)
+            chunk_index, chunk_values = client.get_key_values(chunk, after=after, wait=0 if start else wait)
             index = index or chunk_index
             values += chunk_values
         return index, values
@@ -214,7 +214,7 @@ class Results(KeyValueStoreBackend):
             body.pop(CALL_KEY, None)
         key = self.get_key_for_chord(group) + CALLS_SUFFIX
         # The "count" operation gives each distinct identifier the next number, starting at 1.
-        (call,) = self.client.update_values([("count", key, _identify_call(group), self._chord_ttl_s)])
+        (call,) = self.client.update_key_values([("count", key, _identify_call(group), self._chord_ttl_s)])
         if call > 1:
             body[CALL_KEY] = f".{call}"
             group += body[CALL_KEY]
@@ -242,7 +242,7 @@ class Results(KeyValueStoreBackend):
         if self._local.last_stored_id != member_request.id:
             self._store_chord_only_result(key + CHORD_ONLY_SUFFIX, member, member_request, state, result)
         # The counter returns this member's position among the finished members. A member that runs again keeps it.
-        (self._local.chord_position,) = self.client.update_values([("count", key, member, self._chord_ttl_s)])
+        (self._local.chord_position,) = self.client.update_key_values([("count", key, member, self._chord_ttl_s)])
         size, added, chord_only_count = self.mget(
             [self.get_key_for_chord(request.group) + SIZE_SUFFIX, key + ADDED_SUFFIX, key + CHORD_ONLY_SUFFIX]
         )
@@ -270,10 +270,10 @@ class Results(KeyValueStoreBackend):
         The counter under ``key`` gives each distinct ``member`` a number, and the result is stored under that number.
         """
         # "Notes" are the entries of the cluster's key-value store. The "count" operation returns the member's number.
-        (number,) = self.client.update_values([("count", key, member, self._chord_ttl_s)])
+        (number,) = self.client.update_key_values([("count", key, member, self._chord_ttl_s)])
         meta = self._get_result_meta(self.encode_result(result, state), state, None, None)
         data = _to_bytes(self.encode({**meta, "task_id": request.id}))
-        self.client.update_values([("set", f"{key}.{number}", data, self._chord_ttl_s)])
+        self.client.update_key_values([("set", f"{key}.{number}", data, self._chord_ttl_s)])
 
     def _delete_chord_only_results(self, key: str, count: int) -> None:
         """Delete the temporary results that chord members with ``ignore_result`` stored for the chord's body.
@@ -283,7 +283,7 @@ class Results(KeyValueStoreBackend):
         for first in range(1, count + 1, limits.BATCH_TASKS_MAX):
             numbers = range(first, min(first + limits.BATCH_TASKS_MAX, count + 1))
             # A change is `(operation, key, value, time to live)`. A removal ignores the last two.
-            self.client.update_values([("remove", f"{key}.{number}", None, 0) for number in numbers])
+            self.client.update_key_values([("remove", f"{key}.{number}", None, 0) for number in numbers])
 
     def _load_chord_only_results(self, key: str, count: int) -> dict[str, dict[str, Any]]:
         """Return the results that chord members with ``ignore_result`` stored only for the chord's body, by task ID.
@@ -302,7 +302,7 @@ class Results(KeyValueStoreBackend):
         outbox_state = self._local.chords.set_size(group_id, chord_size)
         if outbox_state is None:
             key = self.get_key_for_chord(group_id) + SIZE_SUFFIX
-            self.client.update_values([("set", key, b"%d" % chord_size, self._chord_ttl_s)])
+            self.client.update_key_values([("set", key, b"%d" % chord_size, self._chord_ttl_s)])
             return
         # Workers of tq 0.3.0 and older ignore the chord's state in that message. For them, try briefly to store the
         # state in the cluster too.
@@ -329,7 +329,7 @@ class Results(KeyValueStoreBackend):
             ),
             ("set", self.get_key_for_chord(group_id) + SIZE_SUFFIX, b"%d" % size, self._chord_ttl_s),
         ]
-        self.client.update_values(changes, timeout=timeout)
+        self.client.update_key_values(changes, timeout=timeout)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         """Record the task ``result`` as an additional member of the chord that the running task belongs to.
@@ -339,7 +339,7 @@ class Results(KeyValueStoreBackend):
         """
         key = self.get_key_for_chord(_get_call_group_id(current_task.request)) + ADDED_SUFFIX
         # "Notes" are the store's entries. The "count" operation gives each distinct task ID the next number.
-        (number,) = self.client.update_values([("count", key, result.id, self._chord_ttl_s)])
+        (number,) = self.client.update_key_values([("count", key, result.id, self._chord_ttl_s)])
         self.set(f"{key}.{number}", self.encode(result.as_tuple()))
         self.expire(f"{key}.{number}", self._chord_ttl_s)
 
@@ -547,7 +547,7 @@ class Results(KeyValueStoreBackend):
             task = client.get(run_id, parts=PAYLOAD_AND_HISTORY)
         except NotFound:
             return None
-        _index, (stored,) = client.get_values([self.get_key_for_task(task_id)])
+        _index, (stored,) = client.get_key_values([self.get_key_for_task(task_id)])
         if stored == b"":
             return None  # The result was deleted with ``forget``.
         if stored is not None and (final := self._decode_if_final(stored)) is not None:

@@ -54,11 +54,11 @@ async def apply_idempotency_key(
         # A repeat must get status 200 instead of 201, so only operations that return 201 need to detect one.
         if STATUS_CREATED in operation.statuses:
             # `notes` reads entries of the cluster's key-value store.
-            _index, (stored_entry,) = await context.client.get_values([entry_name])
+            _index, (stored_entry,) = await context.client.get_key_values([entry_name])
             is_repeat = stored_entry is not None
         # The "count" operation of the cluster's key-value store gives each new request hash the next number, and
         # returns the same number for a repeated hash. A number above 1 means that the key has had another request.
-        (request_number,) = await context.client.update_values([("count", entry_name, request_hash, KEY_TTL_S)])
+        (request_number,) = await context.client.update_key_values([("count", entry_name, request_hash, KEY_TTL_S)])
     except (PermissionDenied, Unsupported):  # The API key is read-only, or the brokers are too old.
         request_number = 1
     if request_number > 1:

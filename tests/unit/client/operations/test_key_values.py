@@ -22,8 +22,8 @@ def test_ranks_are_dropped_for_an_older_cluster() -> None:
         return m.ChangeNotesReply(request.rid, 1, [0, 1])
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
-        assert client.update_values([("set", "a", b"x", 60, 3), ("remove", "b", None, 0)]) == [0, 1]
+        assert client.update_key_values([("set", "a", b"x", 60, 3), ("remove", "b", None, 0)]) == [0, 1]
         assert [request.ranks for request in requests] == [[3, None], None]
         assert requests[0].items == requests[1].items == [[0, "a", b"x", 60_000], [1, "b", None, 0]]
         with pytest.raises(InvalidRequest, match="rank"):
-            client.update_values([("remove", "b", None, 0, 3)])  # type: ignore[list-item]
+            client.update_key_values([("remove", "b", None, 0, 3)])  # type: ignore[list-item]
